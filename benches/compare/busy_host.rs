@@ -11,7 +11,7 @@ use crate::client;
 use crate::load::Load;
 use crate::options::Options;
 use crate::report::Case;
-use crate::servers::{Cluster, Kind, Machine, Programs, round_order};
+use crate::servers::{Cluster, Kind, Machine, Programs};
 
 const FILL: [&str; 7] = ["fill", "--keys", "100000", "--value-size", "500", "--clients", "500"];
 const PUTS: [&str; 9] = ["put", "--clients", "100", "--rate", "500", "--keys", "1000", "--key-size", "25"];
@@ -33,11 +33,10 @@ struct Round<'a> {
 
 /// # Errors
 /// A server, etcdctl or the load tool fails.
-pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>, String> {
+pub async fn measure(programs: &Programs, options: &Options, cases: &mut Vec<Case>) -> Result<(), String> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let mut cases = Vec::new();
     for round in 0..options.rounds {
-        for kind in round_order(round) {
+        for kind in programs.round_order(round) {
             eprintln!("round {} of {}: {kind:?}", round + 1, options.rounds);
             let cluster = Cluster::start(programs.of(kind), 1, &[]).await?;
             // The second time leaves old revisions for the compaction.
@@ -45,10 +44,10 @@ pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>
                 Load::new(&cluster, &programs.decklog, &FILL).run()?;
             }
             let _loops = BusyLoops::start(LOOPS_PER_CORE * cores, Machine::Shared)?;
-            Round { cluster, kind, programs, options, cases: &mut cases }.run().await?;
+            Round { cluster, kind, programs, options, cases }.run().await?;
         }
     }
-    Ok(cases)
+    Ok(())
 }
 
 impl Round<'_> {

@@ -156,7 +156,10 @@ pub async fn first_read(member: &mut Member) -> Result<(), String> {
 
 /// Compacts everything before a revision, and waits until the store has removed it.
 pub async fn compact(channel: &Channel, revision: i64) -> Result<(), String> {
-    let request = pb::CompactionRequest { revision, physical: true };
+    send_compaction(channel, pb::CompactionRequest { revision, physical: true }).await
+}
+
+pub async fn send_compaction(channel: &Channel, request: pb::CompactionRequest) -> Result<(), String> {
     let answer = KvClient::new(channel.clone()).compact(request).await;
     answer.map(drop).map_err(|status| format!("compacting: {status}"))
 }

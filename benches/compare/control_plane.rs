@@ -12,12 +12,13 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
+use crate::certificates::Certificates;
 use crate::load::Load;
 use crate::options::Options;
 use crate::report::Case;
-use crate::servers::{self, AUTO_TLS, Cluster, Kind, Member, Programs, round_order};
-use crate::usage;
-use components::{Certificates, Components};
+use crate::servers::{self, AUTO_TLS, Cluster, Kind, Member, Programs};
+use crate::{device, usage};
+use components::Components;
 use metrics::Metrics;
 use workload::{Size, Workload};
 
@@ -36,15 +37,16 @@ const MAX_P99_FACTOR: f64 = 2.0;
 
 /// # Errors
 /// A program is missing or fails, or the machine cannot carry the load.
-pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>, String> {
-    let (size, mut cases) = (Size::of(options.nodes), Vec::new());
+pub async fn measure(programs: &Programs, options: &Options, cases: &mut Vec<Case>) -> Result<(), String> {
+    let size = Size::of(options.nodes);
     for round in 0..options.rounds {
-        for kind in round_order(round) {
+        for kind in programs.round_order(round) {
             eprintln!("round {} of {}: {kind:?} with {} nodes", round + 1, options.rounds, size.nodes);
             let mut add = |name: &str, unit: &str, result: Value| {
                 eprintln!("    {name}: {result}");
-                Case::named(&mut cases, name, unit).add(kind, result);
+                Case::named(cases, name, unit).add(kind, result);
             };
+            device::check_quiet().await?;
             let mut run = Run::start(programs, kind, size).await?;
             let real = run.observe().await.map_err(|why| format!("{why}; try fewer --nodes"))?;
             if real.busy_share > MAX_BUSY_SHARE {
@@ -70,7 +72,7 @@ pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>
             }
         }
     }
-    Ok(cases)
+    Ok(())
 }
 
 /// A control plane on one member, with kubeadm's flags: TLS, client certificates, and frequent progress notifications.
@@ -219,11 +221,7 @@ impl Observation {
     fn figures(&self) -> [(&'static str, &'static str, f64); 5] {
         [
             ("CPU usage", "ms per s", self.store.cpu_ms_per_second()),
-            (
-                "disk writes (overcounted)",
-                "KiB per s",
-                self.store.written_bytes / 1024.0 / self.store.seconds,
-            ),
+            ("disk writes", "KiB per s", self.store.written_bytes / 1024.0 / self.store.seconds),
             ("mean storage latency at the API server", "us", self.api.mean(CALLS) * 1e6),
             ("p99 storage latency at the API server", "ms", p99_ms(&self.api)),
             ("peak resident memory", "MiB", self.peak_mib),
@@ -246,7 +244,7 @@ impl Counters {
             metrics: Metrics::parse(&member.metrics_text()?),
             read_at: Instant::now(),
             cpu_seconds: usage::cpu_seconds(pid)?,
-            written_bytes: usage::written_bytes(pid)?,
+            written_bytes: device::written_bytes()?,
         })
     }
 

@@ -1,20 +1,23 @@
 //! Compares servers with 512 MiB under the floods of one client. It notes their ends, and the p99 of a quiet client.
 //! It needs root for the cgroup.
 
+use std::fs::File;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::load::Load;
+use crate::load::{Load, find_errors};
 use crate::options::Options;
-use crate::report::{Case, Report, Spread};
-use crate::servers::{Cluster, Kind, Machine, Programs, round_order};
+use crate::report::{Case, P99, Report, Spread};
+use crate::servers::{Cluster, Kind, Machine, Programs};
 use crate::usage;
 
 const MEMORY_MIB: u32 = 512;
 /// The load tool needs several seconds to prepare 1000 values of 1 MB. A shorter flood may end before its first request.
-const MIN_SECONDS: f64 = 15.0;
+pub const MIN_SECONDS: f64 = 15.0;
 const FILL: [&str; 7] = ["fill", "--keys", "100000", "--value-size", "1000", "--clients", "200"];
 const QUIET: [&str; 7] = ["put", "--clients", "20", "--connections", "1", "--rate", "100"];
 const METHOD: &str = "One member has 512 MiB of memory and 100 MB of data. A low-priority process floods it with requests, \
@@ -56,6 +59,21 @@ const TOOLS: &str = r#"bench() { exec "$TOOL" bench "$@" --endpoint "$URL" --sec
 /// The processes of a flood. Dropping this ends them.
 struct Flood(Vec<Child>);
 
+impl Flood {
+    /// The server may refuse a flood. But after a missing command or a wrong flag, it would seem to withstand one.
+    fn check_started(&mut self, log: &Path) -> Result<(), String> {
+        let log = std::fs::read_to_string(log).map_err(|error| format!("{}: {error}", log.display()))?;
+        for child in &mut self.0 {
+            let code = child.try_wait().map_err(|error| error.to_string())?.and_then(|status| status.code());
+            // The shell exits with these codes if it cannot run a command.
+            if matches!(code, Some(126 | 127)) || log.contains("--help") {
+                return Err(format!("the flood did not start: {log}"));
+            }
+        }
+        Ok(())
+    }
+}
+
 impl Drop for Flood {
     fn drop(&mut self) {
         for child in &mut self.0 {
@@ -71,21 +89,20 @@ impl Drop for Flood {
 
 /// # Errors
 /// The floods are too short, or a server does not start or cannot be filled.
-pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>, String> {
+pub async fn measure(programs: &Programs, options: &Options, cases: &mut Vec<Case>) -> Result<(), String> {
     if options.seconds < MIN_SECONDS {
         return Err(format!("a short flood may never reach the server: use --seconds {MIN_SECONDS}"));
     }
-    let mut cases = Vec::new();
     for round in 0..options.rounds {
         for flood in FLOODS.iter().filter(|(name, ..)| options.wants(name)) {
-            for kind in round_order(round) {
+            for kind in programs.round_order(round) {
                 let result = run(programs.of(kind), &programs.decklog, flood, options.seconds).await?;
                 eprintln!("round {} of {}: {kind:?}, {}: {result}", round + 1, options.rounds, flood.0);
-                Case::named(&mut cases, flood.0, "ms").add(kind, result);
+                Case::named(cases, flood.0, "ms").add(kind, result);
             }
         }
     }
-    Ok(cases)
+    Ok(())
 }
 
 async fn run(
@@ -100,26 +117,31 @@ async fn run(
     Load::new(&cluster, tool, &FILL).seconds(100.0).run()?;
     let (pid, url) = (cluster.first()?.running()?, cluster.first()?.endpoint());
     usage::wait_until_idle(pid).await?;
-    let flood = async {
-        let mut shell = Command::new("nice");
-        shell.args(["sh", "-c", &format!("{TOOLS}; {command}")]).env("TOOL", tool).env("URL", url);
-        std::os::unix::process::CommandExt::process_group(
-            shell.stdout(Stdio::null()).stderr(Stdio::null()),
-            0,
-        );
-        let children = (0..*processes).map(|_| shell.spawn()).collect::<Result<_, _>>();
-        let _flood = Flood(children.map_err(|error| format!("cannot start the flood: {error}"))?);
-        tokio::time::sleep(Duration::from_secs_f64(seconds)).await;
-        Ok(())
-    };
-    let quiet = Load::new(&cluster, tool, &QUIET).during(flood).await;
-    Ok(match (cluster.members[0].check_runs(), quiet) {
-        (Err(_), _) => json!({"end": "killed"}),
-        (Ok(()), Err(_)) => json!({"end": "errors"}),
-        (Ok(()), Ok((quiet, ()))) => {
-            json!({"p99_ms": quiet["latency_us"]["p99"].as_f64().map(|us| us / 1e3), "peak_mib": usage::memory_mib(pid)?.1})
+    let mut flood = Flood(Vec::new());
+    let log = cluster.first()?.settings.folder.path().join("flood.log");
+    let mut shell = Command::new("nice");
+    shell.args(["sh", "-c", &format!("{TOOLS}; {command}")]).env("TOOL", tool).env("URL", url);
+    let errors = File::create(&log).map_err(|error| format!("{}: {error}", log.display()))?;
+    shell.stdout(Stdio::null()).stderr(errors).process_group(0);
+    let flooding = async move {
+        for _ in 0..*processes {
+            flood.0.push(shell.spawn().map_err(|error| format!("cannot start the flood: {error}"))?);
         }
-    })
+        tokio::time::sleep(Duration::from_secs_f64(seconds)).await;
+        flood.check_started(&log)
+    };
+    let quiet = Load::new(&cluster, tool, &QUIET).allowing_errors().during(flooding).await;
+    // Only the server's exit and failed requests are results. Any other failure is one of the harness.
+    if let Err(exit) = cluster.members[0].check_runs() {
+        eprintln!("    {exit}");
+        return Ok(json!({"end": "killed"}));
+    }
+    let (quiet, ()) = quiet?;
+    if find_errors(&quiet).is_some() || quiet["operations"] == 0 {
+        return Ok(json!({"end": "errors"}));
+    }
+    let p99_us = quiet.pointer(P99).and_then(Value::as_f64).ok_or("the load tool printed no p99")?;
+    Ok(json!({"p99_ms": p99_us / 1e3, "peak_mib": usage::memory_mib(pid)?.1}))
 }
 
 fn rounds(case: &Case, kind: Kind) -> &[Value] {

@@ -1,45 +1,45 @@
 //! The cost of an empty cluster of three that has no clients.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::json;
 
 use crate::options::Options;
 use crate::report::Case;
-use crate::servers::{Cluster, Programs, round_order};
+use crate::servers::{Cluster, Programs};
+use crate::threads::Threads;
 use crate::three_members::FLAGS;
 use crate::usage;
 
 const CPU: &str = "idle, empty member, CPU";
 const MEMORY: &str = "idle, empty member, memory";
 /// The threads that only the start needs have ended after this time.
-const SETTLING_TIME: Duration = Duration::from_secs(12);
+pub const SETTLING_TIME: Duration = Duration::from_secs(12);
 const MEASURED_TIME: Duration = Duration::from_secs(20);
 
 /// The mean CPU of the members, and the resident memory of the largest.
 ///
 /// # Errors
 /// A server fails.
-pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>, String> {
+pub async fn measure(programs: &Programs, options: &Options, cases: &mut Vec<Case>) -> Result<(), String> {
     if !options.wants(CPU) && !options.wants(MEMORY) {
-        return Ok(Vec::new());
+        return Ok(());
     }
-    let (mut cpu, mut memory) = (Case::once(CPU, "us per s"), Case::once(MEMORY, "MiB"));
     for round in 0..options.rounds {
         eprintln!("round {} of {}: idle members", round + 1, options.rounds);
-        for kind in round_order(round) {
+        for kind in programs.round_order(round) {
             let cluster = Cluster::start(programs.of(kind), 3, FLAGS).await?;
             let pids = cluster.pids();
-            let used = || pids.iter().map(|pid| usage::exact_cpu_seconds(*pid)).sum::<Result<f64, _>>();
             tokio::time::sleep(SETTLING_TIME).await;
-            let (began, before) = (Instant::now(), used()?);
+            let before = Threads::of(&pids)?;
             tokio::time::sleep(MEASURED_TIME).await;
-            let share = (used()? - before) / began.elapsed().as_secs_f64() / pids.len() as f64;
-            cpu.add(kind, json!({"once": share * 1e6}));
+            let share = Threads::of(&pids)?.since(&before).cores / pids.len() as f64;
+            Case::named(cases, CPU, "us per s").add(kind, json!({"once": share * 1e6}));
             let sizes = pids.iter().map(|pid| Ok(usage::memory_mib(*pid)?.0));
             let sizes = sizes.collect::<Result<Vec<_>, String>>()?;
-            memory.add(kind, json!({"once": sizes.into_iter().fold(0.0, f64::max)}));
+            Case::named(cases, MEMORY, "MiB")
+                .add(kind, json!({"once": sizes.into_iter().fold(0.0, f64::max)}));
         }
     }
-    Ok(vec![cpu, memory])
+    Ok(())
 }

@@ -5,9 +5,9 @@ use serde_json::{Value, json};
 use crate::load::Load;
 use crate::options::Options;
 use crate::report::Case;
-use crate::servers::{AUTO_TLS, Cluster, Kind, PEER_AUTO_TLS, Programs, round_order_with};
+use crate::servers::{AUTO_TLS, Kind, PEER_AUTO_TLS, Programs};
 use crate::store::QUOTA;
-use crate::usage;
+use crate::{device, usage};
 
 /// A load on a fresh server, with the figures of its result.
 struct Run {
@@ -18,6 +18,7 @@ struct Run {
 
 /// A run with this flag has three members, with TLS on all connections.
 const SECURE: &str = "--insecure-skip-tls-verify";
+const WRITTEN: &str = "/written_bytes";
 const STEADY_CPU: &str = "/steady/server_cpu_seconds";
 /// The steady rates of the servers may differ by this share. One that falls behind would seem to need less CPU.
 const RATE_TOLERANCE: f64 = 0.03;
@@ -89,12 +90,7 @@ const RUNS: [Run; 7] = [
             "--seconds",
             "60",
         ],
-        figures: &[(
-            "1 KiB puts at 100/s, disk writes per put (overcounted)",
-            "KiB",
-            "/written_bytes",
-            1.0 / 1024e3,
-        )],
+        figures: &[("1 KiB puts at 100/s, disk writes per put", "KiB", WRITTEN, 1.0 / 1024e3)],
     },
     Run {
         args: &["watch-latency", "--clients", "100", "--rate", "2000", "--seconds", "10"],
@@ -125,36 +121,37 @@ const RUNS: [Run; 7] = [
 
 /// # Errors
 /// A server or the load tool fails, or one server falls behind the other.
-pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>, String> {
-    let mut cases = Vec::new();
+pub async fn measure(programs: &Programs, options: &Options, cases: &mut Vec<Case>) -> Result<(), String> {
     for Run { args, figures } in RUNS {
-        let mut found: Vec<_> = figures.iter().map(|(name, unit, ..)| Case::once(name, unit)).collect();
-        found.retain(|case| options.wants(&case.name));
+        let found: Vec<_> = figures.iter().filter(|(name, ..)| options.wants(name)).collect();
         if found.is_empty() {
             continue;
         }
         let has_floor =
             !args.contains(&SECURE) && figures.iter().any(|(_, _, pointer, _)| *pointer == STEADY_CPU);
+        let counts_writes = figures.iter().any(|(_, _, pointer, _)| *pointer == WRITTEN);
         for round in 0..options.rounds {
             eprintln!("round {} of {}: {}", round + 1, options.rounds, args.join(" "));
             let mut rates = Vec::new();
-            for kind in round_order_with(has_floor, round) {
+            for kind in programs.round_order_with(has_floor, round) {
+                if counts_writes {
+                    device::check_quiet().await?;
+                }
                 let cluster = match args.contains(&SECURE) {
                     true => programs.start(kind, 3, &[QUOTA, AUTO_TLS, PEER_AUTO_TLS]).await?,
                     false => programs.start(kind, 1, &[QUOTA]).await?,
                 };
-                let result = run(&cluster, &programs.decklog, args)?;
+                let load = Load::new(&cluster, &programs.decklog, args);
+                let result = if counts_writes { run_counting_writes(load)? } else { load.run()? };
                 rates.extend(result["steady"]["operations_per_second"].as_f64().map(|rate| (kind, rate)));
-                for case in &mut found {
-                    let figure = figures.iter().find(|(name, ..)| *name == case.name);
-                    let (_, _, pointer, factor) = figure.ok_or("a case without a figure")?;
+                for (name, unit, pointer, factor) in &found {
                     if kind == Kind::Floor && *pointer != STEADY_CPU {
                         continue;
                     }
                     let number = result.pointer(pointer).and_then(Value::as_f64);
                     let number =
                         number.ok_or_else(|| format!("the output of the load tool has no {pointer}"))?;
-                    case.add(kind, json!({"once": number * factor}));
+                    Case::named(cases, name, unit).add(kind, json!({"once": number * factor}));
                 }
             }
             if figures.iter().any(|(_, _, pointer, _)| pointer.starts_with("/steady"))
@@ -166,16 +163,14 @@ pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>
                 ));
             }
         }
-        cases.append(&mut found);
     }
-    Ok(cases)
+    Ok(())
 }
 
-/// Runs the load tool. Returns its output with the bytes that the server has written meanwhile.
-fn run(cluster: &Cluster, tool: &str, args: &[&str]) -> Result<Value, String> {
-    let pid = *cluster.pids().first().ok_or("no server")?;
-    let before = usage::written_bytes(pid)?;
-    let mut result = Load::new(cluster, tool, args).run()?;
-    result["written_bytes"] = json!(usage::written_bytes(pid)? - before);
+/// Returns the output of the load tool, with the bytes that the device has received meanwhile.
+fn run_counting_writes(load: Load) -> Result<Value, String> {
+    let before = device::written_bytes()?;
+    let mut result = load.run()?;
+    result["written_bytes"] = json!(device::written_bytes()? - before);
     Ok(result)
 }

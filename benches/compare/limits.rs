@@ -74,13 +74,13 @@ impl Comparison {
 struct Limits<'a> {
     tool: &'a str,
     options: &'a Options,
-    cases: Vec<Case>,
+    cases: &'a mut Vec<Case>,
 }
 
 /// # Errors
 /// A server or the load tool fails.
-pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>, String> {
-    let mut limits = Limits { tool: &programs.decklog, options, cases: Vec::new() };
+pub async fn measure(programs: &Programs, options: &Options, cases: &mut Vec<Case>) -> Result<(), String> {
+    let mut limits = Limits { tool: &programs.decklog, options, cases };
     let is_wanted = |group: &str| {
         let is_of_mode = options.mode == Mode::Limits || [BUSY, STOPPED, JOINING].contains(&group);
         is_of_mode && options.wants(group)
@@ -120,14 +120,14 @@ pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>
     if options.large && wants(LARGE) {
         limits.large().await?;
     }
-    Ok(limits.cases)
+    Ok(())
 }
 
 impl Limits<'_> {
     /// Adds a value to a row. Prints the value at once, because a whole run takes long.
     fn add(&mut self, name: &str, unit: &str, value: f64) {
         eprintln!("    {name}: {value:.3} {unit}");
-        Case::named(&mut self.cases, name, unit).add(Kind::Decklog, json!({"once": value}));
+        Case::named(self.cases, name, unit).add(Kind::Decklog, json!({"once": value}));
     }
 
     fn puts(&self, cluster: &Cluster) -> Load {

@@ -139,13 +139,17 @@ impl Load {
         if let Some(errors) = find_errors(&result).filter(|_| !self.allows_errors) {
             return Err(format!("{}: requests failed: {errors}", self.args));
         }
+        if !output.status.success() && !self.allows_errors {
+            let errors = String::from_utf8_lossy(&output.stderr);
+            return Err(format!("{}: {}: {text}{errors}", self.args, output.status));
+        }
         result["start_ms"] = json!(self.start_ms);
         Ok(result)
     }
 }
 
 /// The first list of failed requests. `bench kube` has one for each phase and kind of request.
-fn find_errors(result: &Value) -> Option<&Value> {
+pub fn find_errors(result: &Value) -> Option<&Value> {
     let own = result.get("errors").filter(|errors| errors.as_object().is_some_and(|all| !all.is_empty()));
     own.or_else(|| result.as_object()?.values().find_map(find_errors))
 }

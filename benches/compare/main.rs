@@ -1,15 +1,17 @@
 //! Compares Decklog with etcd. Each round starts both in turn on fresh directories, and drives them with the same load.
-//! Prints a table of ratios with their spread, and writes figures, table and chart into `benches/results`. `--write`
-//! also updates the tables in README.md and docs/performance.md.
+//! Prints tables, and saves the figures in `target/tmp/compare`, even those of a failed run. `--write` publishes a
+//! complete run in `benches/results`, README.md and docs/performance.md. `--baseline BINARY` adds another Decklog build.
 //!
 //! ```sh
-//! cargo bench --bench compare -- --rounds 5 --seconds 4   # one member
+//! cargo bench --bench compare -- --members 1              # one member
 //! cargo bench --bench compare -- --members 3              # three members
 //! cargo bench --bench compare -- --store                  # memory, disk and restart of a full store
+//! cargo bench --bench compare -- --overwrites             # disk writes under scattered overwrites
+//! cargo bench --bench compare -- --low-rate               # CPU and wake-ups, idle and at 70 writes a second
 //! cargo bench --bench compare -- --control-plane          # a real control plane of Kubernetes
 //! cargo bench --bench compare -- --kubernetes             # an imitation of larger ones
 //! cargo bench --bench compare -- --busy-host              # long work while other programs use all cores
-//! cargo bench --bench compare -- --floods --seconds 15    # one client floods a server with little memory
+//! cargo bench --bench compare -- --floods                 # one client floods a server with little memory
 //! cargo bench --bench compare -- --limits                 # limits of Decklog itself, without etcd
 //! ```
 //!
@@ -21,9 +23,11 @@
 mod activity;
 mod backup;
 mod busy_host;
+mod certificates;
 mod chart;
 mod client;
 mod control_plane;
+mod device;
 mod disk;
 mod figures;
 mod floods;
@@ -35,9 +39,11 @@ mod kubernetes;
 mod launch;
 mod limits;
 mod load;
+mod low_rate;
 mod one_member;
 mod options;
 mod other;
+mod overwrites;
 #[path = "../../tests/support/ports.rs"]
 mod ports;
 mod report;
@@ -46,14 +52,21 @@ mod stopped_watchers;
 mod store;
 mod summary;
 mod table;
+mod threads;
 mod three_members;
 mod usage;
 
+use std::panic::AssertUnwindSafe;
 use std::process::ExitCode;
 
+use futures_util::FutureExt;
+use tokio::signal::unix::{SignalKind, signal};
+
 use options::Options;
-use report::{Mode, Report};
+use report::{Case, Mode, Report};
 use servers::Programs;
+
+const INCOMPLETE: &str = "This run failed, so some cases or rounds are missing.";
 
 // The floor has the allocator of Decklog.
 #[global_allocator]
@@ -84,36 +97,69 @@ async fn run() -> Result<(), String> {
     rustix::fs::sync();
     if let Some(other) = options.other {
         println!("Measured: {measured}.\n");
-        return other.measure(&options).await;
+        return supervise(other.measure(&options)).await;
     }
     let etcd = options.etcd()?;
     let etcd_version = servers::etcd_version(&etcd)?;
     let floor = std::env::current_exe().map_err(|error| error.to_string())?.display().to_string();
-    let programs = Programs { etcd, decklog: options.decklog.clone(), floor };
-    let cases = match options.mode {
-        Mode::OneMember => one_member::measure(&programs, &options).await?,
-        Mode::ThreeMembers => three_members::measure(&programs, &options).await?,
-        Mode::Kubernetes => kubernetes::measure(&programs, &options).await?,
-        Mode::ControlPlane => control_plane::measure(&programs, &options).await?,
-        Mode::BusyHost => busy_host::measure(&programs, &options).await?,
-        Mode::Floods => floods::measure(&programs, &options).await?,
-        Mode::Store => store::measure(&programs, &options).await?,
-        Mode::Limits | Mode::LimitsInMemory => limits::measure(&programs, &options).await?,
-    };
+    let programs =
+        Programs { etcd, decklog: options.decklog.clone(), baseline: options.baseline.clone(), floor };
+    let mut cases = Vec::new();
+    let result = supervise(measure(&programs, &options, &mut cases)).await;
+    if cases.is_empty() {
+        return result.and(Err("no case matches --only".to_owned()));
+    }
     let report = Report {
         mode: options.mode,
         rounds: options.rounds,
         seconds: options.seconds,
         rate: options.rate,
         measured,
-        note: String::new(),
+        note: result.as_ref().map_or(INCOMPLETE, |()| "").to_owned(),
         etcd_version,
         cases,
     };
-    println!("{}", table::of(&report));
-    if options.only.is_some() {
-        return Ok(());
+    // Saving comes first, because printing fails once the terminal is closed.
+    let saved = report.save();
+    println!("# {}\n\n{}", report.title(), table::of(&report));
+    result.and(saved.map(|path| eprintln!("compare: saved the results in {path}")))?;
+    if options.write {
+        report.write()?;
+        report::write_summary()?;
     }
-    report.write()?;
-    if options.write { report::write_summary() } else { Ok(()) }
+    Ok(())
+}
+
+/// Adds each result to `cases` at once, so that a later failure does not lose it.
+async fn measure(programs: &Programs, options: &Options, cases: &mut Vec<Case>) -> Result<(), String> {
+    match options.mode {
+        Mode::OneMember => one_member::measure(programs, options, cases).await?,
+        Mode::ThreeMembers => three_members::measure(programs, options, cases).await?,
+        Mode::Kubernetes => kubernetes::measure(programs, options, cases).await?,
+        Mode::ControlPlane => control_plane::measure(programs, options, cases).await?,
+        Mode::BusyHost => busy_host::measure(programs, options, cases).await?,
+        Mode::Floods => floods::measure(programs, options, cases).await?,
+        Mode::Store => store::measure(programs, options, cases).await?,
+        Mode::Overwrites => overwrites::measure(programs, options, cases).await?,
+        Mode::LowRate => low_rate::measure(programs, options, cases).await?,
+        Mode::Limits | Mode::LimitsInMemory => limits::measure(programs, options, cases).await?,
+    }
+    match cases.iter().find(|case| case.lacks_figure()) {
+        Some(case) => Err(format!("{}: a measurement produced no figure", case.name)),
+        None => Ok(()),
+    }
+}
+
+/// Turns a panic or a signal into an error. Either drops the measurement, which stops its servers, and thaws and
+/// unmounts its disk.
+async fn supervise(measure: impl Future<Output = Result<(), String>>) -> Result<(), String> {
+    let listen = |kind| signal(kind).map_err(|error| format!("cannot handle signals: {error}"));
+    let (mut terminate, mut hangup) = (listen(SignalKind::terminate())?, listen(SignalKind::hangup())?);
+    tokio::select! {
+        biased;
+        _ = tokio::signal::ctrl_c() => Err("interrupted".to_owned()),
+        _ = terminate.recv() => Err("terminated".to_owned()),
+        _ = hangup.recv() => Err("the terminal was closed".to_owned()),
+        result = AssertUnwindSafe(measure).catch_unwind() => result.map_err(|_printed| "the harness panicked")?,
+    }
 }

@@ -3,7 +3,7 @@
 use crate::load::Load;
 use crate::options::Options;
 use crate::report::Case;
-use crate::servers::{AUTO_TLS, Programs, round_order_with};
+use crate::servers::{AUTO_TLS, Programs};
 
 /// A burst runs to its end. In a fixed time, the reading of buffered responses would hide what the server sends later.
 const BURST: &str = "--total=5000000";
@@ -58,14 +58,14 @@ const CASES: &[(&str, &[&str])] = &[
 
 /// # Errors
 /// A server does not start, or the load tool fails.
-pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>, String> {
+pub async fn measure(programs: &Programs, options: &Options, cases: &mut Vec<Case>) -> Result<(), String> {
     let wanted: Vec<_> = CASES.iter().filter(|(name, _)| options.wants(name)).collect();
-    let mut cases: Vec<Case> = wanted.iter().map(|(name, args)| Case::new(name, args)).collect();
+    *cases = wanted.iter().map(|(name, args)| Case::new(name, args)).collect();
     for round in 0..options.rounds {
         for (case, (name, args)) in cases.iter_mut().zip(&wanted) {
             eprintln!("round {} of {}: {name}", round + 1, options.rounds);
             let is_secure = args.contains(&"--insecure-skip-tls-verify");
-            for kind in round_order_with(args[0] == "put" && !is_secure, round) {
+            for kind in programs.round_order_with(args[0] == "put" && !is_secure, round) {
                 let flags: &[&str] = if is_secure { &[AUTO_TLS] } else { &[] };
                 let cluster = programs.start(kind, 1, flags).await?;
                 let seconds = if args.contains(&BURST) { MAX_BURST_SECONDS } else { options.seconds };
@@ -74,5 +74,5 @@ pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>
             }
         }
     }
-    Ok(cases)
+    Ok(())
 }

@@ -2,11 +2,13 @@
 
 use crate::other::Other;
 use crate::report::Mode;
-use crate::{disk, servers};
+use crate::summary::THROUGHPUT_SECONDS;
+use crate::{disk, floods, servers};
 
-const KNOWN: &str = "--members 1 or 3, --store, --control-plane, --kubernetes, --busy-host, --floods, --limits, --large, \
-                     --compaction, --open, --rejoin, --disk-faults, --proxies, --rounds, --seconds, --kills, --keys, \
-                     --megabytes, --nodes, --rate, --only TEXT, --decklog PROGRAM, --etcd PROGRAM, --redraw, --write";
+const KNOWN: &str = "--members 1 or 3, --store, --overwrites, --low-rate, --control-plane, --kubernetes, --busy-host, \
+                     --floods, --limits, --large, --compaction, --open, --rejoin, --disk-faults, --proxies, --rounds, \
+                     --seconds, --kills, --keys, --compactions, --megabytes, --nodes, --rate, --only TEXT, \
+                     --decklog BINARY, --baseline BINARY, --etcd BINARY, --redraw, --write";
 
 pub struct Options {
     pub mode: Mode,
@@ -18,6 +20,8 @@ pub struct Options {
     pub kills: usize,
     /// The number of keys in a full store.
     pub keys: u64,
+    /// The number of compactions in a round of `--overwrites`.
+    pub compactions: u64,
     /// The size of the store for `--compaction`, `--open` and `--rejoin`. Each has its own default.
     pub megabytes: Option<u64>,
     /// The number of nodes under the real control plane.
@@ -26,38 +30,49 @@ pub struct Options {
     pub rate: f64,
     /// Also measure the limits with 4 GiB of data.
     pub large: bool,
-    /// Measure only the cases whose names contain this text, and write no file.
+    /// Measure only the cases whose names contain this text.
     pub only: Option<String>,
     pub decklog: String,
+    /// Another build of Decklog to measure in the same rounds.
+    pub baseline: Option<String>,
     /// Any version of etcd.
     pub etcd: Option<String>,
     /// Measure nothing. Write all tables and charts again from the figures in benches/results.
     pub redraw: bool,
-    /// Write the ratios into README.md and docs/performance.md.
+    /// Publish the results in benches/results, README.md and docs/performance.md.
     pub write: bool,
 }
 
-impl Options {
-    /// # Errors
-    /// An unknown argument or an invalid value.
-    pub fn parse() -> Result<Self, String> {
-        let mut options = Self {
+impl Default for Options {
+    fn default() -> Self {
+        Self {
             mode: Mode::OneMember,
             other: None,
-            rounds: 5,
+            rounds: 3,
             seconds: 4.0,
             kills: 10,
             keys: 1_000_000,
+            compactions: 20,
             megabytes: None,
             nodes: 300,
             rate: 5000.0,
             large: false,
             only: None,
             decklog: concat!(env!("CARGO_MANIFEST_DIR"), "/target/release/decklog").to_owned(),
+            baseline: None,
             etcd: None,
             redraw: false,
             write: false,
-        };
+        }
+    }
+}
+
+impl Options {
+    /// # Errors
+    /// An unknown argument or an invalid value.
+    pub fn parse() -> Result<Self, String> {
+        let mut options = Self::default();
+        let mut seconds = None;
         let mut args = std::env::args().skip(1);
         while let Some(arg) = args.next() {
             let mut value = || args.next().ok_or_else(|| format!("{arg} needs a value"));
@@ -68,17 +83,21 @@ impl Options {
                 "--busy-host" => options.mode = Mode::BusyHost,
                 "--floods" => options.mode = Mode::Floods,
                 "--store" => options.mode = Mode::Store,
+                "--overwrites" => options.mode = Mode::Overwrites,
+                "--low-rate" => options.mode = Mode::LowRate,
                 "--limits" => options.mode = Mode::Limits,
                 "--large" => options.large = true,
                 "--rounds" => options.rounds = number(&arg, &value()?)?,
-                "--seconds" => options.seconds = number(&arg, &value()?)?,
+                "--seconds" => seconds = Some(number(&arg, &value()?)?),
                 "--kills" => options.kills = number(&arg, &value()?)?,
                 "--keys" => options.keys = number(&arg, &value()?)?,
+                "--compactions" => options.compactions = number(&arg, &value()?)?,
                 "--megabytes" => options.megabytes = Some(number(&arg, &value()?)?),
                 "--nodes" => options.nodes = number(&arg, &value()?)?,
                 "--rate" => options.rate = number(&arg, &value()?)?,
                 "--only" => options.only = Some(value()?),
                 "--decklog" => options.decklog = servers::absolute(value()?)?,
+                "--baseline" => options.baseline = Some(servers::absolute(value()?)?),
                 "--etcd" => options.etcd = Some(servers::absolute(value()?)?),
                 "--redraw" => options.redraw = true,
                 "--write" => options.write = true,
@@ -90,12 +109,23 @@ impl Options {
                 }
             }
         }
+        options.seconds = seconds.unwrap_or(match (options.other, options.mode) {
+            (None, Mode::OneMember | Mode::ThreeMembers | Mode::LowRate) => THROUGHPUT_SECONDS,
+            (None, Mode::Floods) => floods::MIN_SECONDS,
+            _ => options.seconds,
+        });
+        if options.write && (options.only.is_some() || options.baseline.is_some()) {
+            return Err("--write cannot be combined with --only or --baseline".to_owned());
+        }
+        if options.baseline.is_some()
+            && (options.other.is_some() || matches!(options.mode, Mode::Floods | Mode::Limits))
+        {
+            return Err("this measurement does not support --baseline".to_owned());
+        }
         if !options.redraw && disk::is_memory(&std::env::temp_dir())? {
             if options.mode != Mode::Limits || options.large {
-                return Err(
-                    "$TMPDIR is in memory, where a flush costs nothing: choose a directory on a disk"
-                        .to_owned(),
-                );
+                return Err("$TMPDIR is in memory, where fsync costs nothing: choose a directory on a disk"
+                    .to_owned());
             }
             options.mode = Mode::LimitsInMemory;
         }
@@ -123,5 +153,8 @@ fn mode_of(text: &str) -> Result<Mode, String> {
 }
 
 fn number<T: std::str::FromStr<Err: std::fmt::Display>>(flag: &str, text: &str) -> Result<T, String> {
+    if !text.parse().is_ok_and(|number: f64| number.is_finite() && number > 0.0) {
+        return Err(format!("{flag} {text}: use a positive number"));
+    }
     text.parse().map_err(|error| format!("{flag} {text}: {error}"))
 }

@@ -8,8 +8,6 @@ mod rejoin;
 
 use std::time::Instant;
 
-use tokio::signal::unix::{SignalKind, signal};
-
 use crate::load::Load;
 use crate::options::Options;
 use crate::report::Spread;
@@ -42,24 +40,12 @@ impl Other {
         if options.write || options.only.is_some() {
             return Err("this measurement takes neither --write nor --only".to_owned());
         }
-        let measure = async {
-            match self {
-                Self::Compaction => compaction::measure(options).await,
-                Self::Open => open::measure(options).await,
-                Self::Rejoin => rejoin::measure(options).await,
-                Self::DiskFaults => disk_faults::measure(options).await,
-                Self::Proxies => proxies::measure(options).await,
-            }
-        };
-        let listen = |kind| signal(kind).map_err(|error| format!("cannot handle signals: {error}"));
-        let (mut terminate, mut hangup) = (listen(SignalKind::terminate())?, listen(SignalKind::hangup())?);
-        // A signal drops the measurement, which thaws and unmounts its disk, and ends its stopped member.
-        tokio::select! {
-            biased;
-            _ = tokio::signal::ctrl_c() => Err("interrupted".to_owned()),
-            _ = terminate.recv() => Err("terminated".to_owned()),
-            _ = hangup.recv() => Err("the terminal was closed".to_owned()),
-            result = measure => result,
+        match self {
+            Self::Compaction => compaction::measure(options).await,
+            Self::Open => open::measure(options).await,
+            Self::Rejoin => rejoin::measure(options).await,
+            Self::DiskFaults => disk_faults::measure(options).await,
+            Self::Proxies => proxies::measure(options).await,
         }
     }
 }

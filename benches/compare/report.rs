@@ -24,6 +24,8 @@ pub enum Mode {
     OneMember,
     ThreeMembers,
     Store,
+    Overwrites,
+    LowRate,
     ControlPlane,
     Kubernetes,
     BusyHost,
@@ -34,10 +36,12 @@ pub enum Mode {
 }
 
 impl Mode {
-    const ALL: [Self; 9] = [
+    const ALL: [Self; 11] = [
         Self::OneMember,
         Self::ThreeMembers,
         Self::Store,
+        Self::Overwrites,
+        Self::LowRate,
         Self::ControlPlane,
         Self::Kubernetes,
         Self::BusyHost,
@@ -52,6 +56,8 @@ impl Mode {
             Self::OneMember => "one-member",
             Self::ThreeMembers => "three-members",
             Self::Store => "full-store",
+            Self::Overwrites => "overwrites",
+            Self::LowRate => "low-rate",
             Self::ControlPlane => "control-plane",
             Self::Kubernetes => "kubernetes",
             Self::BusyHost => "busy-host",
@@ -70,6 +76,8 @@ impl Mode {
             Self::OneMember => "One member compared with etcd",
             Self::ThreeMembers => "Three members compared with etcd",
             Self::Store => "A full store compared with etcd",
+            Self::Overwrites => "Scattered overwrites compared with etcd",
+            Self::LowRate => "Low request rates compared with etcd",
             Self::ControlPlane => "A real Kubernetes control plane, compared with etcd",
             Self::Kubernetes => "A synthetic Kubernetes load, compared with etcd",
             Self::BusyHost => "Long-running operations on a busy host, compared with etcd",
@@ -89,6 +97,8 @@ pub struct Case {
     pub unit: String,
     pub etcd: Vec<Value>,
     pub decklog: Vec<Value>,
+    /// Empty without `--baseline`.
+    pub baseline: Vec<Value>,
     /// Empty unless the floor carries this load.
     pub floor: Vec<Value>,
 }
@@ -118,6 +128,7 @@ impl Case {
         match kind {
             Kind::Etcd => self.etcd.push(result),
             Kind::Decklog => self.decklog.push(result),
+            Kind::Baseline => self.baseline.push(result),
             Kind::Floor => self.floor.push(result),
         }
     }
@@ -130,6 +141,15 @@ impl Case {
     /// Decklog's cost divided by etcd's.
     pub fn ratios(&self, pointer: &str) -> Spread {
         ratios(&self.decklog, &self.etcd, pointer)
+    }
+
+    /// Whether a sample lacks a figure, which would silently remove its row. JSON stores NaN as null.
+    pub fn lacks_figure(&self) -> bool {
+        let mut samples = [&self.etcd, &self.decklog, &self.baseline, &self.floor].into_iter().flatten();
+        samples.any(|sample| match self.arguments.is_empty() {
+            true => sample.pointer(ONCE).is_some_and(Value::is_null),
+            false => number(sample, RATE).is_nan() || number(sample, CPU).is_nan(),
+        })
     }
 
     /// Whether both servers have this measure.
@@ -225,6 +245,7 @@ impl Report {
             unit: word(&case["unit"]),
             etcd: list(&case["etcd"]),
             decklog: list(&case["decklog"]),
+            baseline: list(&case["baseline"]),
             floor: list(&case["floor"]),
         });
         let field = |name: &str| whole[name].as_f64().ok_or_else(|| format!("{path} has no {name}"));
@@ -245,10 +266,28 @@ impl Report {
     /// # Errors
     /// A file cannot be written.
     pub fn write(&self) -> Result<(), String> {
+        write(&self.mode.path("json"), &self.json())?;
+        self.draw()
+    }
+
+    /// Saves the figures in a new file in the build directory, and returns its path.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub fn save(&self) -> Result<String, String> {
+        let directory = concat!(env!("CARGO_TARGET_TMPDIR"), "/compare");
+        std::fs::create_dir_all(directory).map_err(|error| format!("{directory}: {error}"))?;
+        let path =
+            format!("{directory}/{}-{}.json", self.mode.name(), chrono::Utc::now().format("%F-%H%M%S"));
+        write(&path, &self.json())?;
+        Ok(path)
+    }
+
+    fn json(&self) -> String {
         let cases = self.cases.iter().map(|case| {
             json!({
                 "case": case.name, "arguments": case.arguments, "unit": case.unit,
-                "etcd": case.etcd, "decklog": case.decklog, "floor": case.floor,
+                "etcd": case.etcd, "decklog": case.decklog, "baseline": case.baseline, "floor": case.floor,
             })
         });
         let cases: Vec<Value> = cases.collect();
@@ -256,9 +295,7 @@ impl Report {
             "measured": self.measured, "rounds": self.rounds, "seconds": self.seconds, "rate": self.rate,
             "etcd_version": self.etcd_version, "note": self.note, "cases": cases,
         });
-        let text = serde_json::to_string_pretty(&whole).map_err(|error| error.to_string())?;
-        write(&self.mode.path("json"), &(text + "\n"))?;
-        self.draw()
+        format!("{whole:#}\n")
     }
 
     /// It names the version of etcd, if there is a comparison.

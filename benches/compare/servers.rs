@@ -27,6 +27,8 @@ const LAST_LINES: usize = 5;
 pub enum Kind {
     Etcd,
     Decklog,
+    /// Another build of Decklog, such as the last release.
+    Baseline,
     /// See `floor`. Only some loads run on it.
     Floor,
 }
@@ -35,6 +37,7 @@ pub enum Kind {
 pub struct Programs {
     pub etcd: String,
     pub decklog: String,
+    pub baseline: Option<String>,
     pub floor: String,
 }
 
@@ -44,8 +47,27 @@ impl Programs {
         match kind {
             Kind::Etcd => &self.etcd,
             Kind::Decklog => &self.decklog,
+            Kind::Baseline => self.baseline.as_ref().expect("a round has a baseline only if one is given"),
             Kind::Floor => &self.floor,
         }
+    }
+
+    /// The order of the kinds in a round. It rotates, so that none always runs on a warm machine.
+    pub fn round_order(&self, round: usize) -> Vec<Kind> {
+        let mut kinds = vec![Kind::Etcd, Kind::Decklog];
+        kinds.extend(self.baseline.is_some().then_some(Kind::Baseline));
+        let first = round % kinds.len();
+        kinds.rotate_left(first);
+        kinds
+    }
+
+    /// Like `round_order`, with the floor in second place if it is wanted.
+    pub fn round_order_with(&self, has_floor: bool, round: usize) -> Vec<Kind> {
+        let mut kinds = self.round_order(round);
+        if has_floor {
+            kinds.insert(1, Kind::Floor);
+        }
+        kinds
     }
 
     /// Like `Cluster::start`, also for the floor.
@@ -56,17 +78,6 @@ impl Programs {
         let flags = if kind == Kind::Floor { &[floor::FLAG] } else { flags };
         Cluster::start(self.of(kind), size, flags).await
     }
-}
-
-/// The order of the kinds in a round. It alternates, so that neither always runs on a warm machine.
-pub fn round_order(round: usize) -> [Kind; 2] {
-    if round % 2 == 1 { [Kind::Decklog, Kind::Etcd] } else { [Kind::Etcd, Kind::Decklog] }
-}
-
-/// Like `round_order`, with the floor between the two if it is wanted.
-pub fn round_order_with(has_floor: bool, round: usize) -> Vec<Kind> {
-    let [first, last] = round_order(round);
-    if has_floor { vec![first, Kind::Floor, last] } else { vec![first, last] }
 }
 
 /// The machine of a member or client.
@@ -111,6 +122,7 @@ pub struct Member {
     pub settings: Launch,
     machine: Machine,
     endpoint: String,
+    http_port: u16,
 }
 
 /// Members that started together.
@@ -173,7 +185,15 @@ impl Member {
             endpoint = format!("https://127.0.0.1:{}", free_port());
             settings.more_flags.push(format!("--listen-client-urls={},{endpoint}", settings.client_url()));
         }
-        Ok(Self { process: None, settings, machine, endpoint })
+        Ok(Self { process: None, http_port: settings.client_port, settings, machine, endpoint })
+    }
+
+    /// Moves health and metrics to their own port. The others then serve only gRPC, which saves etcd much CPU with TLS.
+    pub fn separate_http_port(&mut self) {
+        self.http_port = free_port();
+        self.settings
+            .more_flags
+            .push(format!("--listen-client-http-urls=http://127.0.0.1:{}", self.http_port));
     }
 
     /// Starts the process without waiting until it serves.
@@ -228,7 +248,7 @@ impl Member {
     /// # Errors
     /// The member does not respond.
     pub fn metrics_text(&self) -> Result<String, String> {
-        get(self.settings.client_port, "/metrics").map_err(|error| match error.kind() {
+        get(self.http_port, "/metrics").map_err(|error| match error.kind() {
             std::io::ErrorKind::WouldBlock => "the server did not answer a scrape in time".to_owned(),
             _ => format!("a scrape of the server failed: {error}"),
         })
@@ -286,7 +306,7 @@ impl Member {
         if self.settings.more_flags.iter().any(|arg| arg == floor::FLAG) {
             return TcpStream::connect(("127.0.0.1", self.settings.client_port)).is_ok();
         }
-        get(self.settings.client_port, "/health").is_ok_and(|answer| answer.contains("\"health\":\"true\""))
+        get(self.http_port, "/health").is_ok_and(|answer| answer.contains("\"health\":\"true\""))
     }
 
     /// # Errors

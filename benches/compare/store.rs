@@ -1,4 +1,4 @@
-//! Compares memory, disk space, restart and overwrites of one member with a full store, and of one of etcd.
+//! Compares memory, disk space and restart of one member with a full store, and of one of etcd.
 
 use std::time::{Duration, Instant};
 
@@ -8,14 +8,14 @@ use crate::client;
 use crate::load::{Load, cpu_per_operation};
 use crate::options::Options;
 use crate::report::Case;
-use crate::servers::{Cluster, Member, Programs, round_order};
+use crate::servers::{Cluster, Member, Programs};
 use crate::usage;
 
 /// More than the bench ever writes.
 pub const QUOTA: &str = "--quota-backend-bytes=17179869184";
 
 /// The measured figures and their units.
-const CASES: [(&str, &str); 10] = [
+const CASES: [(&str, &str); 9] = [
     ("resident memory after loading", "MiB"),
     ("peak resident memory while loading", "MiB"),
     ("data directory size", "MiB"),
@@ -25,7 +25,6 @@ const CASES: [(&str, &str); 10] = [
     ("peak resident memory while ten clients list all keys", "MiB"),
     ("CPU per random 500-key page", "us"),
     ("CPU per random 500-key page at an older revision", "us"),
-    ("scattered overwrites, disk writes per put (overcounted)", "KiB"),
 ];
 /// Reads random pages in sequence.
 const PAGES: [&str; 7] = ["range-many", "--limit", "500", "--clients", "1", "--connections", "1"];
@@ -33,19 +32,13 @@ const PAGES: [&str; 7] = ["range-many", "--limit", "500", "--clients", "1", "--c
 const READERS: [&str; 9] =
     ["range-many", "--clients", "10", "--connections", "10", "--total", "10", "--warm-up", "0"];
 const READING_SECONDS: f64 = 300.0;
-/// An idle server writes less than this in a second.
-const IDLE_BYTES: u64 = 256 << 10;
-const WRITING_LIMIT: Duration = Duration::from_secs(600);
-const COMPACTIONS: u64 = 4;
-/// One key in this many is overwritten before each compaction.
-const KEYS_PER_OVERWRITE: u64 = 20;
 
 /// # Errors
 /// A server or the load tool fails.
-pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>, String> {
-    let mut cases = CASES.map(|(name, unit)| Case::once(name, unit));
+pub async fn measure(programs: &Programs, options: &Options, cases: &mut Vec<Case>) -> Result<(), String> {
+    *cases = CASES.map(|(name, unit)| Case::once(name, unit)).into();
     for round in 0..options.rounds {
-        for kind in round_order(round) {
+        for kind in programs.round_order(round) {
             eprintln!("round {} of {}: {kind:?} with {} keys", round + 1, options.rounds, options.keys);
             let mut cluster = Cluster::start(programs.of(kind), 1, &[QUOTA]).await?;
             let last = options.keys.to_string();
@@ -63,14 +56,13 @@ pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>
             };
             // Each key has its own revision, so the number of keys is a revision near the end of the load.
             let pages = [page(&[])?, page(&["--revision", &last])?];
-            let written = overwrite(&cluster, &programs.decklog, options.keys).await?;
-            let found = found.into_iter().chain([highest]).chain(pages).chain([written]);
+            let found = found.into_iter().chain([highest]).chain(pages);
             for (case, found) in cases.iter_mut().zip(found) {
                 case.add(kind, json!({"once": found}));
             }
         }
     }
-    Ok(cases.into())
+    Ok(())
 }
 
 /// Fills the only member and restarts it. Returns the figures of the first six [`CASES`] in that order.
@@ -85,36 +77,6 @@ pub async fn measure_full(cluster: &mut Cluster, tool: &str, fill: &[&str]) -> R
     let folder = usage::directory_mib(&member.settings.data_dir())?;
     let (cpu, time) = restart(member).await?;
     Ok([resident, highest, folder, per_put, cpu * 1e3, time.as_secs_f64() * 1e3])
-}
-
-/// Overwrites random keys and compacts, several times. Returns the KiB that the server has written for each put.
-async fn overwrite(cluster: &Cluster, tool: &str, keys: u64) -> Result<f64, String> {
-    let (pid, channel) = (cluster.first()?.running()?, client::channel(&cluster.first()?.endpoint())?);
-    wait_for_last_write(pid).await?;
-    let (before, first) = (usage::written_bytes(pid)?, client::known_revision(&channel).await?);
-    for seed in 0..COMPACTIONS {
-        let total = keys.div_ceil(KEYS_PER_OVERWRITE);
-        let args = format!("put --clients 100 --warm-up 0 --keys {keys} --total {total} --seed {seed}");
-        Load::new(cluster, tool, &Vec::from_iter(args.split(' '))).seconds(3600.0).run()?;
-        client::compact(&channel, client::known_revision(&channel).await?).await?;
-        wait_for_last_write(pid).await?;
-    }
-    let puts = client::known_revision(&channel).await? - first;
-    Ok((usage::written_bytes(pid)? - before) as f64 / 1024.0 / puts as f64)
-}
-
-/// Waits until the server has stopped writing. Idle cores do not prove that: Decklog frees space after it has answered a
-/// compaction, and may take little CPU for it.
-async fn wait_for_last_write(pid: u32) -> Result<(), String> {
-    let began = Instant::now();
-    while began.elapsed() < WRITING_LIMIT {
-        let before = usage::written_bytes(pid)?;
-        usage::wait_until_idle(pid).await?;
-        if usage::written_bytes(pid)? - before < IDLE_BYTES {
-            return Ok(());
-        }
-    }
-    Err(format!("the server still writes after {WRITING_LIMIT:?} without clients"))
 }
 
 /// Restarts a member. Returns the CPU seconds and the time until its first linearizable read.

@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use crate::figures::{Unit, difference};
-use crate::report::Mode::{BusyHost, ControlPlane, Floods, Kubernetes, OneMember, Store, ThreeMembers};
+use crate::report::Mode::{
+    BusyHost, ControlPlane, Floods, Kubernetes, LowRate, OneMember, Overwrites, Store, ThreeMembers,
+};
 use crate::report::{Case, MEASURES, Mode, ONCE, P50, P99, RATE, Report};
 
 /// The name of a row, its report, the beginning of its case's name, and the JSON pointer to its figure.
@@ -20,7 +22,8 @@ const HEADLINES: &[Row] = &[
     ("Kubernetes: minimum memory", ControlPlane, "minimum memory limit", ONCE),
 ];
 
-/// The rows in docs/performance.md. They link to their figures instead of repeating them.
+/// The rows in docs/performance.md. They link to their figures instead of repeating them. A row appears once its
+/// report is published.
 const ROWS: &[Row] = &[
     ("puts, 1000 clients", OneMember, "put, 1000 clients", RATE),
     ("median put latency, one client", OneMember, "put, 1 client", P50),
@@ -29,12 +32,14 @@ const ROWS: &[Row] = &[
     ("a million keys: memory", Store, "resident memory", ONCE),
     ("a million keys: disk usage", Store, "data directory", ONCE),
     ("a million keys: restart time", Store, "restart time", ONCE),
+    ("CPU usage at 70 writes/s", LowRate, "one member, 70 writes/s, CPU", ONCE),
+    ("scattered overwrites: disk writes", Overwrites, "scattered overwrites, default compaction, disk", ONCE),
     ("real Kubernetes control plane: mean storage latency", ControlPlane, "mean storage latency", ONCE),
     ("synthetic load of 5000 nodes: CPU usage", Kubernetes, "5000 nodes, CPU", ONCE),
     ("busy host: p99 put latency during a snapshot", BusyHost, "snapshot, p99", ONCE),
 ];
 
-/// The README warns of throughput rounds that are shorter.
+/// The default length of a throughput round. The README warns of shorter ones.
 pub const THROUGHPUT_SECONDS: f64 = 20.0;
 
 /// The table for the README. Its last row is the highest ratio of all reports.
@@ -78,7 +83,7 @@ pub fn table(reports: &[Report]) -> Result<String, String> {
     let mut text =
         format!("| | Decklog vs. etcd {} | rounds |\n| --- | --- | --- |\n", etcd_versions(reports));
     for (name, mode, case, pointer) in ROWS {
-        let report = find_report(reports, *mode)?;
+        let Some(report) = reports.iter().find(|report| report.mode == *mode) else { continue };
         let (page, difference) = (mode.name(), difference(find_case(report, case)?, pointer));
         let length = if *pointer == ONCE { String::new() } else { format!(" × {} s", report.seconds) };
         text += &format!(

@@ -1,8 +1,8 @@
 //! Formats results as Markdown tables.
 
 use crate::figures::{Unit, difference, figure};
-use crate::report::{self, CPU, Case, Mode, ONCE, P50, P99, RATE, Report, Spread, ratio_text};
-use crate::{control_plane, floods, kubernetes};
+use crate::report::{self, CPU, Case, MEASURES, Mode, ONCE, P50, P99, RATE, Report, Spread, ratio_text};
+use crate::{control_plane, floods, kubernetes, low_rate, overwrites};
 
 const STORE_METHOD: &str = "100 clients load the store by writing each key once. Resident memory includes etcd's mapped \
                             database file, but not Decklog's page cache. A restart lasts until the first linearizable read. \
@@ -31,6 +31,10 @@ pub fn of(report: &Report) -> String {
         Mode::Limits | Mode::LimitsInMemory => limits(report),
         Mode::Floods => floods::table(report),
         Mode::Store => with_method(STORE_METHOD),
+        Mode::Overwrites => with_method(&overwrites::method(report)),
+        Mode::LowRate => {
+            with_method(&format!("Each rate is measured for {} s. {}", report.seconds, low_rate::METHOD))
+        }
         Mode::BusyHost => with_method(BUSY_METHOD),
         Mode::Kubernetes => with_method(kubernetes::METHOD),
         Mode::ControlPlane => {
@@ -39,7 +43,7 @@ pub fn of(report: &Report) -> String {
         Mode::OneMember | Mode::ThreeMembers => loads(report) + &starts(report),
     };
     let note = if report.note.is_empty() { String::new() } else { format!("**Note:** {}\n\n", report.note) };
-    format!("{note}Measured: {}. {tables}{}", report.measured, floor(report))
+    format!("{note}Measured: {}. {tables}{}{}", report.measured, floor(report), baseline(report))
 }
 
 /// Says what the figures of a table are. `length` describes a round.
@@ -75,6 +79,24 @@ fn comparison(report: &Report, pointer: &str) -> String {
         "\n| | Decklog | etcd | Decklog vs. etcd |\n| --- | --- | --- | --- |\n",
         &rows.collect::<String>(),
     )
+}
+
+/// Exact ratios, because two builds often differ by only a few percent.
+fn baseline(report: &Report) -> String {
+    let mut rows = String::new();
+    for case in report.cases.iter().filter(|case| !case.baseline.is_empty()) {
+        for (measure, pointer) in MEASURES.into_iter().filter(|(_, pointer)| case.has(pointer)) {
+            let name = if pointer == ONCE { case.name.clone() } else { format!("{}, {measure}", case.name) };
+            let measured = Unit::of(case, pointer).with_range(report::spread(&case.baseline, pointer));
+            let pairs =
+                [(&case.baseline, &case.etcd), (&case.decklog, &case.etcd), (&case.decklog, &case.baseline)];
+            let ratios = pairs.map(|(one, other)| report::ratios(one, other, pointer).text(ratio_text));
+            rows += &format!("| {name} | {measured} | {} |\n", ratios.join(" | "));
+        }
+    }
+    let head = "\n## Compared with the baseline\n\nRatios compare costs, so lower is better. The cost for throughput is time per operation.\n\n\
+                | | baseline | baseline / etcd | Decklog / etcd | Decklog / baseline |\n| --- | --- | --- | --- | --- |\n";
+    headed(head, &rows)
 }
 
 /// The CPU of the cases that the floor has carried, too.

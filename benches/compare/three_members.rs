@@ -11,7 +11,7 @@ use crate::figures::figure;
 use crate::load::Load;
 use crate::options::Options;
 use crate::report::Case;
-use crate::servers::{Cluster, Kind, Machine, Member, Programs, round_order};
+use crate::servers::{Cluster, Kind, Machine, Member, Programs};
 
 /// Flags of both servers. kubeadm sets this snapshot count, too. With etcd's default of 100 000, a new member would
 /// receive the log instead of a snapshot.
@@ -53,13 +53,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// # Errors
 /// A server or the load tool fails.
-pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>, String> {
+pub async fn measure(programs: &Programs, options: &Options, cases: &mut Vec<Case>) -> Result<(), String> {
     let wanted: Vec<_> = CASES.iter().filter(|(name, _, _)| options.wants(name)).collect();
-    let mut cases: Vec<Case> = wanted.iter().map(|(name, args, _)| Case::new(name, args)).collect();
+    *cases = wanted.iter().map(|(name, args, _)| Case::new(name, args)).collect();
     for round in 0..options.rounds {
         for (case, (name, args, to)) in cases.iter_mut().zip(&wanted) {
             eprintln!("round {} of {}: {name}", round + 1, options.rounds);
-            for kind in round_order(round) {
+            for kind in programs.round_order(round) {
                 let cluster = Cluster::start(programs.of(kind), 3, FLAGS).await?;
                 let endpoints = targets(&cluster, *to).await?;
                 let load = Load::on(&cluster, &programs.decklog, args, &endpoints).seconds(options.seconds);
@@ -67,19 +67,15 @@ pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>
             }
         }
     }
-    let mut once = [
-        Case::once(FAILOVER, "ms"),
-        Case::once(SILENCE, "ms"),
-        Case::once(&format!("new member catch-up time, {} keys", figure(options.keys as f64)), "ms"),
-    ];
+    let joining = format!("new member catch-up time, {} keys", figure(options.keys as f64));
     // There are two parts, so that each kind is first in one of them.
     for part in 0..2 {
         let of_part = |all: usize| (all + 1 - part) / 2;
-        for kind in round_order(part) {
-            for case in once.iter_mut().filter(|case| options.wants(&case.name)) {
-                eprintln!("part {} of 2, {kind:?}: {}", part + 1, case.name);
+        for kind in programs.round_order(part) {
+            for name in [FAILOVER, SILENCE, &joining].into_iter().filter(|name| options.wants(name)) {
+                eprintln!("part {} of 2, {kind:?}: {name}", part + 1);
                 let program = programs.of(kind);
-                let times = match case.name.as_str() {
+                let times = match name {
                     FAILOVER => failover(program, "KILL", of_part(options.kills)).await?,
                     SILENCE => failover(program, "STOP", of_part(options.kills)).await?,
                     _ => match join(program, options.keys, of_part(options.rounds)).await {
@@ -92,14 +88,12 @@ pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>
                     },
                 };
                 for took in times {
-                    case.add(kind, milliseconds(took));
+                    Case::named(cases, name, "ms").add(kind, milliseconds(took));
                 }
             }
         }
     }
-    cases.extend(once.into_iter().filter(|case| options.wants(&case.name)));
-    cases.extend(crate::idle::measure(programs, options).await?);
-    Ok(cases)
+    crate::idle::measure(programs, options, cases).await
 }
 
 async fn targets(cluster: &Cluster, to: To) -> Result<Vec<String>, String> {

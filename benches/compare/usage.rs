@@ -10,7 +10,7 @@ const TICKS_PER_SECOND: f64 = 100.0;
 const IDLE_SAMPLE: Duration = Duration::from_millis(500);
 /// The share of one CPU below which a process is idle, in two samples in a row.
 const IDLE_SHARE: f64 = 0.05;
-const IDLE_LIMIT: Duration = Duration::from_secs(120);
+const IDLE_LIMIT: Duration = Duration::from_secs(600);
 
 fn read(path: &str) -> Result<String, String> {
     std::fs::read_to_string(path).map_err(|error| format!("{path}: {error}"))
@@ -68,8 +68,9 @@ pub fn steal_since((steal, all): (f64, f64)) -> Result<f64, String> {
     Ok((steal_now - steal) / (all_now - all))
 }
 
-/// The bytes that the process has written to the disk.
-pub fn written_bytes(pid: u32) -> Result<u64, String> {
+/// The page cache that the process has dirtied, in whole folios. It shows whether the process writes, but only
+/// `device` shows how much.
+pub fn dirtied_bytes(pid: u32) -> Result<u64, String> {
     let text = read(&format!("/proc/{pid}/io"))?;
     let bytes = text.lines().find_map(|line| line.strip_prefix("write_bytes: ")?.parse().ok());
     bytes.ok_or_else(|| format!("/proc/{pid}/io has no write_bytes"))
@@ -83,18 +84,6 @@ pub fn cpu_seconds(pid: u32) -> Result<f64, String> {
     let times = fields.split_whitespace().skip(11).take(2).map(str::parse::<f64>);
     let ticks = times.sum::<Result<f64, _>>().map_err(|error| error.to_string())?;
     Ok(ticks / TICKS_PER_SECOND)
-}
-
-/// The CPU time of the living threads, to the nanosecond. `cpu_seconds` is too coarse for an idle process.
-pub fn exact_cpu_seconds(pid: u32) -> Result<f64, String> {
-    let describe = |error: std::io::Error| format!("the threads of process {pid}: {error}");
-    let mut seconds = 0.0;
-    for thread in std::fs::read_dir(format!("/proc/{pid}/task")).map_err(describe)? {
-        let text = read(&format!("{}/schedstat", thread.map_err(describe)?.path().display()))?;
-        let nanoseconds = text.split_whitespace().next().and_then(|time| time.parse::<f64>().ok());
-        seconds += nanoseconds.ok_or("schedstat has no time")? / 1e9;
-    }
-    Ok(seconds)
 }
 
 /// The resident memory and its peak.
@@ -143,7 +132,10 @@ pub fn drop_cached(path: &Path) -> std::io::Result<()> {
 pub async fn wait_until_idle(pid: u32) -> Result<(), String> {
     let began = std::time::Instant::now();
     let mut idle_samples = 0;
-    while idle_samples < 2 && began.elapsed() < IDLE_LIMIT {
+    while idle_samples < 2 {
+        if began.elapsed() > IDLE_LIMIT {
+            return Err(format!("the server is still busy after {IDLE_LIMIT:?} without clients"));
+        }
         let before = cpu_seconds(pid)?;
         tokio::time::sleep(IDLE_SAMPLE).await;
         let share = (cpu_seconds(pid)? - before) / IDLE_SAMPLE.as_secs_f64();

@@ -1,16 +1,14 @@
-//! The processes of the control plane, with their certificates. They listen only on loopback.
+//! The processes of the control plane. They listen only on loopback.
 
-use std::error::Error;
 use std::fs::File;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use serde_json::json;
-use tempfile::TempDir;
 
 use super::COMPACTION_INTERVAL;
 use super::api::{Api, TOKEN};
+use crate::certificates::Certificates;
 use crate::launch::Process;
 use crate::ports::free_port;
 use crate::servers;
@@ -21,38 +19,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// stretch the creation of the first pods.
 const COMPONENT_FLAGS: [&str; 4] =
     ["--leader-elect=false", "--secure-port=0", "--kube-api-qps=200", "--kube-api-burst=400"];
-
-/// A folder with a CA, and with one certificate that all servers and clients use.
-pub struct Certificates(TempDir);
-
-impl Certificates {
-    pub fn create() -> Result<Self, Box<dyn Error>> {
-        let this = Self(tempfile::tempdir()?);
-        let (mut authority, authority_key) = (CertificateParams::default(), KeyPair::generate()?);
-        authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        authority.distinguished_name.push(DnType::CommonName, "authority");
-        std::fs::write(this.file("ca.crt"), authority.self_signed(&authority_key)?.pem())?;
-        let (issuer, key) = (Issuer::new(authority, authority_key), KeyPair::generate()?);
-        let certificate = CertificateParams::new(["127.0.0.1".to_owned()])?.signed_by(&key, &issuer)?;
-        std::fs::write(this.file("tls.crt"), certificate.pem())?;
-        std::fs::write(this.file("tls.key"), key.serialize_pem())?;
-        Ok(this)
-    }
-
-    fn file(&self, name: &str) -> String {
-        self.0.path().join(name).display().to_string()
-    }
-
-    /// The flags of the store.
-    pub fn server_flags(&self) -> [String; 4] {
-        [
-            format!("{}{}", servers::CERT_FILE, self.file("tls.crt")),
-            format!("--key-file={}", self.file("tls.key")),
-            format!("--trusted-ca-file={}", self.file("ca.crt")),
-            "--client-cert-auth".to_owned(),
-        ]
-    }
-}
 
 /// A process that ends when this is dropped.
 struct Component {
