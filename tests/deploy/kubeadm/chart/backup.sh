@@ -57,7 +57,15 @@ manual Restore 1
 check 3 "the loss of all volumes"
 has_value store-0 colour green
 
-run "$(for block in 2 3; do "$root/tests/manual/block.sh" helm.md Restore "$block"; done)" "revision=$revision" timeline=1
+verify=$("$root/tests/manual/block.sh" helm.md Restore 2)
+delete=$("$root/tests/manual/block.sh" helm.md Restore 3)
+# Fails if the deletion step reaches kubectl.
+deletes_nothing="kubectl() { exit 1; }; $delete; true"
+run "$deletes_nothing" size=3 replicas=3 || fail "the PVCs are deleted without a verification"
+run "$verify; $deletes_nothing" size=3 verified_size=3 "revision=$revision" timeline=99 ||
+  fail "the PVCs are deleted after a failed verification"
+run "$verify; $delete || exit; $deletes_nothing" "revision=$revision" timeline=1 ||
+  fail "a verification does not allow exactly one deletion"
 wait_for 300 all_wait
 forgive_since "$moment"
 manual Restore 4 "revision=$revision" timeline=1
