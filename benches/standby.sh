@@ -111,7 +111,7 @@ measure_cost() {
 
 build=plain missed=
 [[ $binary != */optimized/* ]] || build=shipped
-machine="$(nproc) x $(sed -n '/^model name/{s/.*: //p;q}' /proc/cpuinfo); load average before it $(cut -d ' ' -f 1 /proc/loadavg)"
+machine="$(nproc) x $(sed -n '/^model name/{s/.*: //p;q}' /proc/cpuinfo); initial load average $(cut -d ' ' -f 1 /proc/loadavg)"
 touch lag.rows cost.rows
 connect_sites
 for kind in $VOTERS; do
@@ -145,7 +145,7 @@ $(<lag.rows)
 
 The load lasts $COST_SECONDS s, so the table shows only the beginning of a fault. A *full* standby has had no disk space since before that data was written. A *frozen* one got SIGSTOP while it received a snapshot.
 
-CPU and disk are sums over the voters. Snapshots count from their start, and Decklog sends one to every new member. The standby's data is in memory, so that its flushes do not delay theirs, but it and the link share their cores.
+CPU and disk are sums over the voters. Disk writes come from \`write_bytes\`, which can overstate them. Snapshots count from their start, and Decklog sends one to every new member. The standby's data is in memory, so that its fsyncs do not delay theirs, but it and the link share their cores.
 
 | voters | standby | CPU per put (µs) | put p50 (ms) | p99 (ms) | max (ms) | leader's peak RSS (MiB) | sum of peak RSS (MiB) | disk used (MiB) | disk written (MiB) | sent to the standby (MiB) | snapshots |
 | --- | --- | --- | --- | --- | --- | --- | --- | --- | --- | --- | --- |

@@ -60,7 +60,7 @@ enum Command {
         #[command(flatten)]
         filter: changes::ChangeFilter,
     },
-    /// Request a new full backup, so that later writes do not depend on earlier objects.
+    /// Request a new full backup, making later restore points independent of earlier objects.
     #[command(after_help = examples(&["decklog backup request-base s3://backups/prod"]))]
     RequestBase(Source),
 }

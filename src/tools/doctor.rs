@@ -38,8 +38,8 @@ use report::{Level, Report};
     "decklog doctor --endpoints db-0:2379",
     "decklog doctor --strict -w json",
 ]))]
-#[command(mut_arg("endpoints", |flag| flag.help("Comma-separated endpoints. All members that they list are also checked")))]
-#[command(mut_arg("command_timeout", |flag| flag.help("Does not apply to samples, which have a fixed 7s timeout")))]
+#[command(mut_arg("endpoints", |flag| flag.help("Comma-separated endpoints. All other cluster members are also checked")))]
+#[command(mut_arg("command_timeout", |flag| flag.help("Does not apply to polling members (fixed 7s timeout)")))]
 struct Arguments {
     /// Also exit with 1 on warnings or skipped checks.
     #[arg(long)]
@@ -55,7 +55,7 @@ struct Arguments {
     /// through a tunnel.
     #[arg(long)]
     cluster: bool,
-    /// Interval between the two samples.
+    /// Each member is polled twice, this far apart.
     #[arg(long, value_name = "TIME", value_parser = parse_command_time, default_value = "5s")]
     interval: Duration,
     #[command(flatten)]

@@ -65,7 +65,7 @@ pub(super) struct RestoreCommand {
     /// Restore to this time: 2026-12-25T14:30:00Z, "2026-12-25 14:30" (local time), or "10m ago".
     #[arg(long, value_parser = times::parse)]
     time: Option<i64>,
-    /// Use the exact restore point that was printed when another member was restored.
+    /// Use the exact restore point printed by an earlier restore or dry run.
     #[arg(long)]
     point: Option<RestorePoint>,
     /// Increase the revision by at least this additional amount. Use it if clients have seen revisions that are not
