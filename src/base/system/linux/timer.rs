@@ -17,7 +17,10 @@ pub struct SystemTimer(AsyncFd<OwnedFd>);
 
 impl SystemTimer {
     /// Returns `None` if the system provides none, for example because of a seccomp filter.
-    #[expect(deprecated, reason = "its unsafe replacement requires a stable descriptor, which `OwnedFd` guarantees")]
+    #[expect(
+        deprecated,
+        reason = "its unsafe replacement requires a stable descriptor, which `OwnedFd` guarantees"
+    )]
     pub fn new() -> Option<Self> {
         let timer =
             timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK).ok()?;

@@ -38,6 +38,10 @@ impl AppendOrder {
     /// Takes the next append of the stream, and adds those that raft should get now to `ready`. `committed` is this
     /// member's commit index.
     pub fn push(&mut self, append: EtcdMessage, committed: u64, ready: &mut Vec<EtcdMessage>) {
+        // An update of the commit index may arrive after the entries that follow it.
+        if append.entries.is_empty() && append.index <= self.released_through && !self.is_holding() {
+            return ready.push(append);
+        }
         if self.held.front().is_some_and(|first| first.index != last_index(&append)) {
             self.release(ready);
         }
@@ -99,7 +103,7 @@ mod tests {
     #[test]
     fn ordered_and_repeated_appends_pass_at_once() {
         let mut order = AppendOrder::new(0);
-        for append in [(1, 9), (9, 9), (9, 12), (1, 8), (8, 10)] {
+        for append in [(1, 9), (9, 9), (9, 12), (9, 9), (12, 13), (1, 8), (8, 10)] {
             assert_eq!(released(&mut order, &[append]), [append]);
         }
     }
