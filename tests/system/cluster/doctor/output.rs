@@ -132,10 +132,7 @@ async fn the_certificates_of_the_host_are_suggested_and_never_used_unasked() {
                 let has_connected = followed.code == Some(0)
                     || text.contains("three voters")
                     || text.contains("on a snapshot");
-                assert!(
-                    has_connected && !text.contains("etcd certificates on this host"),
-                    "{words}: {followed:?}"
-                );
+                assert!(has_connected && !text.contains("etcd certificates"), "{words}: {followed:?}");
             }
             fs::remove_dir_all(root.join(path)).expect("the folder is removed");
         }
