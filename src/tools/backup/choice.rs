@@ -271,7 +271,7 @@ fn in_succession_at<'a>(
 fn advice(backup: &OpenBackup, timeline: &Timeline, last: Option<Moment>) -> String {
     let point =
         last.map(|last| backup.summary.point(timeline.number, &last).bumped(backup.summary.blind_bump()));
-    let flag = point.map(|point| format!("; select it with --point {point}")).unwrap_or_default();
+    let flag = point.map(|point| format!("; use --point {point} to select it")).unwrap_or_default();
     format!("{}{flag}; --rescue skips missing objects", last_point(last.as_ref()))
 }
 

@@ -146,7 +146,7 @@ fn diagnosis(examination: &Examination) -> Option<(&'static str, String, String)
     else {
         let look = match &server.du_by_snapshot {
             [save, open] if server.is_etcd() => {
-                format!("`{save}` and `{open}`, then delete the snapshot file, which contains all your data")
+                format!("`{save}` and `{open}`, then remove the snapshot file, which contains all your data")
             }
             _ => "`decklog du` as root".to_owned(),
         };

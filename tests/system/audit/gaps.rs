@@ -183,7 +183,7 @@ fn wrong_settings_are_refused_in_one_line() {
         ("--enable-log-rotation --log-rotation-config-json={maxsize:1}", "it must be JSON such as"),
         (
             r#"--enable-log-rotation --log-rotation-config-json={"maxage":"7"}"#,
-            "maxage must be a whole number",
+            "maxage must be a non-negative whole number",
         ),
         ("--enable-distributed-tracing --distributed-tracing-sampling-rate=1000001", "at most 1000000"),
         ("--enable-distributed-tracing --distributed-tracing-address=localhost", "a host and a port"),

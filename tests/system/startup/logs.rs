@@ -215,7 +215,7 @@ fn version_output_matches_etcd() {
 fn help_of_each_tool_describes_it() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     for (tool, description) in [
-        ("bench", "Drives a server and reports throughput, latencies, errors and the server's CPU time"),
+        ("bench", "Benchmark a server and report throughput, latency, errors and server CPU time"),
         ("health", "Check the health of each endpoint. Exits with 0 if all are healthy, or 1 otherwise"),
         ("inspect", "Show a data directory's IDs, WAL, store, tables and checksums without modifying it"),
     ] {

@@ -32,8 +32,9 @@ impl Clock {
 /// Puts the revisions 2 to 6. The clock is an hour ahead for revision 3. Returns the times after 3 and after 5.
 pub(super) async fn write_through_a_jump(backup: &Backup, mut launch: Launch) -> Option<[String; 2]> {
     let clock = Clock::of(&mut launch)?;
+    let is_released = launch.program != crate::support::server::decklog_program();
     let mut server = Server::launch(launch).await;
-    assert!(server.wait_for_log("wrote a full backup").await);
+    assert!(server.wait_for_log(if is_released { "wrote a base" } else { "wrote a full backup" }).await);
     put(&server, "key", "2").await;
     clock.set_error(HOUR);
     put(&server, "key", "3").await;

@@ -100,7 +100,7 @@ async fn the_point_in_a_refusal_works() {
     let newest = bases.map(|base| base.expect("a base").path()).max().expect("a base");
     fs::write(newest.join("000000"), "").expect("the part is written");
     let refused = backup.restore(&["--revision=2"]).await;
-    let point = refused.fails_with(&["is damaged"]).between("select it with --point ", " ");
+    let point = refused.fails_with(&["is damaged"]).between("use --point ", " ");
     assert_eq!(backup.restored_state(&["--point", point]).await.texts(), ["k=1"]);
 }
 
