@@ -116,6 +116,8 @@ impl Loop {
         if self.lacks_space() && !frees_space() {
             self.node.refuse_for_space(&proposal);
         } else if !self.intake.is_behind() {
+            // Raft drops a membership change from etcd unless it knows that the previous one is applied.
+            self.node.applied(self.progress.applied().index);
             self.node.receive(proposal)?;
         } else if self.may_defer() && self.intake.deferred_bytes < memory::part(16, MAX_DEFERRED_BYTES) {
             self.intake.deferred_bytes += bytes_of(&proposal);

@@ -147,6 +147,28 @@ async fn queued_proposals_are_bounded_by_their_bytes() {
     }
 }
 
+/// Prevents this bug: until the next tick, raft took an applied change for a pending one, and dropped the next.
+#[test]
+fn a_change_from_etcd_can_directly_follow_an_applied_one() {
+    let (mut consensus, _parts) = loop_of(1);
+    consensus.node.campaign_if_alone().expect("campaigned");
+    consensus.step_until_idle().expect("it leads");
+    apply_all(&mut consensus);
+    let change = |kind| Kind::MemberChange(MemberChange { kind: Some(kind), ..MemberChange::default() });
+    consensus.node.propose_change(proposal_of(change(Change::Mixed("3.5.0".to_owned()))));
+    consensus.step_until_idle().expect("stepped");
+    consensus.progress.set_applied(consensus.progress.status().committed);
+
+    let peer_ur_ls = vec!["http://learner:2380".to_owned()];
+    let learner = pb::Member { id: 8, is_learner: true, peer_ur_ls, ..pb::Member::default() };
+    let entry = crate::state::command::etcd::entry_of(change(Change::Add(learner)).into(), 1);
+    let mut proposal = forwarded_proposal();
+    proposal.entries[0].data = entry.expect("etcd has such entries");
+    consensus.take_messages(vec![proposal]).expect("handled");
+    consensus.step_until_idle().expect("stepped");
+    assert!(consensus.node.members().contains(MemberId(8)));
+}
+
 fn apply_all(consensus: &mut Loop) {
     consensus.progress.set_applied(consensus.progress.status().committed);
     consensus.step_until_idle().expect("stepped");
