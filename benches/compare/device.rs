@@ -7,9 +7,10 @@ use std::time::Duration;
 /// The unit of the kernel's statistics, whatever the sector size of the device.
 const SECTOR_BYTES: u64 = 512;
 const WRITTEN_SECTORS_FIELD: usize = 6;
-const QUIET_TIME: Duration = Duration::from_secs(1);
-const MAX_QUIET_BYTES: u64 = 64 << 10;
-const QUIET_ATTEMPTS: usize = 3;
+const QUIET_TIME: Duration = Duration::from_secs(3);
+const MAX_QUIET_BYTES: u64 = 192 << 10;
+/// A brief burst of writes between two rounds must not end a long run.
+const QUIET_ATTEMPTS: usize = 40;
 const ADVICE: &str = "put $TMPDIR on a dedicated volume; see benches/results/README.md#disk-writes";
 
 /// The bytes that the device has received so far, after all pending writes.
@@ -26,10 +27,10 @@ pub fn written_bytes() -> Result<u64, String> {
     Ok(sectors.parse::<u64>().map_err(|error| format!("{path}: {error}"))? * SECTOR_BYTES)
 }
 
-/// Checks that nothing else writes to the device. Call it while no server runs.
+/// Waits until nothing else writes to the device. Call it while no server runs.
 ///
 /// # Errors
-/// The device is busy, or its writes cannot be counted.
+/// The device stays busy, or its writes cannot be counted.
 pub async fn check_quiet() -> Result<(), String> {
     for _ in 0..QUIET_ATTEMPTS {
         let before = written_bytes()?;

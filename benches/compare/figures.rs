@@ -46,11 +46,16 @@ impl Unit {
 
 /// How Decklog's median differs from etcd's.
 pub fn difference(case: &Case, pointer: &str) -> String {
+    describe(consistent_ratio(case, pointer), pointer)
+}
+
+/// Decklog's median cost divided by etcd's, or 1 if the paired samples disagree about which server is ahead.
+pub fn consistent_ratio(case: &Case, pointer: &str) -> f64 {
     let ratio = case.ratios(pointer).median;
     let pairs = paired_ratios(&case.decklog, &case.etcd, pointer);
     let wins = pairs.iter().filter(|pair| (**pair < 1.0) == (ratio < 1.0)).count();
     let is_consistent = wins as f64 >= MIN_WINS * pairs.len() as f64;
-    describe(if is_consistent { ratio } else { 1.0 }, pointer)
+    if is_consistent { ratio } else { 1.0 }
 }
 
 /// Puts a ratio of costs into words.

@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 
 use crate::load::Load;
 use crate::options::Options;
+use crate::overwrites::wait_for_last_write;
 use crate::report::Case;
 use crate::servers::{AUTO_TLS, Kind, PEER_AUTO_TLS, Programs};
 use crate::store::QUOTA;
@@ -142,7 +143,10 @@ pub async fn measure(programs: &Programs, options: &Options, cases: &mut Vec<Cas
                     false => programs.start(kind, 1, &[QUOTA]).await?,
                 };
                 let load = Load::new(&cluster, &programs.decklog, args);
-                let result = if counts_writes { run_counting_writes(load)? } else { load.run()? };
+                let result = match counts_writes {
+                    true => run_counting_writes(load, cluster.first()?.running()?).await?,
+                    false => load.run()?,
+                };
                 rates.extend(result["steady"]["operations_per_second"].as_f64().map(|rate| (kind, rate)));
                 for (name, unit, pointer, factor) in &found {
                     if kind == Kind::Floor && *pointer != STEADY_CPU {
@@ -167,10 +171,13 @@ pub async fn measure(programs: &Programs, options: &Options, cases: &mut Vec<Cas
     Ok(())
 }
 
-/// Returns the output of the load tool, with the bytes that the device has received meanwhile.
-fn run_counting_writes(load: Load) -> Result<Value, String> {
+/// Returns the output of the load tool, with the bytes that the device has received for the load. They exclude
+/// the files that a new server allocates, and include the store's last batch.
+async fn run_counting_writes(load: Load, pid: u32) -> Result<Value, String> {
+    wait_for_last_write(pid).await?;
     let before = device::written_bytes()?;
     let mut result = load.run()?;
+    wait_for_last_write(pid).await?;
     result["written_bytes"] = json!(device::written_bytes()? - before);
     Ok(result)
 }

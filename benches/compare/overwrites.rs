@@ -92,7 +92,7 @@ async fn run(program: &str, options: &Options, is_physical: bool) -> Result<[f64
 
 /// Waits until the server has stopped writing. Idle cores do not prove that: Decklog frees space after it has answered a
 /// compaction, and may take little CPU for it.
-async fn wait_for_last_write(pid: u32) -> Result<(), String> {
+pub async fn wait_for_last_write(pid: u32) -> Result<(), String> {
     let began = Instant::now();
     while began.elapsed() < WRITING_LIMIT {
         let before = usage::dirtied_bytes(pid)?;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::figures::{Unit, difference};
+use crate::figures::{Unit, consistent_ratio, difference};
 use crate::report::Mode::{
     BusyHost, ControlPlane, Floods, Kubernetes, LowRate, OneMember, Overwrites, Store, ThreeMembers,
 };
@@ -34,6 +34,12 @@ const ROWS: &[Row] = &[
     ("a million keys: restart time", Store, "restart time", ONCE),
     ("CPU usage at 70 writes/s", LowRate, "one member, 70 writes/s, CPU", ONCE),
     ("scattered overwrites: disk writes", Overwrites, "scattered overwrites, default compaction, disk", ONCE),
+    (
+        "scattered overwrites with `--physical`: disk writes",
+        Overwrites,
+        "scattered overwrites, physical compaction, disk",
+        ONCE,
+    ),
     ("real Kubernetes control plane: mean storage latency", ControlPlane, "mean storage latency", ONCE),
     ("synthetic load of 5000 nodes: CPU usage", Kubernetes, "5000 nodes, CPU", ONCE),
     ("busy host: p99 put latency during a snapshot", BusyHost, "snapshot, p99", ONCE),
@@ -42,7 +48,8 @@ const ROWS: &[Row] = &[
 /// The default length of a throughput round. The README warns of shorter ones.
 pub const THROUGHPUT_SECONDS: f64 = 20.0;
 
-/// The table for the README. Its last row is the highest ratio of all reports.
+/// The table for the README. Its last row is the highest consistent ratio of all reports, so that a noisy result
+/// cannot hide a real loss.
 ///
 /// # Errors
 /// A row has no result.
@@ -57,9 +64,9 @@ pub fn headlines(reports: &[Report]) -> Result<String, String> {
     let cases = reports.iter().flat_map(|report| report.cases.iter().map(move |case| (report, case)));
     let measured = cases
         .flat_map(|(report, case)| {
-            MEASURES.map(|measure| (case.ratios(measure.1).median, report, case, measure))
+            MEASURES.map(|measure| (consistent_ratio(case, measure.1), report, case, measure))
         })
-        .filter(|(ratio, ..)| ratio.is_finite());
+        .filter(|(_, _, case, (_, pointer))| case.has(pointer));
     if let Some((_, report, case, (measure, pointer))) =
         measured.max_by(|left, right| left.0.total_cmp(&right.0))
     {

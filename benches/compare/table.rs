@@ -10,6 +10,8 @@ const STORE_METHOD: &str = "100 clients load the store by writing each key once.
 const BUSY_METHOD: &str = "100,000 keys with 500-byte values are written twice. Two busy loops then run on each core, while \
                            clients send 500 puts per second. The table shows each operation's duration and the latency of those puts, \
                            measured from their scheduled start. Snapshots and logins are sampled ten times per round.";
+const TLS_METHOD: &str = "In the TLS rows, etcd serves gRPC and HTTP on one port, as it does by default. This uses more CPU \
+                          than with `--listen-client-http-urls`.";
 const LIMITS_METHOD: &str = "- Latency is measured from each put's scheduled start, so a stall counts against every put that it delays.
 - Puts \"during\" an activity are compared with the same load alone, run immediately afterwards for the same duration.
 - The disk probe writes and fsyncs a 4 KiB page every 5 ms on the same disk.
@@ -36,7 +38,7 @@ pub fn of(report: &Report) -> String {
             with_method(&format!("Each rate is measured for {} s. {}", report.seconds, low_rate::METHOD))
         }
         Mode::BusyHost => with_method(BUSY_METHOD),
-        Mode::Kubernetes => with_method(kubernetes::METHOD),
+        Mode::Kubernetes => with_method(&format!("{}\n\n{TLS_METHOD}", kubernetes::METHOD)),
         Mode::ControlPlane => {
             format!("{}.\n{}", rounds(report, ""), control_plane::table(report, &comparison(report, ONCE)))
         }
@@ -57,6 +59,9 @@ fn rounds(report: &Report, length: &str) -> String {
 fn loads(report: &Report) -> String {
     let length = format!(" of {} s", report.seconds);
     let mut text = format!("{}. See [the method](README.md#method).\n", rounds(report, &length));
+    if report.mode == Mode::OneMember {
+        text += &format!("\n{TLS_METHOD}\n");
+    }
     for (heading, pointer) in SECTIONS {
         text += &headed(&format!("\n## {heading}\n"), &comparison(report, pointer));
     }

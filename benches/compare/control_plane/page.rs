@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::StoreUsage;
 use crate::figures::figure;
-use crate::report::{Report, spread};
+use crate::report::{ONCE, Report, number, spread};
 
 pub const NEEDED_MEMORY: &str = "minimum memory limit";
 /// This case describes the load, and has no ratio.
@@ -59,8 +59,11 @@ pub fn table(report: &Report, ratios: &str) -> String {
     };
     let ([etcd_puts, our_puts], [etcd_busy, our_busy]) = (both("/real/keys put", 1.0), both("/busy", 100.0));
     let [etcd_half, our_half] = [&memory.etcd, &memory.decklog].map(|rounds| {
+        // The table shows the median limit, which may differ from that of the first round.
+        let median = spread(rounds, ONCE).median;
+        let place = rounds.iter().position(|round| (number(round, ONCE) - median).abs() < 1.0).unwrap_or(0);
         // The body of a failed response would repeat its status.
-        of_first(rounds, "with_half").split(": {").next().unwrap_or_default().to_owned()
+        of_first(&rounds[place..], "with_half").split(": {").next().unwrap_or_default().to_owned()
     });
     let mut text = format!(
         "\n{METHOD}\n\nThe cluster has {}. It wrote {our_puts} keys per second to Decklog and {etcd_puts} to etcd. \
