@@ -11,6 +11,8 @@ set -euo pipefail
 . "$(dirname "$0")/../tests/support/members.sh"
 # shellcheck source=tests/support/second_site.sh
 . "$root/tests/support/second_site.sh"
+# shellcheck source=benches/large_store/device.sh
+. "$root/benches/large_store/device.sh"
 binary=$(realpath --canonicalize-existing "${1:?usage: benches/standby.sh BINARY [CASE...]}") cases=${*:2}
 : "${cases:=lag none healthy full frozen}" "${VOTERS:=etcd Decklog}" "${RATE:=1000}" "${LAG_SECONDS:=30}" "${COST_SECONDS:=12}"
 # More entries than etcd's --snapshot-count, so that an empty standby needs a snapshot.
@@ -24,11 +26,12 @@ enter_namespaces "$@"
 use_work_directory
 cd "$work"
 [[ $(stat --file-system --format %T .) != tmpfs ]] || die "\$TMPDIR is in memory: choose a directory on a disk"
+# Without a block device, fail before the first case.
+[[ $cases == lag ]] || device_written_bytes >/dev/null
 clean_up() { unmount_disk; }
 
 holds() { awk "BEGIN { exit !($1) }"; }
 peak_mib() { awk '/VmHWM/ { print int($2 / 1024) }' "/proc/${pids[$1]}/status"; }
-written_bytes() { for name in "${voters[@]}"; do cat "/proc/${pids[$name]}/io"; done | awk '/^write_bytes/ { sum += $2 } END { printf "%.0f", sum }'; }
 # A file may vanish during the count.
 directory_mib() { { du --summarize --total --block-size=1M "$@" 2>/dev/null || true; } | awk 'END { print $1 }'; }
 row() { printf '| %s ' "$@"; echo '|'; }
@@ -90,14 +93,16 @@ measure_lag() {
 }
 
 measure_cost() {
-  local name written sent figures revision snapshots
-  written=$(written_bytes) sent=$(link_bytes) revision=$(status_field "$leader" Revision)
+  local name written written_after sent figures revision snapshots
+  written=$(device_written_bytes)
+  sent=$(link_bytes) revision=$(status_field "$leader" Revision)
   # This resets the peak RSS.
   for name in "${voters[@]}"; do echo 5 >"/proc/${pids[$name]}/clear_refs"; done
   load "$COST_SECONDS"
+  written_after=$(device_written_bytes)
   mapfile -t figures < <(jq '(.server_cpu_us_per_operation | round), (.latency_us | .p50, .p99, .max | . / 100 | round / 10)' load.json)
   figures+=("$(peak_mib "$leader")" $(($(peak_mib one) + $(peak_mib two) + $(peak_mib three))))
-  figures+=("$(directory_mib "${voters[@]}")" $((($(written_bytes) - written) >> 20)) $((($(link_bytes) - sent) >> 20)))
+  figures+=("$(directory_mib "${voters[@]}")" $(((written_after - written) >> 20)) $((($(link_bytes) - sent) >> 20)))
   snapshots=$(snapshots_begun)
   case $case in
     healthy) patience=5 await_standby ;;
@@ -145,7 +150,7 @@ $(<lag.rows)
 
 The load lasts $COST_SECONDS s, so the table shows only the beginning of a fault. A *full* standby has had no disk space since before that data was written. A *frozen* one got SIGSTOP while it received a snapshot.
 
-CPU and disk are sums over the voters. Disk writes come from \`write_bytes\`, which can overstate them. Snapshots count from their start, and Decklog sends one to every new member. The standby's data is in memory, so that its fsyncs do not delay theirs, but it and the link share their cores.
+CPU and disk are sums over the voters. Disk writes are [counted at the block device](README.md#disk-writes). Snapshots count from their start, and Decklog sends one to every new member. The standby's data is in memory, so that its fsyncs do not delay theirs, but it and the link share their cores.
 
 | voters | standby | CPU per put (µs) | put p50 (ms) | p99 (ms) | max (ms) | leader's peak RSS (MiB) | sum of peak RSS (MiB) | disk used (MiB) | disk written (MiB) | sent to the standby (MiB) | snapshots |
 | --- | --- | --- | --- | --- | --- | --- | --- | --- | --- | --- | --- |
