@@ -95,6 +95,26 @@ async fn steered_run_follows_standard_input() {
 }
 
 #[tokio::test]
+async fn a_hanging_server_is_reported() {
+    let server = Server::start(decklog_program(), &[]).await;
+    let mut running = CapturedProcess::spawn(&mut bench(&server, &["put", "--clients", "2", "--steered"]));
+    until("the warm-up has begun", async || server.metric(PUTS) >= 20.0).await;
+    server.signal("STOP");
+    running.write("\n");
+    let output = running.end(LIMIT).expect("the tool ends in time");
+    server.signal("CONT");
+    assert!(output.stdout_text().contains("a client got no response"), "{output:?}");
+}
+
+/// At this rate, a client's second put is due long after the run.
+#[tokio::test]
+async fn clients_that_wait_for_their_turn_keep_their_results() {
+    let server = Server::start(decklog_program(), &[]).await;
+    let result = run(&server, &["put", "--clients", "500", "--rate", "5", "--total", "3", "--warm-up", "0"]);
+    assert!(result["operations"].as_u64() >= Some(3), "{result}");
+}
+
+#[tokio::test]
 async fn kubernetes_load_runs_without_errors() {
     let server = Server::start(decklog_program(), &[]).await;
     let (url, pid) = (server.launch.client_url(), server.process.id().to_string());

@@ -107,7 +107,8 @@ fn resident_bytes_of(pid: u32) -> Option<u64> {
     Some(kib.parse::<u64>().ok()? << 10)
 }
 
-/// Bytes that the processes have written to the disk. `None` if there are none, or if one cannot be read.
+/// Bytes of page cache that the processes have dirtied. The kernel counts whole folios, so the device may receive less.
+/// `None` if there are none, or if one cannot be read.
 pub fn written_bytes(pids: &[u32]) -> Option<u64> {
     if pids.is_empty() { None } else { pids.iter().map(|pid| written_bytes_of(*pid)).sum() }
 }

@@ -106,6 +106,15 @@ impl LoadRun {
         tokio::time::sleep_until(due.into()).await;
         Instant::now()
     }
+
+    /// Like `due`, but returns `None` when the run ends first.
+    pub(super) async fn due_while_running(&self) -> Option<Instant> {
+        tokio::select! {
+            biased;
+            due = self.due() => self.is_running().then_some(due),
+            () = self.stopped() => None,
+        }
+    }
 }
 
 /// # Errors
@@ -202,9 +211,11 @@ async fn measure(
     shared.stopped.send_replace(true);
     bar.finish_and_clear();
     let deadline = tokio::time::Instant::now() + STOP_TIMEOUT;
-    // A client that still waits for an answer then is aborted, and its tally is lost.
     while let Ok(Some(ended)) = tokio::time::timeout_at(deadline, tasks.join_next()).await {
         tally.add(&ended?);
+    }
+    for _ in 0..tasks.len() {
+        tally.failed(&Status::deadline_exceeded("a client got no response, so its results are missing"));
     }
     let used = |before: Option<UsageCounters>, after: Option<UsageCounters>| Some(after?.since(&before?));
     Ok(LoadReport {
@@ -245,7 +256,7 @@ async fn unary(shared: Arc<LoadRun>, mut client: Client, mut requests: RequestGe
     let mut tally = Tally::default();
     while shared.is_running() {
         let (path, message) = requests.next();
-        let due = shared.due().await;
+        let Some(due) = shared.due_while_running().await else { break };
         match client.call_and_discard(path, message).await {
             Ok(()) => shared.count(&mut tally, due.elapsed()),
             Err(status) => tally.failed(&status),
@@ -274,8 +285,7 @@ async fn renew(shared: &LoadRun, mut client: Client, tally: &mut Tally) -> Resul
     sender.try_send(message.clone()).map_err(|_full| ended())?;
     let mut answers = client.stream(cases::KEEP_ALIVE, ReceiverStream::new(receiver)).await?;
     answers.message().await?.ok_or_else(ended)?;
-    while shared.is_running() {
-        let due = shared.due().await;
+    while let Some(due) = shared.due_while_running().await {
         if sender.send(message.clone()).await.is_err() {
             return Err(ended());
         }

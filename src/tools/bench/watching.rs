@@ -180,8 +180,7 @@ pub async fn time_events(
             return tally;
         }
     };
-    while shared.is_running() {
-        let due = shared.due().await;
+    while let Some(due) = shared.due_while_running().await {
         if let Err(status) = client.unary(cases::PUT, requests.put(key)).await {
             tally.failed(&status);
             continue;

@@ -174,7 +174,9 @@ impl Phase {
             let (cpu, switches) = (used.cpu.as_secs_f64(), used.context_switches);
             text += &format!("\n  server: {cpu:.2} s of CPU, {switches} context switches");
         }
-        for (bytes, what) in [(self.resident_bytes, "resident"), (self.written_bytes, "written")] {
+        for (bytes, what) in
+            [(self.resident_bytes, "resident"), (self.written_bytes, "written to the page cache")]
+        {
             if let Some(bytes) = bytes {
                 text += &format!(", {:.1} MB {what}", bytes as f64 / 1e6);
             }
