@@ -161,7 +161,12 @@ impl Error {
         match self {
             Self::Store(Full { .. }) | Self::Log(Full { .. }) => "; free disk space and start again",
             Self::Store(Io { .. } | Damaged { .. }) | Self::Log(Io { .. }) | Self::Keyspace(_) => CHECK_DISK,
-            Self::DataDir(datadir::Error::Io { source, .. }) if is_of_disk(source) => CHECK_DISK,
+            Self::DataDir(datadir::Error::Io { source, .. })
+            | Self::Tls(net::tls::Error::File(net::tls::files::Error::Io { source, .. }))
+                if is_of_disk(source) =>
+            {
+                CHECK_DISK
+            }
             Self::DataDir(datadir::Error::Damaged { .. }) => {
                 "; in a cluster, replace the member. For a single member, salvage the data with decklog \
                  rescue DIR FILE; to restore a snapshot instead, see docs/restore.md"
