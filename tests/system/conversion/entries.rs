@@ -99,6 +99,30 @@ async fn empty_range_of_a_user_is_left_to_etcd() {
     convert("import", &launch);
 }
 
+/// Early patch versions of etcd do not check nested transactions, and later ones reject an anonymous client.
+#[tokio::test]
+async fn empty_range_of_an_anonymous_client_is_imported() {
+    let Some(mut etcd) = Etcd::or_skip("empty_range_of_an_anonymous_client_is_imported") else { return };
+    let server = Server::launch(etcd.launch(&[])).await;
+    ctl_all(&etcd, &server.launch, ROOT);
+    let earlier = server.stop().await;
+    let server = Server::launch(copy_of(&earlier)).await;
+    let mut inner = nested_put(pb::PutRequest { key: "written".into(), ..Default::default() }, 1);
+    let empty = pb::DeleteRangeRequest { key: "c".into(), range_end: "b".into(), prev_kv: false };
+    inner.success.push(pb::RequestOp { request: Some(Operation::RequestDeleteRange(empty)) });
+    let success = vec![pb::RequestOp { request: Some(Operation::RequestTxn(inner)) }];
+    let txn = pb::TxnRequest { success, ..Default::default() };
+    let is_acknowledged = KvClient::new(server.channel.clone()).txn(txn).await.is_ok();
+    etcd.login = vec!["--user=root:root"];
+    etcd.ctl(&server.launch, "put later 1");
+    let launch = server.kill();
+    use_database_of(&earlier, &launch);
+
+    convert(&format!("import --etcd-version={}", etcd.version()), &launch);
+    let contents = etcd.contents_after_start(&as_decklog(&launch, &[])).await;
+    assert_eq!(contents.contains(&"written".to_owned()), is_acknowledged);
+}
+
 #[tokio::test]
 async fn lagging_member_gets_a_revocation_with_old_token() {
     let Some(mut etcd) = Etcd::or_skip("lagging_member_gets_a_revocation_with_old_token") else { return };
