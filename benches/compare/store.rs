@@ -33,6 +33,17 @@ const READERS: [&str; 9] =
     ["range-many", "--clients", "10", "--connections", "10", "--total", "10", "--warm-up", "0"];
 const READING_SECONDS: f64 = 300.0;
 
+/// Readers start further lists until ten are complete. Only memory is measured, so those need not finish.
+fn list_all_keys(cluster: &Cluster, programs: &Programs, keys: &[&str]) -> Result<(), String> {
+    let load = Load::new(cluster, &programs.decklog, &[&READERS, keys].concat());
+    let result = load.seconds(READING_SECONDS).allowing_errors().run()?;
+    let mut errors = result["errors"].as_object().into_iter().flatten();
+    if result["operations"] == 0 || errors.any(|(error, _)| !error.contains("a client got no response")) {
+        return Err(format!("listing all keys failed: {result}"));
+    }
+    Ok(())
+}
+
 /// # Errors
 /// A server or the load tool fails.
 pub async fn measure(programs: &Programs, options: &Options, cases: &mut Vec<Case>) -> Result<(), String> {
@@ -45,9 +56,7 @@ pub async fn measure(programs: &Programs, options: &Options, cases: &mut Vec<Cas
             let keys = ["--keys", &last];
             let found = measure_full(&mut cluster, &programs.decklog, &keys).await?;
             usage::reset_peak_memory(cluster.first()?.running()?)?;
-            Load::new(&cluster, &programs.decklog, &[&READERS, &keys[..]].concat())
-                .seconds(READING_SECONDS)
-                .run()?;
+            list_all_keys(&cluster, programs, &keys)?;
             let (_, highest) = usage::memory_mib(cluster.first()?.running()?)?;
             let page = |args: &[&str]| {
                 let args = [&PAGES, &keys[..], args].concat();

@@ -191,7 +191,7 @@ fn limits(values: &mut Values) -> Result<LimitConfig, Error> {
     };
     if quota_bytes.is_some_and(|bytes| bytes > LARGE_QUOTA_BYTES) {
         let setting = values.setting("quota-backend-bytes");
-        values.warnings.push(format!("{setting} is above 40 GiB, the largest tested quota"));
+        values.warnings.push(format!("{setting} is above 40 GiB, the largest recommended quota"));
     }
     let request = positive(values, "max-request-bytes")?;
     if request > LARGE_REQUEST_BYTES {

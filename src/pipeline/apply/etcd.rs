@@ -118,7 +118,7 @@ impl Applier {
         if let Kind::Txn(txn) = kind
             && self.checks_permissions()
             && auth::has_empty_range(txn)
-            // etcd rejects an anonymous request before it looks at any range.
+            // The result of an anonymous request never depends on etcd's permission tree.
             && !identity.user.is_empty()
             && self.tables.auth.now().check_admin(identity).is_err()
             && check(oldest).is_ok()

@@ -120,7 +120,10 @@ async fn count_events(
                 window.add_permits(count);
                 responses = (responses + 1) % RESPONSES_PER_PAUSE;
                 if let (Some(rate), 0) = (read_rate, responses) {
-                    tokio::time::sleep(Duration::from_secs(RESPONSES_PER_PAUSE.into()) / rate).await;
+                    let pause = Duration::from_secs(RESPONSES_PER_PAUSE.into()) / rate;
+                    if tokio::time::timeout(pause, &mut stopped).await.is_ok() {
+                        return tally;
+                    }
                 }
             }
             Ok(None) => return tally,
