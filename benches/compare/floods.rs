@@ -63,6 +63,9 @@ impl Flood {
     /// The server may refuse a flood. But after a missing command or a wrong flag, it would seem to withstand one.
     fn check_started(&mut self, log: &Path) -> Result<(), String> {
         let log = std::fs::read_to_string(log).map_err(|error| format!("{}: {error}", log.display()))?;
+        if let Some(line) = log.lines().last() {
+            eprintln!("    the flooding client's last message: {line}");
+        }
         for child in &mut self.0 {
             let code = child.try_wait().map_err(|error| error.to_string())?.and_then(|status| status.code());
             // The shell exits with these codes if it cannot run a command.

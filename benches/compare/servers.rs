@@ -166,11 +166,18 @@ pub fn absolute(program: String) -> Result<String, String> {
 /// # Errors
 /// The program does not run, or tells no version.
 pub fn etcd_version(program: &str) -> Result<String, String> {
+    version(program, "etcd Version: ")
+}
+
+/// The text after `label` in the output of `--version`.
+pub fn version(program: &str, label: &str) -> Result<String, String> {
     let output = std::process::Command::new(program).arg("--version").output();
     let output = output.map_err(|error| format!("{program}: {error}"))?;
     let text = String::from_utf8_lossy(&output.stdout);
-    let version = text.lines().find_map(|line| line.strip_prefix("etcd Version: "));
-    version.map(str::to_owned).ok_or_else(|| format!("{program} --version names no version of etcd"))
+    let version = text.lines().find_map(|line| line.strip_prefix(label));
+    version
+        .map(str::to_owned)
+        .ok_or_else(|| format!("{program} --version prints no line that starts with {label:?}"))
 }
 
 impl Member {

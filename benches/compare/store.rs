@@ -2,6 +2,9 @@
 
 use std::time::{Duration, Instant};
 
+use decklog::wire::etcdserverpb::RangeRequest;
+use decklog::wire::etcdserverpb::kv_client::KvClient;
+use futures_util::future::try_join_all;
 use serde_json::json;
 
 use crate::client;
@@ -28,20 +31,23 @@ const CASES: [(&str, &str); 9] = [
 ];
 /// Reads random pages in sequence.
 const PAGES: [&str; 7] = ["range-many", "--limit", "500", "--clients", "1", "--connections", "1"];
-/// Ten readers, each with its own connection.
-const READERS: [&str; 9] =
-    ["range-many", "--clients", "10", "--connections", "10", "--total", "10", "--warm-up", "0"];
-const READING_SECONDS: f64 = 300.0;
+const READERS: usize = 10;
+const READING_LIMIT: Duration = Duration::from_secs(300);
 
-/// Readers start further lists until ten are complete. Only memory is measured, so those need not finish.
-fn list_all_keys(cluster: &Cluster, programs: &Programs, keys: &[&str]) -> Result<(), String> {
-    let load = Load::new(cluster, &programs.decklog, &[&READERS, keys].concat());
-    let result = load.seconds(READING_SECONDS).allowing_errors().run()?;
-    let mut errors = result["errors"].as_object().into_iter().flatten();
-    if result["operations"] == 0 || errors.any(|(error, _)| !error.contains("a client got no response")) {
-        return Err(format!("listing all keys failed: {result}"));
-    }
-    Ok(())
+/// Each reader lists the whole store once, over its own connection.
+async fn list_all_keys(member: &Member, keys: u64) -> Result<(), String> {
+    let list = async |_reader| {
+        let mut kv =
+            KvClient::new(client::channel(&member.endpoint())?).max_decoding_message_size(usize::MAX);
+        let request = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
+        let response = kv.range(request).await.map_err(|status| format!("listing all keys: {status}"))?;
+        match response.get_ref().kvs.len() as u64 {
+            listed if listed == keys => Ok(()),
+            listed => Err(format!("a list returned {listed} of {keys} keys")),
+        }
+    };
+    let lists = tokio::time::timeout(READING_LIMIT, try_join_all((0..READERS).map(list))).await;
+    lists.map_err(|error| format!("listing all keys: {error}"))?.map(drop)
 }
 
 /// # Errors
@@ -55,9 +61,8 @@ pub async fn measure(programs: &Programs, options: &Options, cases: &mut Vec<Cas
             let last = options.keys.to_string();
             let keys = ["--keys", &last];
             let found = measure_full(&mut cluster, &programs.decklog, &keys).await?;
-            usage::reset_peak_memory(cluster.first()?.running()?)?;
-            list_all_keys(&cluster, programs, &keys)?;
-            let (_, highest) = usage::memory_mib(cluster.first()?.running()?)?;
+            let pid = cluster.first()?.running()?;
+            usage::wait_until_idle(pid).await?;
             let page = |args: &[&str]| {
                 let args = [&PAGES, &keys[..], args].concat();
                 let load = Load::new(&cluster, &programs.decklog, &args).seconds(options.seconds);
@@ -65,6 +70,10 @@ pub async fn measure(programs: &Programs, options: &Options, cases: &mut Vec<Cas
             };
             // Each key has its own revision, so the number of keys is a revision near the end of the load.
             let pages = [page(&[])?, page(&["--revision", &last])?];
+            // The lists come last, so that their garbage collection does not count as CPU for pages.
+            usage::reset_peak_memory(pid)?;
+            list_all_keys(cluster.first()?, options.keys).await?;
+            let (_, highest) = usage::memory_mib(pid)?;
             let found = found.into_iter().chain([highest]).chain(pages);
             for (case, found) in cases.iter_mut().zip(found) {
                 case.add(kind, json!({"once": found}));

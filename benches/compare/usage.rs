@@ -26,8 +26,9 @@ pub fn environment(program: &str) -> Result<String, String> {
     let load = read("/proc/loadavg")?;
     // deploy/optimize.sh has this folder.
     let build = if program.contains("/optimized/") { "shipped build" } else { "plain build" };
+    let version = crate::servers::version(program, "Git SHA: decklog ")?;
     Ok(format!(
-        "{}, {build}, {} x {}; initial load average {}",
+        "{}, {build} of {version}, {} x {}; initial load average {}",
         String::from_utf8_lossy(&day).trim(),
         models.len(),
         models.first().unwrap_or(&"?"),

@@ -51,6 +51,12 @@ member_is_ready() { ctl "$1" get probe --command-timeout 1s --dial-timeout 200ms
 has_logged() { [[ $(grep --count "$2" "$1.log") -ge ${3:-1} ]]; }
 await_log() { await "$1" has_logged "$@"; } # await_log MEMBER TEXT [TIMES]
 
+# `decklog bench` exits with 0 even if some requests fail.
+checked_load() { # checked_load ARGUMENTS...
+  local errors
+  errors=$("$decklog" bench "$@" --json | jq --compact-output .errors)
+  [[ $errors == '{}' ]] || die "requests failed: $errors"
+}
 kube() { # kube PROFILE RESULT FLAGS...: later flags replace earlier ones
   "$decklog" bench kube --allow-foreign-keys --json --profile "${PROFILE:-$1}" "${@:3}" "${kube_flags[@]}" >"$2"
 }

@@ -8,7 +8,7 @@ device_written_bytes >/dev/null
 keys=$((${BYTES_MB:-2000} * 100))
 io() { awk -v name="$1:" '$1 == name { print $2 }' "/proc/${pids[bytes]}/io"; }
 times() { awk -v bytes="$1" -v values="$2" 'BEGIN { printf "%.2f", bytes / values / 10000 }'; } # times BYTES VALUES
-load() { "$decklog" bench "$@" --endpoint "${client_url[bytes]}" --keys "$keys" --value-size 10000 --warm-up 0 --seconds 3600 >/dev/null; }
+load() { checked_load "$@" --endpoint "${client_url[bytes]}" --keys "$keys" --value-size 10000 --warm-up 0 --seconds 3600; }
 compact() { ctl bytes compaction --physical "$(status bytes Revision)" >/dev/null; }
 overwrite() { load put --total $((keys / 50)) --rate 1500 --seed "$1"; } # overwrite SEED
 

@@ -4,7 +4,7 @@
 # SPACE_MEMORY_MIB is the memory of the member, which decides the size of its caches.
 io() { awk -v name="$1:" '$1 == name { print $2 }' "/proc/${pids[space]}/io"; }
 cpu_seconds() { awk -v ticks="$(getconf CLK_TCK)" '{ print ($14 + $15) / ticks }' "/proc/${pids[space]}/stat"; }
-load() { "$decklog" bench "$@" --endpoint "${client_url[space]}" --keys "$keys" --value-size "$size" --warm-up 0 --seconds 3600 >/dev/null; }
+load() { checked_load "$@" --endpoint "${client_url[space]}" --keys "$keys" --value-size "$size" --warm-up 0 --seconds 3600; }
 compact() { ctl space compaction --physical "$(status space Revision)" >/dev/null; }
 # The cleaner may remove a file meanwhile.
 disk_bytes() { { du -s --block-size=1 "$1" 2>/dev/null || true; } | cut -f1; }
