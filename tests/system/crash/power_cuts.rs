@@ -32,14 +32,7 @@ const RECOVERY_CUT_INTERVAL: u64 = 20;
 const REPORT_INTERVAL: usize = 500;
 /// The test stops after this number of failed checks.
 const MAX_FAILURES: usize = 5;
-const RUNS: [RecordedRun; 5] = [
-    RecordedRun::Killed { records: 400 },
-    RecordedRun::Stopped { load: Load::Mixed, bytes: 3 << 20 },
-    RecordedRun::Stopped { load: Load::HugeValues, bytes: 130 << 20 },
-    RecordedRun::Stopped { load: Load::MediumValues, bytes: 256 << 20 },
-    // More records than a start has. It resumes a compaction and may create a log segment (some 50 records).
-    RecordedRun::Killed { records: 300 },
-];
+const MIN_OVERWRITES: usize = 8;
 pub const KEPT_CHANGES: [KeptChanges; 6] = [
     KeptChanges::None,
     KeptChanges::All,
@@ -217,6 +210,29 @@ async fn check_cuts_in_recovery(recording: &Recording, library: &Path, cut_files
     count
 }
 
+/// Records a workload in which sled reuses space in its file. How soon that happens depends on the timing of store
+/// batches, so a recording with too few overwrites is repeated with more data.
+async fn record_with_overwrites(parent: &Path, library: &Path, seed: u64) -> Recording {
+    let folder = parent.join("recording");
+    for bytes in [256 << 20, 512 << 20] {
+        let runs = [
+            RecordedRun::Killed { records: 400 },
+            RecordedRun::Stopped { load: Load::Mixed, bytes: 3 << 20 },
+            RecordedRun::Stopped { load: Load::HugeValues, bytes: 130 << 20 },
+            RecordedRun::Stopped { load: Load::MediumValues, bytes },
+            // More records than a start has. It resumes a compaction and may create a log segment (some 50 records).
+            RecordedRun::Killed { records: 300 },
+        ];
+        fs::create_dir(&folder).expect("the directory can be created");
+        let recording = record(&folder, library, seed, &runs).await;
+        if recording.engine_overwrites() >= MIN_OVERWRITES {
+            return recording;
+        }
+        fs::remove_dir_all(&folder).expect("the files can be removed");
+    }
+    panic!("this test needs at least {MIN_OVERWRITES} overwrites");
+}
+
 /// Checks the writes of the store's engine. Returns whether the file system supports the synchronous files that it uses.
 fn check_engine_writes(recording: &Recording, folder: &Path) -> bool {
     // tests/platforms/portable.sh shows what cuts do to a program that has no such files.
@@ -228,7 +244,6 @@ fn check_engine_writes(recording: &Recording, folder: &Path) -> bool {
         skip("power_cuts_lose_no_acknowledged_write", "the file system has no synchronous files (chattr +S)");
         return false;
     }
-    recording.check_engine();
     recording.check_synchronous();
     true
 }
@@ -244,7 +259,7 @@ async fn power_cuts_lose_no_acknowledged_write() {
         return;
     };
     let began = Instant::now();
-    let recording = Arc::new(record(folder.path(), &library, seed, &RUNS).await);
+    let recording = Arc::new(record_with_overwrites(folder.path(), &library, seed).await);
     println!("recorded in {:?}: {}", began.elapsed(), recording.workload.summary());
     let synchronous = check_engine_writes(&recording, folder.path());
     let all = all_cuts(&recording, &mut random);

@@ -13,7 +13,6 @@ use crate::crash::trace::{self, Action, FileId, Record};
 use crate::crash::workload::{RunningWorkload, Workload};
 
 const WRITERS: usize = 3;
-const MIN_OVERWRITES: usize = 8;
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 const RUN_DEADLINE: Duration = Duration::from_secs(180);
 
@@ -169,18 +168,20 @@ impl Recording {
         format!("{phase}{more}")
     }
 
-    /// Checks that the store's engine reused space in its file. Such a write could lose both old and new data in a cut.
-    pub fn check_engine(&self) {
-        let (mut model, mut names, mut overwrites, mut concurrent) =
-            (self.before.clone(), HashMap::new(), 0, 0);
+    /// How often the store's engine reused space in its file. Such a write could lose both old and new data in a cut.
+    pub fn engine_overwrites(&self) -> usize {
+        let (mut model, mut names) = (self.before.clone(), HashMap::new());
+        let (mut written, mut overwrites, mut concurrent) = (0, 0, 0);
         for record in &self.records {
             match &record.action {
                 Action::Create { path, file } => {
                     names.insert(*file, path);
                 }
-                Action::Write { file, .. } => {
-                    let is_engine = names.get(file).is_some_and(|path| path.ends_with("db"));
-                    if let Some(overwrite) = model.overwrites(&record.action).filter(|_| is_engine) {
+                Action::Write { file, bytes, .. }
+                    if names.get(file).is_some_and(|path| path.ends_with("db")) =>
+                {
+                    written += bytes.len();
+                    if let Some(overwrite) = model.overwrites(&record.action) {
                         // The engine has several writing threads, so a pending write can concern other bytes. It is
                         // only counted here. The starts after the cuts show whether data is lost.
                         concurrent += u64::from(overwrite.has_pending_writes);
@@ -192,9 +193,10 @@ impl Recording {
             model.apply(&record.action);
         }
         println!(
-            "the engine overwrote durable bytes {overwrites} times, {concurrent} of them during another write"
+            "the engine wrote {written} bytes and overwrote durable bytes {overwrites} times, \
+             {concurrent} of them during another write"
         );
-        assert!(overwrites >= MIN_OVERWRITES, "too few overwrites for this test: {overwrites}");
+        overwrites
     }
 
     /// Checks that the writes and renames of the store's engine were durable when they returned. Its files and
