@@ -17,8 +17,10 @@ flags=(-Ctarget-feature=+crt-static)
   "-Clink-arg=$here/static.c" "-Clink-arg=-DCHECKSUM=$(cksum <"$here/static.c" | cut -d' ' -f1)"
   "-Clink-arg=-Wl,--wrap=dlsym,--undefined=__nss_configure_lookup,--undefined=getrandom"
 )
+# For a benchmark, Cargo also reports the server binary. If both are up to date, their order varies.
 program=$(cargo rustc --locked --manifest-path "$here/../Cargo.toml" --message-format json-render-diagnostics "$@" -- "${flags[@]}" |
-  sed -n 's/.*"executable":"\([^"]*\)".*/\1/p' | tail -n 1)
+  awk '/"executable":"/ && (!found || !/"kind":\["bin"\]/) { found = $0 } END { print found }' |
+  sed -n 's/.*"executable":"\([^"]*\)".*/\1/p')
 headers=$(readelf --program-headers --dynamic "$program")
 [[ ! $headers =~ INTERP|NEEDED ]] || die "$program still needs shared libraries"
 echo "$program"
