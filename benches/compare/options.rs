@@ -117,6 +117,9 @@ impl Options {
         if options.write && (options.only.is_some() || options.baseline.is_some()) {
             return Err("--write cannot be combined with --only or --baseline".to_owned());
         }
+        if options.write && options.mode == Mode::Store && options.keys != Self::default().keys {
+            return Err("--store --write publishes results for a million keys: omit --keys".to_owned());
+        }
         if options.baseline.is_some()
             && (options.other.is_some() || matches!(options.mode, Mode::Floods | Mode::Limits))
         {
