@@ -96,8 +96,9 @@ impl World {
             self.lead(host);
         }
         let Some(seat) = seat.filter(|_| self.random.random_ratio(1, 5)) else { return };
-        let Some(leader) = self.leader_of(host) else { return self.campaign(host) };
+        // Like `server::save_members`, this does not require a leader.
         self.data(host).remembered = self.data(host).seats.clone();
+        let Some(leader) = self.leader_of(host) else { return self.campaign(host) };
         let name = self.name_of(host);
         if seat.name != Some(name) {
             self.propose(leader, LoggedCommand::Announce(id, name));
