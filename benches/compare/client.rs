@@ -132,16 +132,9 @@ pub async fn revision(channel: &Channel) -> Option<i64> {
     Some(answer.into_inner().header?.revision)
 }
 
-/// Like `revision`, but retries, because a read can be slow after a burst of writes.
+/// Like `revision`, but a missing answer is an error.
 pub async fn known_revision(channel: &Channel) -> Result<i64, String> {
-    let began = Instant::now();
-    while began.elapsed() < LIMIT {
-        if let Some(revision) = revision(channel).await {
-            return Ok(revision);
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-    Err(format!("a server did not respond within {LIMIT:?}"))
+    revision(channel).await.ok_or_else(|| "a server does not answer".to_owned())
 }
 
 /// Waits until a starting member answers a linearizable read.

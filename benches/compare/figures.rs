@@ -52,9 +52,7 @@ pub fn difference(case: &Case, pointer: &str) -> String {
 /// Decklog's median cost divided by etcd's, or 1 if the paired samples disagree about which server is ahead.
 pub fn consistent_ratio(case: &Case, pointer: &str) -> f64 {
     let ratio = case.ratios(pointer).median;
-    let mut pairs = paired_ratios(&case.decklog, &case.etcd, pointer);
-    // As in a sign test, a tie counts for neither server.
-    pairs.retain(|pair| *pair != 1.0);
+    let pairs = paired_ratios(&case.decklog, &case.etcd, pointer);
     let wins = pairs.iter().filter(|pair| (**pair < 1.0) == (ratio < 1.0)).count();
     let is_consistent = wins as f64 >= MIN_WINS * pairs.len() as f64;
     if is_consistent { ratio } else { 1.0 }
