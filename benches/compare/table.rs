@@ -4,8 +4,9 @@ use crate::figures::{Unit, difference, figure};
 use crate::report::{self, CPU, Case, MEASURES, Mode, ONCE, P50, P99, RATE, Report, Spread, ratio_text};
 use crate::{control_plane, floods, kubernetes, low_rate, overwrites};
 
-const STORE_METHOD: &str = "100 clients load the store by writing each key once. Resident memory includes etcd's mapped \
-                            database file, but not Decklog's page cache. A restart lasts until the first linearizable read. \
+const STORE_METHOD: &str = "100 clients load the store by writing each key once: by default, a million 24-byte \
+                            keys with 256-byte values. Resident memory includes etcd's mapped database file, but not \
+                            Decklog's page cache. A restart lasts until the first linearizable read. \
                             Each of the ten listing clients has its own connection.";
 const BUSY_METHOD: &str = "100,000 keys with 500-byte values are written twice. Two busy loops then run on each core, while \
                            clients send 500 puts per second. The table shows each operation's duration and the latency of those puts, \

@@ -55,7 +55,7 @@ volume:
   size: 8Gi
   storageClass: "" # defaults to the cluster's default StorageClass
 
-# Each member stays within its memory limit. 1Gi is enough for 1.5 million keys.
+# Each member stays within its memory limit. 1Gi is enough for a million keys.
 resources:
   requests: {cpu: 100m, memory: 256Mi}
   limits: {memory: 1Gi}
