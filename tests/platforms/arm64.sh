@@ -16,7 +16,9 @@ if [[ ${1:-} != inside ]]; then
   use_cross_rust arm64
   tests/support/fetch.sh basics arm64
   export {CC_aarch64_unknown_linux_gnu,CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER}=aarch64-linux-gnu-gcc
-  program=$(deploy/static.sh --target aarch64-unknown-linux-gnu --bin decklog)
+  # Debian's static glibc for arm64 can address only 4096 entries of the global offset table. Unoptimized code needs more,
+  # because each instance of catch_unwind adds two.
+  program=$(deploy/static.sh --target aarch64-unknown-linux-gnu --bin decklog --config profile.dev.package.decklog.opt-level=1)
   use_work_directory
   ln -s "$binary" "$work/amd64"
   printf '#!%s\nexec %q -0 "$0" %q "$@"\n' "$BASH" "$(command -v qemu-aarch64)" "$program" | install /dev/stdin "$work/arm64"
