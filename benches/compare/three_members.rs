@@ -11,7 +11,7 @@ use crate::figures::figure;
 use crate::load::Load;
 use crate::options::Options;
 use crate::report::Case;
-use crate::servers::{Cluster, Kind, Machine, Member, Programs};
+use crate::servers::{Cluster, Machine, Member, Programs};
 
 /// Flags of both servers. kubeadm sets this snapshot count, too. With etcd's default of 100 000, a new member would
 /// receive the log instead of a snapshot.
@@ -50,6 +50,7 @@ const SILENCE: &str = "failover time, leader unresponsive";
 /// The time limit for one join.
 const LIMIT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// # Errors
 /// A server or the load tool fails.
@@ -78,14 +79,7 @@ pub async fn measure(programs: &Programs, options: &Options, cases: &mut Vec<Cas
                 let times = match name {
                     FAILOVER => failover(program, "KILL", of_part(options.kills)).await?,
                     SILENCE => failover(program, "STOP", of_part(options.kills)).await?,
-                    _ => match join(program, options.keys, of_part(options.rounds)).await {
-                        // etcd's new member sometimes does not catch up. A failure of Decklog must end the run.
-                        Err(error) if kind == Kind::Etcd => {
-                            eprintln!("    etcd gets a second attempt: {error}");
-                            join(program, options.keys, of_part(options.rounds)).await?
-                        }
-                        times => times?,
-                    },
+                    _ => join(program, options.keys, of_part(options.rounds)).await?,
                 };
                 for took in times {
                     Case::named(cases, name, "ms").add(kind, milliseconds(took));
@@ -144,10 +138,24 @@ async fn join(program: &str, keys: u64, times: usize) -> Result<Vec<Duration>, S
     client::fill(&leader, keys).await?;
     let mut results = Vec::new();
     for _ in 0..times {
-        let (took, _new_member) = join_once((&cluster, &leader), keys, Machine::Shared).await?;
+        let (took, _new_member) = tokio::select! {
+            joined = join_once((&cluster, &leader), keys, Machine::Shared) => joined?,
+            error = keep_writing(&leader) => return Err(error),
+        };
         results.push(took);
     }
     Ok(results)
+}
+
+/// etcd 3.7.1 does not advance its applied index when it installs a snapshot. Until the next entry arrives, a new member
+/// rejects its own startup proposal with "too many requests", so it may never serve in an idle cluster.
+async fn keep_writing(leader: &Channel) -> String {
+    loop {
+        tokio::time::sleep(WRITE_INTERVAL).await;
+        if let Err(status) = client::put(leader.clone(), "joining").await {
+            return format!("a put failed while a member was joining: {status}");
+        }
+    }
 }
 
 pub async fn leader_of(cluster: &Cluster) -> Result<Channel, String> {
