@@ -236,6 +236,7 @@ impl Session {
 
     async fn post(&self, message: Bytes) -> Result<(), Status> {
         let answer = self.client.call(Method::POST, "/raft", message).await.map_err(broken)?;
+        check_still_etcd(answer.headers())?;
         // Only the answer to a dial counts as news of a removal. Here, etcd gives the same status for a wrong address.
         if answer.status() == StatusCode::NO_CONTENT {
             Ok(())
@@ -254,10 +255,7 @@ impl Session {
         loop {
             let answer = timeout(SILENCE_LIMIT, self.client.open(Method::GET, &path, Body::empty())).await;
             let answer = answer.map_err(|elapsed| broken(elapsed.into()))?.map_err(broken)?;
-            // The program may be replaced between two attempts. Decklog would answer "not found" for ever.
-            if answer.headers().contains_key(DECKLOG_HEADER) {
-                return Err(Status::unavailable("the member runs Decklog now"));
-            }
+            check_still_etcd(answer.headers())?;
             match answer.status() {
                 StatusCode::OK => return self.read((peers, consensus), stream, answer.into_body()).await,
                 StatusCode::GONE => return Err(Status::permission_denied(REMOVED)),
@@ -307,4 +305,13 @@ impl Session {
             }
         }
     }
+}
+
+/// Fails if a response comes from Decklog, which can replace etcd between two requests. The session must end then,
+/// because Decklog would respond to every stream request with "not found".
+fn check_still_etcd(headers: &HeaderMap) -> Result<(), Status> {
+    if headers.contains_key(DECKLOG_HEADER) {
+        return Err(Status::unavailable("the member runs Decklog now"));
+    }
+    Ok(())
 }

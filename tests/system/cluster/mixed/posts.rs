@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use ::decklog::wire::etcdserverpb as pb;
 use pb::cluster_client::ClusterClient;
 use prost::encoding::encode_varint;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
 
 use super::decklog;
@@ -129,22 +129,45 @@ async fn an_entry_of_an_unknown_kind_is_reported() {
 /// Prevents this bug: a member that became Decklog between two attempts to dial it counted as etcd for ever.
 #[tokio::test]
 async fn a_member_converted_while_dialled_is_recognized() {
+    assert_conversion_is_recognized_by("GET /raft/stream/").await;
+}
+
+/// Prevents this bug: the log attributed Decklog's response to etcd if a posted message overtook the stream requests.
+#[tokio::test]
+async fn a_member_converted_before_a_post_is_recognized() {
+    assert_conversion_is_recognized_by("POST /raft ").await;
+}
+
+/// Serves one connection to a member that is converted right after the version check. Requests run concurrently, so
+/// only those that start with `first_request` reach Decklog. The others get no response.
+async fn serve_during_conversion(
+    socket: tokio::net::TcpStream,
+    first_request: &str,
+    decklog_port: u16,
+) -> io::Result<()> {
+    let mut line = String::new();
+    let mut socket = BufReader::new(socket);
+    socket.read_line(&mut line).await?;
+    if line.starts_with(first_request) {
+        let mut decklog = tokio::net::TcpStream::connect(("127.0.0.1", decklog_port)).await?;
+        decklog.write_all(line.as_bytes()).await?;
+        return tokio::io::copy_bidirectional(&mut socket, &mut decklog).await.map(drop);
+    }
+    if line.starts_with("GET /version ") || line.starts_with("GET /raft/probing ") {
+        socket.write_all(b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n{\"etcdserver\":\"3.5.30\"}").await?;
+        socket.shutdown().await?;
+    }
+    tokio::io::copy(&mut socket, &mut tokio::io::sink()).await.map(drop)
+}
+
+async fn assert_conversion_is_recognized_by(first_request: &'static str) {
     let mut member = MixedMember::start().await;
     let converted = MixedMember::start().await;
     let front = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let url = format!("http://{}", front.local_addr().expect("an address"));
-    // The last answers of etcd. Then Decklog has the port.
     let replace = async {
-        for answer in [r#"{"etcdserver":"3.5.30"}"#, "{}"] {
-            let (mut socket, _) = front.accept().await.expect("the member connects");
-            assert!(socket.read(&mut [0; 4096]).await.expect("the request is read") > 0);
-            let answer = format!("HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n{answer}");
-            socket.write_all(answer.as_bytes()).await.expect("the answer is sent");
-        }
-        while let Ok((mut socket, _)) = front.accept().await {
-            let address = ("127.0.0.1", converted.server.launch.peer_port);
-            let mut decklog = tokio::net::TcpStream::connect(address).await.expect("Decklog listens");
-            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut socket, &mut decklog).await });
+        while let Ok((socket, _)) = front.accept().await {
+            tokio::spawn(serve_during_conversion(socket, first_request, converted.server.launch.peer_port));
         }
     };
     let learner = pb::MemberAddRequest { peer_ur_ls: vec![url], is_learner: true };
