@@ -137,16 +137,34 @@ async fn a_refused_member_names_its_certificate() {
     .await;
 }
 
-/// The steps are those of docs/tls.md. A client writes during each restart.
 #[tokio::test]
 async fn a_running_cluster_can_change_to_tls() {
+    for log in change_to_tls(Cluster::stop).await {
+        assert!(!log.contains(REFUSED), "a member refused a connection: {log}");
+    }
+}
+
+/// As in etcd, a member that has crashed may dial an old peer URL until it has replayed the update from its WAL.
+#[tokio::test]
+async fn members_may_crash_during_the_change_to_tls() {
+    for log in change_to_tls(async |cluster, member| cluster.kill(member)).await {
+        let mut refusals = log.lines().filter(|line| line.contains(REFUSED));
+        assert!(
+            refusals.all(|line| line.contains("uses plain text")),
+            "a member refused a TLS connection: {log}"
+        );
+    }
+}
+
+/// Follows the steps of docs/tls.md, and writes during each restart. Returns the logs once all members have the same data.
+async fn change_to_tls(shut_down: impl AsyncFn(&mut Cluster, usize)) -> [String; 3] {
     let (_folder, authority) = authority();
     let mut cluster = Cluster::start(3).await;
     let mut written = 0;
     let flags = certificates(&authority);
     let mut restart = async |cluster: &mut Cluster, member: usize, urls: &str| {
         let listen_flag = format!("--listen-peer-urls={urls}");
-        cluster.kill(member);
+        shut_down(cluster, member).await;
         cluster
             .add_flags(member, &flags.iter().chain([&listen_flag]).map(String::as_str).collect::<Vec<_>>());
         cluster.put_at((member + 1) % 3, format!("k{written}"), "while one is away").await;
@@ -168,9 +186,5 @@ async fn a_running_cluster_can_change_to_tls() {
         restart(&mut cluster, member, &format!("https://127.0.0.1:{port}")).await;
     }
     cluster.wait_until_equal().await;
-    assert!(
-        (0..3).all(|member| !cluster.log(member).contains(REFUSED)),
-        "a member refused a connection: {}",
-        cluster.log(0)
-    );
+    [0, 1, 2].map(|member| cluster.log(member))
 }
