@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use super::Error;
 use super::values::Values;
+use super::{Error, form};
 
 /// A backup needs a base for each such period, so shorter ones would only make bases.
 const MIN_KEEP: Duration = Duration::from_secs(1);
@@ -19,6 +19,9 @@ const REMOTE_PLACE: &str = "it looks like a remote location: use its mount path 
 #[derive(Clone, Debug)]
 pub(crate) struct BackupConfig {
     pub location: BackupLocation,
+    /// Describes shell syntax in the path of a directory, such as quotes. The path is used literally, so it probably
+    /// misses the intended volume.
+    pub shell_syntax: Option<&'static str>,
     /// How long each moment can be restored.
     pub keep: Duration,
     pub key_file: Option<PathBuf>,
@@ -111,8 +114,11 @@ pub(super) fn build(values: &Values) -> Result<Option<BackupConfig>, Error> {
         return Err(values.wrong(to, REMOTE_PLACE));
     }
     let time = humantime::parse_duration(values.text(keep).trim()).ok().filter(|time| *time >= MIN_KEEP);
+    let is_literal = ["./", "file://"].iter().any(|start| values.text(to).starts_with(start));
+    let is_checked = matches!(location, BackupLocation::Folder(_)) && !is_literal;
     Ok(Some(BackupConfig {
         location,
+        shell_syntax: form::shell_syntax(values.text(to)).filter(|_| is_checked),
         keep: time
             .ok_or_else(|| values.wrong(keep, "it must be a duration such as 36h or 7d, and at least 1s"))?,
         key_file: values.is_given(key_file).then(|| values.text(key_file).into()),

@@ -67,12 +67,16 @@ pub fn shell_syntax(value: &str) -> Option<&'static str> {
     let is_quoted = |quote| inner.len() > 1 && inner.starts_with(quote) && inner.ends_with(quote);
     if is_quoted('"') || is_quoted('\'') {
         Some("surrounding quotes")
+    } else if inner.starts_with(['"', '\'', '`']) {
+        Some("a leading quote")
     } else if inner.contains(" #") {
         Some("a comment")
-    } else if inner.contains("${") || inner.contains("$(") {
+    } else if inner.starts_with('$') || ["/$", "${", "$("].iter().any(|start| inner.contains(start)) {
         Some("an unresolved variable")
-    } else if inner == "~" || inner.starts_with("~/") {
+    } else if inner.starts_with('~') {
         Some("an unexpanded ~")
+    } else if value.starts_with(char::is_whitespace) {
+        Some("a leading space")
     } else {
         (inner != value).then_some("a trailing space or line break")
     }

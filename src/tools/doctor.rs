@@ -4,6 +4,7 @@
 //! that turn the samples into findings, with the help of `availability`, `space` and `standby`. `report` prints those.
 
 mod availability;
+mod backup_path;
 mod cluster_checks;
 mod collect;
 mod examination;

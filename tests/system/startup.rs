@@ -1,5 +1,6 @@
 //! Start and stop: refused flags, configuration files, the data directory, ids, logs, signals.
 
+mod backup_path;
 mod data_dir;
 mod drop_in;
 mod files;

@@ -1,6 +1,6 @@
 //! Connects the continuous backup to the apply thread.
 
-use std::path::absolute;
+use std::path::{Path, absolute};
 use std::sync::Arc;
 
 use super::ApplyStage;
@@ -11,7 +11,7 @@ use crate::cluster::backup_writer::{
 };
 use crate::config::{BackupConfig, BackupLocation, Config};
 use crate::server::Error;
-use crate::storage::datadir::{DataDir, Places};
+use crate::storage::datadir::{self, DataDir, PathUse, Places};
 
 /// At 30 MB of writes a second, the buffer then bridges a target that stalls for some seconds.
 const MAX_MEMORY_BYTES: usize = 256 << 20;
@@ -29,9 +29,10 @@ impl CheckedBackup {
     /// `None` without a backup. A target that cannot be reached is no error, because the server must start without it.
     ///
     /// # Errors
-    /// The key file or the settings of S3 are wrong.
+    /// The key file or the settings of S3 are wrong, or a new backup's path includes shell syntax.
     pub fn of(server: &Config) -> Result<Option<Self>, Error> {
         let Some(config) = &server.member.features.backup else { return Ok(None) };
+        check_shell_syntax(config, &server.data_dir)?;
         if let BackupLocation::Folder(folder) = &config.location
             && let (Ok(folder), Ok(data_dir)) = (absolute(folder), absolute(&server.data_dir))
             && folder.starts_with(data_dir)
@@ -71,6 +72,7 @@ impl ApplyStage {
         };
         let key = archive.key_id().unwrap_or("none");
         tracing::info!(to = %config.location, keep = ?config.keep, key, "starting the continuous backup");
+        self.metrics.internal().backup_path_has_shell_syntax.set(config.shell_syntax.is_some().into());
         let host = ServerHost {
             consensus: self.consensus.clone(),
             member: data_dir.member(),
@@ -94,4 +96,26 @@ impl ApplyStage {
         self.observer.backup = Some(BackupWriter::start(parts, unsaved)?);
         Ok(self)
     }
+}
+
+/// A value such as `"/backup"` or `$HOME/backup` is a relative path, so in a container the backup would be on the data
+/// volume. Only a first start is refused, because an existing member or backup may already depend on that path.
+fn check_shell_syntax(config: &BackupConfig, data_dir: &Path) -> Result<(), Error> {
+    let (BackupLocation::Folder(folder), Some(syntax)) = (&config.location, config.shell_syntax) else {
+        return Ok(());
+    };
+    let path = datadir::full_path(folder);
+    let escape = if folder.is_relative() { "./" } else { "file://" };
+    let remedy = format!("correct the value, or prefix it with {escape} if this directory is intended");
+    if PathUse::of(Path::new("."), data_dir) < PathUse::Remains && matches!(folder.try_exists(), Ok(false)) {
+        return Err(Error::of_start(format!(
+            "--backup-to includes {syntax}, so the backup would be written to {path}; {remedy}"
+        )));
+    }
+    tracing::error!(
+        path,
+        hint = remedy,
+        "--backup-to includes {syntax}, so the backup may not be on the intended volume"
+    );
+    Ok(())
 }

@@ -82,6 +82,7 @@ table! {
     audit_log_failing: Gauge = "decklog_audit_log_failing", "1 while the audit log cannot be written", [], ();
     backup_enabled: Gauge = "decklog_backup_enabled", "1 if continuous backup is enabled on this member", [], ();
     backup_last_save: Gauge = "decklog_backup_last_save_timestamp_seconds", "Timestamp of the latest restore point this member wrote", [], ();
+    backup_path_has_shell_syntax: Gauge = "decklog_backup_path_has_shell_syntax", "1 if --backup-to includes shell syntax, such as quotes", [], ();
     max_learners: Gauge = "decklog_max_learners", "The value of --max-learners", [], ();
     unsafe_no_fsync: Gauge = "decklog_unsafe_no_fsync", "1 with --unsafe-no-fsync", [], ();
     peer_lag: GaugeVec = "decklog_peer_lag_entries", "Committed entries a peer lags by; reported only by the leader", ["To"], ();

@@ -246,6 +246,7 @@ fn backup(server: &Server, examination: &Examination, found: &mut Vec<Finding>) 
     if server.is_etcd() || server.metric("decklog_backup_enabled")? == 0.0 {
         return Some(());
     }
+    found.extend(super::backup_path::finding(server));
     let remedy =
         "The member's logs show the cause. Check the backup target, then run `decklog backup verify`.";
     // A member that cannot reach the target does not learn that another one has saved its writes.

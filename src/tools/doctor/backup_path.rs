@@ -1,0 +1,16 @@
+//! Reports a backup directory whose path includes shell syntax. Such a backup works, but may share the data's volume.
+
+use super::examination::Server;
+use super::report::Finding;
+
+/// Earlier releases lack the metric, and get no finding.
+pub(super) fn finding(server: &Server) -> Option<Finding> {
+    (server.metric("decklog_backup_path_has_shell_syntax")? > 0.0).then(|| {
+        Finding::warning(
+            "--backup-to includes shell syntax, such as quotes, ~ or a variable. The path is used literally, so \
+             the backup may be lost together with the member's data.",
+            "The member logs the actual directory at startup. Correct --backup-to and restart the member, then \
+             run `decklog backup verify` on the intended directory.",
+        )
+    })
+}
