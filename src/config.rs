@@ -41,6 +41,7 @@ use crate::base::ids::{ClusterId, MemberId};
 pub use auth::{AuthConfig, JwtConfig, TokenConfig};
 pub(crate) use auto::{AutoConfig, DRILL, MOVED, RESUME_PREFIX};
 pub(crate) use backup::{AwsVariables, BackupConfig, BackupLocation};
+pub(crate) use build::UNPACED_COMPACTION_BATCH;
 use command_line::ParsedCommandLine;
 pub(crate) use commands::Tool;
 pub use corruption::CorruptionConfig;

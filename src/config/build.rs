@@ -17,7 +17,7 @@ const LARGE_REQUEST_BYTES: u64 = 10 << 20;
 const DEFAULT_BATCH_INTERVALS: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(1)];
 /// While etcd's two flags have their defaults, bytes limit a slice, and the pause follows the writes of clients. etcd's
 /// pauses alone would take a minute for five minutes of a large cluster.
-const UNPACED_COMPACTION_BATCH: usize = 4096;
+pub(crate) const UNPACED_COMPACTION_BATCH: usize = 4096;
 const DEFAULT_COMPACTION_BATCH: usize = 1000;
 const DEFAULT_PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
 const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);

@@ -331,7 +331,7 @@ impl Persist {
             let busy = self.is_compacting() || self.has_slices();
             let full_disk_pause = self.progress.disk_full().then_some(FULL_DISK_PAUSE);
             let slice_pause = if self.has_slices() {
-                options.compaction_pause.max(self.slice_pause)
+                self.pace(options).compaction_pause.max(self.slice_pause)
             } else {
                 READERS_PAUSE
             };

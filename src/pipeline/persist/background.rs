@@ -3,16 +3,31 @@
 use std::time::{Duration, Instant};
 
 use super::{Error, FULL_DISK_PAUSE, MIN_COMPACTION_PAUSE, Mailbox, Persist, PersistOptions};
+use crate::config::UNPACED_COMPACTION_BATCH;
 use crate::state::mvcc;
 use crate::storage;
 
 impl Persist {
     /// Whether there is work that frees space, and that no reader blocks.
     pub(super) fn has_slices(&self) -> bool {
-        self.is_removing()
-            || self.is_cleaning
-            || !self.defragmenting.is_empty()
-            || !self.next_defragmenting.is_empty()
+        self.is_removing() || self.is_cleaning || self.is_defragment_requested()
+    }
+
+    fn is_defragment_requested(&self) -> bool {
+        !self.defragmenting.is_empty() || !self.next_defragmenting.is_empty()
+    }
+
+    /// The options for the next slice. As in etcd, the operator's compaction pace must not slow a defragmentation. That
+    /// waits for a sweep, so pacing is automatic until it has finished.
+    pub(super) fn pace(&self, options: &PersistOptions) -> PersistOptions {
+        if !self.is_defragment_requested() {
+            return *options;
+        }
+        PersistOptions {
+            compaction_batch: UNPACED_COMPACTION_BATCH,
+            compaction_pause: Duration::ZERO,
+            ..*options
+        }
     }
 
     /// Whether a compaction runs that no reader blocks.
@@ -29,7 +44,7 @@ impl Persist {
     ) -> Result<(), Error> {
         let end = Instant::now() + turn;
         self.run_background_slice(mailbox, options)?;
-        while options.compaction_pause.is_zero() && self.is_removing() && Instant::now() < end {
+        while self.pace(options).compaction_pause.is_zero() && self.is_removing() && Instant::now() < end {
             mailbox.pause(MIN_COMPACTION_PAUSE);
             self.run_background_slice(mailbox, options)?;
         }
@@ -66,7 +81,7 @@ impl Persist {
         self.progress.store_thread.begin_piece();
         self.store.check_reads()?;
         self.slice_pause = Duration::ZERO;
-        match self.step_compaction(options.compaction_batch) {
+        match self.step_compaction(self.pace(options).compaction_batch) {
             Err(
                 Error::Store(storage::Error::Full { .. })
                 | Error::Compaction(mvcc::Error::Storage(storage::Error::Full { .. })),

@@ -10,6 +10,7 @@ use decklog::wire::etcdserverpb::{
 
 use crate::cluster::releases::released_program;
 use crate::support::server::{Launch, Server, decklog_program};
+use crate::support::until::LIMIT;
 
 /// Puts values of several sizes that repeat `text`, and returns the last revision.
 async fn put(server: &Server, keys: impl Iterator<Item = usize>, text: &str) -> i64 {
@@ -89,6 +90,26 @@ async fn a_defragmentation_erases_what_a_partial_compaction_left() {
     let (server, _) = with_leftover_secret().await;
     MaintenanceClient::new(server.channel.clone()).defragment(DefragmentRequest {}).await.expect("done");
     assert!(!store_has(&server.stop().await, "secret"));
+}
+
+#[tokio::test]
+async fn the_compaction_pace_does_not_slow_a_defragmentation() {
+    let defragment = async |server: &Server| {
+        let mut client = MaintenanceClient::new(server.channel.clone());
+        let done = tokio::time::timeout(LIMIT, client.defragment(DefragmentRequest {})).await;
+        done.expect("the defragmentation ignores the pace").expect("done");
+        assert!(!store_has(&server.launch, "secret"));
+    };
+    let mut launch = with_leftover_secret().await.0.stop().await;
+    launch.more_flags =
+        ["--compaction-batch-limit=1", "--compaction-sleep-interval=1h"].map(str::to_owned).into();
+    // The first defragmentation waits for the sweep at startup, and the second for a new compaction.
+    let server = Server::launch(launch).await;
+    defragment(&server).await;
+    put(&server, 0..6, "secret").await;
+    let revision = put(&server, 0..6, "value").await;
+    compact(&server, CompactionRequest { revision, physical: false }).await;
+    defragment(&server).await;
 }
 
 #[tokio::test]
