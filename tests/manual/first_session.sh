@@ -15,7 +15,6 @@ if [[ $# == 0 ]]; then
 else
   mkdir -p "$programs" && install "$1" "$programs/decklog"
 fi
-ln -s "$(command -v ln)" "$programs"
 
 cd "$work"
 start server "$programs/decklog"

@@ -130,6 +130,12 @@ pub(crate) fn restore(options: &RestoreOptions) -> Result<String, Error> {
             state.fill_with_progress(store, (position, members), &mut |done| progress.set(done, total))?;
         Ok::<_, Error>(received)
     })?;
+    if datadir::has_name_of_etcd(&program()) {
+        warn(
+            "this program is Decklog, and etcd cannot open the restored directory; to restore for etcd, use \
+             upstream etcdutl",
+        );
+    }
     Ok(format!("restored {} to {}\n", file.display(), config.data_dir.display()))
 }
 
@@ -163,7 +169,7 @@ impl MemberArguments {
 
     /// The directories of the data and of the log. A server of the same name, with the same flags, finds them.
     fn directories(&self) -> (PathBuf, Option<PathBuf>) {
-        let program = PathBuf::from(std::env::args_os().next().unwrap_or_default());
+        let program = program();
         let data_dir_in = |folder: &Path| match given(self.data_dir.as_deref()) {
             Some(path) => path.to_owned(),
             None if datadir::has_name_of_etcd(&program) => {
@@ -180,6 +186,11 @@ impl MemberArguments {
             None => (data_dir_in(here), wal_dir.map(Path::to_owned)),
         }
     }
+}
+
+/// The name under which this program was started.
+fn program() -> PathBuf {
+    std::env::args_os().next().unwrap_or_default().into()
 }
 
 /// Builds the configuration from the server's flags, so that the server computes the same ids of members and cluster.

@@ -149,3 +149,17 @@ async fn defragmented_and_restored_directories_serve_the_same() {
     );
     assert!(read_state(&Server::launch(launch).await).await == before, "the data differs");
 }
+
+#[tokio::test]
+async fn a_restore_under_the_names_of_etcd_says_that_etcd_cannot_use_it() {
+    let server = Server::start(decklog_program(), &[]).await;
+    save(&server);
+    for (name, warns) in [("etcdctl", true), ("etcdutl", true), ("decklog", false)] {
+        let mut command = Command::new(decklog_program());
+        command.arg0(name).current_dir(server.launch.folder.path());
+        command.args(["snapshot", "restore", "saved", "--data-dir", name]);
+        let output = CapturedProcess::run(&mut command, "", LIMIT).expect("the program ends");
+        assert_eq!(output.code, Some(0), "{output:?}");
+        assert_eq!(output.stderr_text().contains("etcd cannot open the restored"), warns, "{output:?}");
+    }
+}
