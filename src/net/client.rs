@@ -15,6 +15,7 @@ mod trust;
 mod typed_flags;
 
 use std::collections::BTreeMap;
+use std::io;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,6 +44,7 @@ pub(crate) use error::{DEADLINE_EXCEEDED, Error, is_old_token};
 use error::{Fate, cause};
 pub(crate) use hashes::{DataHash, READ_ALL_LIMIT, comparable_hashes, standby_hash};
 pub(crate) use members::{MemberAnswer, MemberClients, Reach};
+use readiness::NotReadyError;
 pub(crate) use readiness::{NotReady, printable};
 pub(crate) use trust::Trusted;
 
@@ -390,7 +392,9 @@ impl EtcdClient {
             // Without a time limit, nothing else would tell why the command hangs.
             if self.limit.is_none() && reported != self.failures() {
                 reported = self.failures();
-                tracing::warn!("{reported}; still trying");
+                for failure in reported.lines() {
+                    tracing::warn!("{}; still trying", failure.trim_start());
+                }
             }
         };
         let (place, channel) = found.expect("the attempts end only with a channel");
@@ -419,8 +423,12 @@ impl EtcdClient {
     async fn dial(&self, place: usize) -> Option<Channel> {
         let (endpoint, target) = &self.endpoints[place];
         tracing::debug!(endpoint, "connecting");
+        let describe = |error: io::Error| match error.get_ref() {
+            Some(cause) if cause.is::<NotReadyError>() => format!("responds, but {error}"),
+            _ => format!("cannot be reached: {error}"),
+        };
         let dialed = self.settings.channel.connect(target).await;
-        dialed.map_err(|error| self.note_failure(place, format!("cannot be reached: {error}"))).ok()
+        dialed.map_err(|error| self.note_failure(place, describe(error))).ok()
     }
 
     async fn log_in(&self, place: usize, channel: Channel) -> Result<ClientSession, Status> {
@@ -460,12 +468,13 @@ impl EtcdClient {
         self.state.lock().failures.insert(place, failure);
     }
 
+    /// One line for each endpoint. Later lines are indented, because they continue a message.
     fn failures(&self) -> String {
         let failures = self.state.lock().failures.clone();
         let describe = |place| {
             format!("{} {}", self.name(place), failures.get(&place).map_or("did not respond", String::as_str))
         };
-        (0..self.endpoints.len()).map(describe).collect::<Vec<_>>().join("; ")
+        (0..self.endpoints.len()).map(describe).collect::<Vec<_>>().join("\n  ")
     }
 }
 

@@ -18,7 +18,7 @@ use tonic::transport::Channel;
 use tower_service::Service;
 
 use super::error::Error;
-use super::readiness::NotReady;
+use super::readiness::{NotReady, NotReadyError};
 use super::tls_failure;
 use crate::net::proxy::Proxy;
 use crate::net::tls::TlsArguments;
@@ -106,7 +106,7 @@ impl ChannelOptions {
                 return Ok(channel);
             }
             Ok(Err(error)) if is_turned_away(&error) => match NotReady::ask(target, self.tls()).await {
-                Some(reason) => return Err(io::Error::other(format!("it {reason}"))),
+                Some(reason) => return Err(io::Error::other(NotReadyError(reason))),
                 None => explain(error, target),
             },
             Ok(Err(error)) => explain(error, target),

@@ -19,6 +19,11 @@ const MAX_REASON_LETTERS: usize = 4000;
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct NotReady(String);
 
+/// The error of a connection that such a server has closed.
+#[derive(Debug, thiserror::Error)]
+#[error("it {0}")]
+pub(super) struct NotReadyError(pub NotReady);
+
 impl NotReady {
     /// `None` if the server is ready, or does not answer in time.
     pub(crate) async fn ask(target: &Target, tls: &Tls) -> Option<Self> {

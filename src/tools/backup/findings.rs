@@ -101,7 +101,10 @@ impl fmt::Display for BackupFinding<'_> {
                 let key = newest.key.as_ref().map_or("not encrypted".to_owned(), |id| format!("key {id}"));
                 let size = table::size(newest.header.bytes);
                 writeln!(f, "  from {}\n  to   {}", described(&span.start()), described(&span.end))?;
-                write!(f, "       full backups: {bases}, segments: {segments}, data size: {size}, {key}")
+                write!(
+                    f,
+                    "       full backups: {bases}, segments: {segments}, last full backup: {size}, {key}"
+                )
             }
             Self::Remark(kind, text) => write!(f, "  {}: {text}", kind.label()),
         }

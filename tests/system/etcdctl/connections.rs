@@ -7,7 +7,7 @@ use std::thread;
 use super::own::{at, command, run, stdout};
 use crate::support::captured::CapturedProcess;
 use crate::support::ports::free_port;
-use crate::support::server::{Server, decklog_program};
+use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::{LIMIT, until};
 use crate::tls::{authority, with_tls};
 
@@ -135,6 +135,26 @@ async fn a_member_that_waits_is_quoted_with_and_without_tls() {
         let quote = "it is not ready, and its /readyz reports: \"membership failed: no cluster responds";
         waiting.wait_for_stderr(quote, LIMIT).unwrap_or_else(|fault| panic!("{fault}"));
     }
+}
+
+#[test]
+fn each_failed_endpoint_has_its_own_line() {
+    let mut launch = Launch::new(decklog_program(), &["--initial-cluster-state=auto"]);
+    let list = format!("--initial-cluster=one={},absent=http://127.0.0.1:{}", launch.peer_url(), free_port());
+    launch.more_flags.push(list);
+    let _process = launch.spawn();
+    let (waiting, closed) = (launch.client_url(), format!("127.0.0.1:{}", free_port()));
+    let endpoints = format!("--endpoints={waiting},{closed}");
+    let unlimited = CapturedProcess::spawn(&mut command(&format!("user list {endpoints}")));
+    unlimited.wait_for_stderr("is not ready", LIMIT).unwrap_or_else(|fault| panic!("{fault}"));
+    let text = run(&format!("get key {endpoints} --command-timeout=5s")).stderr_text();
+    let starts = [
+        format!("Cause: {waiting} responds, but it is not ready"),
+        format!("  {closed} cannot be reached"),
+        "Error: context deadline exceeded".to_owned(),
+    ];
+    assert_eq!(text.lines().count(), starts.len(), "{text}");
+    assert!(text.lines().zip(&starts).all(|(line, start)| line.starts_with(start)), "{text}");
 }
 
 #[tokio::test]

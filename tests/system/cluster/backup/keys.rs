@@ -31,7 +31,11 @@ async fn members_without_the_key_write_nothing() {
     backup.wait_until_saved(1, cluster.put_at(1, "key", "2").await).await;
     drop(cluster);
     let verified = backup.verify().await;
-    assert!(!verified.says(&["full backups: 1,", "intact"]).text.contains("GAP"), "{}", verified.text);
+    assert!(
+        !verified.says(&["full backups: 1,", "last full backup: ", "intact"]).text.contains("GAP"),
+        "{}",
+        verified.text
+    );
 }
 
 #[tokio::test]
