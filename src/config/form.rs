@@ -2,7 +2,7 @@
 
 use super::flags::{Flag, Kind};
 use super::number::{self, NumberError};
-use super::{Url, UrlError, duration};
+use super::{Url, UrlError, duration, size};
 
 /// The units of numbers. Flags that end in `-bytes` are not listed.
 const UNITS: [(&str, &str); 4] = [
@@ -91,21 +91,11 @@ fn no_number(name: &str, value: &str) -> String {
     let amount = match unit {
         "milliseconds" => duration::parse(value).and_then(|time| u64::try_from(time.as_millis()).ok()),
         "seconds" => duration::parse(value).map(|time| time.as_secs()),
-        "bytes" => bytes(value),
+        "bytes" if value.ends_with(char::is_alphabetic) => size::parse(value),
         _ => None,
     };
     let example = amount.map_or(String::new(), |amount| format!("; {value} is {amount}"));
     format!("it must be a whole number of {unit}{example}")
-}
-
-/// `8G`, `8GB`, `8GiB` or `8 Gi`, in powers of 1024.
-fn bytes(text: &str) -> Option<u64> {
-    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit())?);
-    let unit = unit.trim().to_ascii_lowercase();
-    let unit = unit.strip_suffix('b').unwrap_or(&unit);
-    let power =
-        ["", "k", "m", "g", "t"].iter().position(|known| *known == unit.strip_suffix('i').unwrap_or(unit))?;
-    number.parse::<u64>().ok()?.checked_mul(1 << (10 * power))
 }
 
 #[cfg(test)]
@@ -119,7 +109,9 @@ mod tests {
 
     #[test]
     fn numbers_with_units_get_a_hint() {
-        for (value, bytes) in [("8G", 8_u64 << 30), ("2GB", 2 << 30), ("512MiB", 512 << 20), ("1 Ki", 1024)] {
+        for (value, bytes) in
+            [("8Gi", 8_u64 << 30), ("2GB", 2_000_000_000), ("512MiB", 512 << 20), ("1 Ki", 1024)]
+        {
             let expected = format!("it must be a whole number of bytes; {value} is {bytes}");
             assert_eq!(fault("quota-backend-bytes", value), expected);
         }

@@ -14,11 +14,11 @@ export function rounded(value) {
 /** @param {number} value @param {string} one */
 export const plural = (value, one, many = `${one}s`) => `${count(value)} ${value === 1 ? one : many}`;
 
-/** @param {number} bytes */
+/** In powers of 1000, as the command-line tools print sizes. @param {number} bytes */
 export function size(bytes) {
-  const units = ["B", "KiB", "MiB", "GiB", "TiB"];
-  const power = Math.min(Math.floor(Math.log2(Math.max(bytes, 1)) / 10), units.length - 1);
-  return `${power ? rounded(bytes / 1024 ** power) : count(bytes)} ${units[power]}`;
+  const units = ["B", "kB", "MB", "GB", "TB"];
+  const power = Math.min(Math.floor(Math.log10(Math.max(bytes, 1)) / 3), units.length - 1);
+  return `${power ? rounded(bytes / 1000 ** power) : count(bytes)} ${units[power]}`;
 }
 
 /** @param {number} seconds */

@@ -3,7 +3,7 @@
 
 import { ApiError, call, DENIED, INVALID, OUT_OF_RANGE, range, UNAUTHENTICATED } from "./api.js";
 import { rangeFields } from "./bytes.js";
-import { count, number, size } from "./format.js";
+import { count, number } from "./format.js";
 import { firstMistake } from "./json.js";
 
 /** @typedef {{ key: Bytes, value: Bytes, hasLease: boolean }} Pair */
@@ -11,7 +11,7 @@ import { firstMistake } from "./json.js";
 /** The browser holds a whole file in its memory, and a deletion holds up all other writes. */
 export const MAX_KEYS = 100_000;
 export const MAX_FILE_BYTES = 100 << 20;
-export const LIMITS = `${count(MAX_KEYS)} keys and ${size(MAX_FILE_BYTES)} per file`;
+export const LIMITS = `${count(MAX_KEYS)} keys and ${MAX_FILE_BYTES >> 20} MiB per file`;
 
 const PAGE_BYTES = 4 << 20;
 const MAX_PAGE_KEYS = 500;

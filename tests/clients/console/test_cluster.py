@@ -22,7 +22,7 @@ class ClusterPage(PageTest):
         self.driver.get(f"{leader.url}/ui")
         self.see("Healthy 3 of 3 members, no alarms", ".tile")
         self.see("Backup Current", ".tile")
-        self.see("of 977 KiB", ".tile")
+        self.see("of 1 MB", ".tile")
         self.see(f"leader up {leader.url} Decklog", "tr")
         self.assertRegex(" ".join(self.texts(".tile")), r"Certificate 36\d days")
 
@@ -76,14 +76,14 @@ class ClusterPage(PageTest):
         self.see("second", "tbody tr:first-child")
 
     def test_space_shows_how_full_quotas_are(self) -> None:
-        member = self.machine.member("--prefix-quota=/teams/*/=4keys,/files/=1MiB")
+        member = self.machine.member("--prefix-quota=/teams/*/=4keys,/files/=100kB")
         for key in ("/teams/<b>/1", "/teams/<b>/2", "/teams/c/1"):
             member.put(key, "value")
         for page in (member.page, self.machine.ui(member)):
             self.driver.get(page)
             self.click("Space")
             self.see("/teams/<b>/ 50 % 2 keys 4 keys", "tbody tr:first-child")
-            self.see("/files/ 0 % 0 B 1 MiB", "tbody tr")
+            self.see("/files/ 0 % 0 B 100 kB", "tbody tr")
 
     def test_a_move_is_shown(self) -> None:
         member = self.machine.member()

@@ -121,7 +121,7 @@ const REFUSED: &[(&str, &str)] = &[
     ),
     (
         "quota-backend-bytes: 8G\n",
-        "line 1: invalid value \"8G\" for quota-backend-bytes: it must be a whole number of bytes; 8G is 8589934592",
+        "line 1: invalid value \"8G\" for quota-backend-bytes: it must be a whole number of bytes; 8G is 8000000000",
     ),
     ("name: {a: 1}\n", "line 1: \"name\" takes one value"),
     (

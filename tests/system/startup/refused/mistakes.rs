@@ -104,7 +104,7 @@ pub const MALFORMED_FLAGS: &[Mistake] = &[
         Extended(
             "invalid value \"2GB\" for flag -quota-backend-bytes: parse error",
             "invalid value \"2GB\" for flag --quota-backend-bytes: it must be a whole number of bytes; 2GB is \
-             2147483648",
+             2000000000",
         ),
     ),
     args(
@@ -397,7 +397,7 @@ pub const INCONSISTENT_FLAGS: &[Mistake] = &[
         &[],
         Extended(
             "invalid value \"8G\" for ETCD_QUOTA_BACKEND_BYTES: parse error",
-            "invalid value \"8G\" for ETCD_QUOTA_BACKEND_BYTES: it must be a whole number of bytes; 8G is 8589934592",
+            "invalid value \"8G\" for ETCD_QUOTA_BACKEND_BYTES: it must be a whole number of bytes; 8G is 8000000000",
         ),
     ),
     // `docker --env-file` passes quotes on like this.
