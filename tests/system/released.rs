@@ -2,6 +2,7 @@
 //!
 //! - `one-killed`, `one-stopped`, `three-stopped`: data directories that the release wrote
 //! - `moved-stopped`: three members that were taken over from etcd, if the release could do that
+//! - `partial-killed`: a member with 8,000 keys, of which 80 were deleted before a partial compaction (`6f03ccc` only)
 //! - `one.json`: the revision and the pairs of the single member
 //! - `snapshot.db`: the same data as a snapshot, if the release could save one
 //! - `backup`: the same data as a backup whose key is 32 zero bytes, if the release could write one
@@ -37,7 +38,7 @@ struct Release {
     has_backup: bool,
 }
 
-const RELEASES: [Release; 7] = [
+const RELEASES: [Release; 8] = [
     Release {
         commit: "f862fe8",
         hash_of_one: 3_824_729_120,
@@ -84,6 +85,13 @@ const RELEASES: [Release; 7] = [
         commit: "3c17404",
         hash_of_one: 4_291_622_484,
         clusters: &[("three-stopped", 2_323_352_647), ("moved-stopped", 2_254_940_163)],
+        has_users: true,
+        has_backup: true,
+    },
+    Release {
+        commit: "6f03ccc",
+        hash_of_one: 4_192_399_265,
+        clusters: &[("three-stopped", 41_116_328), ("moved-stopped", 359_719_189)],
         has_users: true,
         has_backup: true,
     },
@@ -181,6 +189,28 @@ async fn directories_of_single_members_open() {
             release.check_single_member(&server).await;
         }
     }
+}
+
+#[tokio::test]
+async fn a_store_with_a_partial_compaction_opens() {
+    let check = async |server: &Server| {
+        let keys = RangeRequest {
+            key: "k".into(),
+            range_end: "l".into(),
+            count_only: true,
+            ..RangeRequest::default()
+        };
+        let keys = KvClient::new(server.channel.clone()).range(keys).await.expect("the server answers");
+        assert_eq!((keys.into_inner().count, hash(server).await), (7920, 1_302_518_434));
+    };
+    let release = RELEASES.iter().find(|release| release.commit == "6f03ccc").expect("it is listed");
+    let launch = Launch::new(decklog_program(), &[]);
+    release.unpack("partial-killed", &launch.data_dir());
+    let mut server = Server::launch(launch).await;
+    check(&server).await;
+    // The sweep at startup removes the tombstones. Any put that it missed would return after a restart.
+    assert!(server.wait_for_log(r#""partial":false"#).await);
+    check(&Server::launch(server.stop().await).await).await;
 }
 
 #[tokio::test]

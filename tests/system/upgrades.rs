@@ -35,6 +35,7 @@ releases! {
     from_f974248: "f974248",
     from_5d34dfa: "5d34dfa",
     from_3c17404: "3c17404",
+    from_6f03ccc: "6f03ccc",
 }
 
 /// Three members that reach each other directly, and etcdctl as their client.
