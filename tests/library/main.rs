@@ -21,7 +21,7 @@ fn any<T>() -> T {
     unreachable!("these programs are only compiled")
 }
 
-include!("3c17404.in");
+include!("6f03ccc.in");
 include!("f7bf632.in");
 include!("db0c534.in");
 include!("2b39058.in");
