@@ -314,6 +314,9 @@ impl Store for DiskStore {
             writer.cleaner.to_defragment = None;
             self.update_size();
         }
+        if matches!(more, Err(Error::Full { .. })) {
+            self.engine.abandon_copy()?;
+        }
         more
     }
 }

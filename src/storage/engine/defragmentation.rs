@@ -29,7 +29,7 @@ impl Engine {
     /// new database. The complete copy replaces the old database, whose space is then freed in pieces.
     ///
     /// # Errors
-    /// `Full`: the copy was abandoned. I/O errors.
+    /// `Full`: the caller must call `abandon_copy`. I/O errors.
     pub fn defragment(&self, bytes: u64) -> Result<bool, Error> {
         let mut writing = self.writing.lock();
         if let Some(retired) = &mut writing.retired {
@@ -47,12 +47,13 @@ impl Engine {
             None => self.begin_copy(&live),
         };
         match copy.and_then(|copy| self.copy_slice(&live, copy, bytes)) {
-            Ok((copy, true)) => {
-                writing.copying = Some(copy);
-                return Ok(true);
-            }
-            Ok((copy, false)) => {
-                write_manifest(&self.directory, copy.number)?;
+            Ok((copy, has_more)) => {
+                let number = writing.copying.insert(copy).number;
+                if has_more {
+                    return Ok(true);
+                }
+                write_manifest(&self.directory, number)?;
+                let copy = writing.copying.take().expect("the copy was just stored");
                 self.live.store(Arc::new(LiveDatabase::new(copy.db, copy.number)));
                 self.allocated.store(0, Ordering::Relaxed);
                 writing.is_unflushed = false;
@@ -69,6 +70,16 @@ impl Engine {
         // Readers may still use the old database: open files outlive their names.
         self.remove_copies(self.live.load().number)?;
         Ok(true)
+    }
+
+    /// Removes the copy of a defragmentation that will not continue. It would otherwise keep its disk space, and receive
+    /// every batch, until the next defragmentation.
+    ///
+    /// # Errors
+    /// I/O errors.
+    pub fn abandon_copy(&self) -> Result<(), Error> {
+        let had_copy = self.writing.lock().copying.take().is_some();
+        if had_copy { self.remove_copies(self.live.load().number) } else { Ok(()) }
     }
 
     /// Copies about `wanted` bytes of rows. Returns `true` if there may be more.

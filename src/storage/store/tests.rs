@@ -200,6 +200,26 @@ fn reads_succeed_while_blocks_are_replaced() {
     assert_eq!(contents(&*store).2.len(), 40);
 }
 
+#[cfg(not(portable))]
+#[test]
+fn a_defragmentation_that_fills_the_disk_at_its_end_leaves_no_copy() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let store = open(folder.path());
+    store.write(&round(&mut SmallRng::seed_from_u64(1), 1, &mut 0)).expect("written");
+    let databases = || {
+        let names = fs::read_dir(folder.path()).expect("listed").flatten().map(|entry| entry.file_name());
+        names.filter(|name| name.to_string_lossy().starts_with("db-")).collect::<Vec<_>>()
+    };
+    let (before, draft) = (databases(), folder.path().join("CURRENT.new"));
+    std::os::unix::fs::symlink("/dev/full", &draft).expect("linked");
+    let ended = std::iter::repeat_with(|| store.defragment(1 << 20)).find(|more| !matches!(more, Ok(true)));
+    assert!(matches!(ended, Some(Err(Error::Full { .. }))), "{ended:?}");
+    assert_eq!(databases(), before);
+    fs::remove_file(draft).expect("removed");
+    while store.defragment(1 << 20).expect("defragmented") {}
+    assert_eq!(store.applied(), position(1));
+}
+
 /// When a block moves to a file, the index names its row for a moment longer than the engine.
 #[test]
 fn reads_find_blocks_that_move_to_a_file() {
