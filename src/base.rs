@@ -13,6 +13,7 @@ pub(crate) mod memory;
 pub(crate) mod prefix;
 pub(crate) mod prefix_quota;
 pub(crate) mod recent_sums;
+pub(crate) mod recent_warnings;
 pub mod reply_queue;
 pub(crate) mod system;
 pub(crate) mod systemd;

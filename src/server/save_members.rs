@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::bootstrap::to_initial_member;
+use crate::base::recent_warnings::RecentWarnings;
 use crate::base::ticks;
 use crate::state::members::{Members, Membership};
 use crate::storage::datadir::KnownMembers;
@@ -15,6 +16,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub async fn run(members: Members, known: Arc<KnownMembers>) {
     let mut ticks = ticks::every(CHECK_INTERVAL);
     let mut noted: Option<Arc<Membership>> = None;
+    let warnings = RecentWarnings::new();
     loop {
         ticks.tick().await;
         let now = members.now();
@@ -28,10 +30,30 @@ pub async fn run(members: Members, known: Arc<KnownMembers>) {
         });
         match written.await {
             Ok(Ok(())) => noted = Some(now),
-            Ok(Err(error)) => {
+            Ok(Err(error)) if warnings.admit(error.to_string()) => {
                 tracing::warn!(%error, "cannot save the member list")
             }
+            Ok(Err(_already_logged)) => {}
             Err(error) => tracing::warn!(%error, "cannot save the member list"),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_lasting_failure_is_not_logged_at_each_attempt() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let (root, log) = (folder.path().join("missing"), tempfile::NamedTempFile::new().expect("a file"));
+        let known = Arc::new(KnownMembers::of(&root).expect("a missing file counts as empty"));
+        let output = Arc::new(log.reopen().expect("opened"));
+        let _logging =
+            tracing::subscriber::set_default(tracing_subscriber::fmt().with_writer(output).finish());
+        let saving = run(Members::new(Membership::default()), known);
+        tokio::time::timeout(10 * CHECK_INTERVAL, saving).await.expect_err("it runs until it is dropped");
+        let log = std::io::read_to_string(log).expect("read");
+        assert_eq!(log.matches("cannot save the member list").count(), 1, "{log}");
     }
 }

@@ -6,11 +6,13 @@ use decklog::wire::log::MemberChange;
 use decklog::wire::log::member_change::Kind as Change;
 use decklog::wire::peer::peer_client::PeerClient;
 use serde_json::json;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tonic::Request;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::audit;
-use crate::support::server::{Server, decklog_program};
+use crate::support::server::{Launch, Server, decklog_program};
 
 const UNUSED_URL: &str = "http://127.0.0.1:9";
 
@@ -119,4 +121,38 @@ async fn refused_peers_are_denied_in_the_audit_log() {
         audit::expect(server.launch.folder.path(), line).await;
         caller.cluster ^= 1;
     }
+}
+
+/// A misconfigured member retries every second for as long as it runs.
+#[tokio::test]
+async fn repeated_refusals_of_a_peer_are_logged_once() {
+    let server = Server::start(decklog_program(), &[]).await;
+    let mut caller = Caller::of(&server).await;
+    caller.to ^= 1;
+    for error in ["member ID mismatch", "cluster ID mismatch"] {
+        for from in [1, 2, 1, 2, 1, 2] {
+            assert_eq!(caller.change(from, Change::Promote(7)).await, Err(error.to_owned()));
+        }
+        caller.cluster ^= 1;
+    }
+    drop(caller);
+    let log = server.stop().await.log();
+    for text in ["refused a member that expected another one", "refused a member of another cluster"] {
+        assert_eq!(log.matches(text).count(), 2, "one line for each peer: {log}");
+    }
+}
+
+#[tokio::test]
+async fn repeated_tls_failures_of_a_peer_are_logged_once() {
+    let mut launch = Launch::new(decklog_program(), &["--peer-auto-tls"]);
+    Launch::form_cluster([&mut launch], "https");
+    let server = Server::launch(launch).await;
+    for _ in 0..5 {
+        let mut stream = TcpStream::connect(("127.0.0.1", server.launch.peer_port)).await.expect("connected");
+        stream.write_all(b"GET /version HTTP/1.1\r\n\r\n").await.expect("sent");
+        // The server may close or reset the connection.
+        drop(stream.read_to_end(&mut Vec::new()).await);
+    }
+    let log = server.stop().await.log();
+    assert_eq!(log.matches("rejected a connection").count(), 1, "{log}");
 }

@@ -5,6 +5,7 @@
 use std::convert::Infallible;
 use std::future::{poll_fn, ready};
 use std::io;
+use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::pin::pin;
 use std::sync::Arc;
@@ -36,6 +37,7 @@ use super::write_batching::{BatchedStream, Cork, FlushHandle, batch_writes};
 use crate::api::rpc::Caller;
 use crate::base::budget::Account;
 use crate::base::memory;
+use crate::base::recent_warnings::RecentWarnings;
 use crate::net::tls::HandshakeError;
 use crate::net::{DetachedSocket, Socket, Stream};
 
@@ -63,6 +65,10 @@ const MIN_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// When the member becomes absent, writes that are under way have this time to finish.
 const LAST_CALLS_TIME: Duration = Duration::from_secs(1);
 
+/// A member with a bad certificate reconnects every second for as long as it runs, so the log names each host and reason
+/// only now and then.
+static REJECTED_PEERS: RecentWarnings<(Option<IpAddr>, String)> = RecentWarnings::new();
+
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The server's reasons to close a connection: its own stop, or another connection that needs the slot.
@@ -86,19 +92,27 @@ impl CloseSignal<'_> {
 async fn accept_tls(
     socket: Socket,
     security: Security,
+    serves: ListenerServices,
     close_signal: &mut CloseSignal<'_>,
 ) -> Option<Stream> {
     let Some(tls) = security.tls else { return Some(Stream::Plain(socket)) };
-    let remote = socket.remote().map(tracing::field::display);
+    let remote = socket.remote();
     let accepted = tokio::select! {
         biased;
         accepted = tls.accept(socket, security.takes_plain) => accepted,
         () = close_signal.received() => return None,
     };
-    match accepted {
+    let error = match accepted {
         Ok(stream) => return Some(stream),
-        Err(error @ HandshakeError::Left) => tracing::debug!(remote, %error, "rejected a connection"),
-        Err(error) => tracing::warn!(remote, %error, "rejected a connection"),
+        Err(error) => error,
+    };
+    let (host, remote) = (remote.map(|remote| remote.ip()), remote.map(tracing::field::display));
+    if matches!(error, HandshakeError::Left)
+        || serves.peer && !REJECTED_PEERS.admit((host, error.to_string()))
+    {
+        tracing::debug!(remote, %error, "rejected a connection");
+    } else {
+        tracing::warn!(remote, %error, "rejected a connection");
     }
     None
 }
@@ -118,7 +132,7 @@ pub async fn serve(
     socket.set_nodelay()?;
     slot.begin().await;
     let mut close_signal = CloseSignal { stop: EndSignal::new(stopping), slot };
-    let Some(stream) = accept_tls(socket, security, &mut close_signal).await else {
+    let Some(stream) = accept_tls(socket, security, serves, &mut close_signal).await else {
         return Ok(());
     };
     let caller = Arc::new(Caller::of(&stream));

@@ -2,15 +2,14 @@
 //! so the log and `apply` know nothing of these quotas. The price is that writes in flight can exceed a limit.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use prost::Message;
 use tonic::Status;
 
 use super::{KvService, validate};
 use crate::base::prefix;
 use crate::base::prefix_quota::{PrefixQuotas, QuotaLimit, QuotaUnit, REFUSAL};
+use crate::base::recent_warnings::RecentWarnings;
 use crate::state::command::Kind;
 use crate::state::mvcc::Snapshot;
 use crate::wire::KeyValue;
@@ -24,14 +23,9 @@ pub(crate) const V2_DELETION_NOTE: &str = "/v2/deletion";
 /// Clients choose the names of children, and an error must fit into the headers of a response.
 const MAX_SHOWN_BYTES: usize = 200;
 const WARNING_PERCENT: u64 = 80;
-const WARNING_INTERVAL: Duration = Duration::from_secs(60);
-const MAX_WARNINGS_PER_INTERVAL: usize = 10;
 
-static NEARLY_FULL: RecentWarnings = RecentWarnings(Mutex::new(Vec::new()));
-static FULL: RecentWarnings = RecentWarnings(Mutex::new(Vec::new()));
-
-/// The prefixes that the log has named lately. It needs a lock, because all threads for clients write to one log.
-struct RecentWarnings(Mutex<Vec<(Instant, Vec<u8>)>>);
+static NEARLY_FULL: RecentWarnings<Vec<u8>> = RecentWarnings::new();
+static FULL: RecentWarnings<Vec<u8>> = RecentWarnings::new();
 
 /// What a write adds to each quota, in the unit of its limit. Quotas to which it adds nothing are absent.
 type QuotaGrowth<'a> = BTreeMap<(&'a [u8], QuotaLimit), u64>;
@@ -52,7 +46,7 @@ impl KvService {
             if let Some((prefix, quota)) = check() {
                 self.metrics.internal().prefix_quota_refusals.inc();
                 let name = prefix::text(prefix);
-                if FULL.admit(prefix) {
+                if FULL.admit(prefix.to_vec()) {
                     tracing::warn!(prefix = name, %quota, "a prefix has reached its quota: delete keys, or raise --prefix-quota");
                 }
                 return Err(Status::resource_exhausted(format!(
@@ -82,7 +76,7 @@ fn exceeded_quota<'a>(
             return Some((shown, quota));
         }
         let percent = used * 100 / quota.amount;
-        if percent >= WARNING_PERCENT && NEARLY_FULL.admit(shown) {
+        if percent >= WARNING_PERCENT && NEARLY_FULL.admit(shown.to_vec()) {
             let prefix = prefix::text(shown);
             tracing::warn!(
                 prefix,
@@ -141,18 +135,4 @@ fn growth_by_txn<'a>(
         *most = added.max(*most);
     }
     larger
-}
-
-impl RecentWarnings {
-    /// Whether the log may name this prefix now.
-    fn admit(&self, prefix: &[u8]) -> bool {
-        let (now, mut recent) = (Instant::now(), self.0.lock());
-        recent.retain(|(at, _)| now < *at + WARNING_INTERVAL);
-        let is_due =
-            recent.len() < MAX_WARNINGS_PER_INTERVAL && recent.iter().all(|(_, named)| named != prefix);
-        if is_due {
-            recent.push((now, prefix.to_vec()));
-        }
-        is_due
-    }
 }

@@ -16,6 +16,7 @@ use super::{
     SENDER_RELEASE, TO,
 };
 use crate::base::ids::{LeaseId, MemberId};
+use crate::base::recent_warnings::RecentWarnings;
 use crate::client_error::standby_diverged;
 use crate::cluster::leader::{Leader, MAX_RENEWALS};
 use crate::pipeline::consensus::{Handle, Message};
@@ -37,6 +38,9 @@ const CATCH_UP: Duration = Duration::from_secs(1);
 pub(super) const NOT_A_MEMBER: &str = "the caller is not a known member";
 const OTHER_CLUSTER: &str = "cluster ID mismatch";
 const OTHER_MEMBER: &str = "member ID mismatch";
+
+/// A refused peer reconnects every second for as long as it runs, so the log names each peer and reason only now and then.
+static REFUSALS: RecentWarnings<(MemberId, &str)> = RecentWarnings::new();
 
 /// Cheap to clone.
 #[derive(Clone)]
@@ -144,7 +148,9 @@ impl PeerService {
         if is_same {
             return Ok(());
         }
-        tracing::warn!(from = %format!("{:x}", id.0), "refused a member that lost its data since the first contact");
+        if REFUSALS.admit((id, LOST_DATA)) {
+            tracing::warn!(from = %format!("{:x}", id.0), "refused a member that lost its data since the first contact");
+        }
         Err(Status::permission_denied(LOST_DATA))
     }
 
@@ -153,23 +159,27 @@ impl PeerService {
         let from = MemberId(hello.from);
         if hello.cluster != self.peers.0.cluster.0 {
             let own = self.peers.0.cluster.0;
-            tracing::warn!(
-                from = %format!("{:x}", from.0),
-                theirs = %format!("{:x}", hello.cluster),
-                ours = %format!("{own:x}"),
-                "refused a member of another cluster: cluster ID mismatch"
-            );
+            if REFUSALS.admit((from, OTHER_CLUSTER)) {
+                tracing::warn!(
+                    from = %format!("{:x}", from.0),
+                    theirs = %format!("{:x}", hello.cluster),
+                    ours = %format!("{own:x}"),
+                    "refused a member of another cluster: cluster ID mismatch"
+                );
+            }
             return Err(Status::failed_precondition(OTHER_CLUSTER));
         }
         if hello.to != self.peers.0.member.0 {
             let own = self.peers.0.member.0;
-            // Bitnami's scripts look for etcd's words.
-            tracing::warn!(
-                from = %format!("{:x}", from.0),
-                wanted = %format!("{:x}", hello.to),
-                ours = %format!("{own:x}"),
-                "refused a member that expected another one here: ignored streaming request; ID mismatch"
-            );
+            if REFUSALS.admit((from, OTHER_MEMBER)) {
+                // Bitnami's scripts look for etcd's words.
+                tracing::warn!(
+                    from = %format!("{:x}", from.0),
+                    wanted = %format!("{:x}", hello.to),
+                    ours = %format!("{own:x}"),
+                    "refused a member that expected another one here: ignored streaming request; ID mismatch"
+                );
+            }
             return Err(Status::failed_precondition(OTHER_MEMBER));
         }
         // No incarnation is noted for the own id, so any caller could use it.
