@@ -193,6 +193,10 @@ impl From<ConsensusError> for ClientError {
     }
 }
 
+/// The refusal of a standby to give a joining member a list that may be stale.
+pub(crate) const STANDBY_IS_BEHIND: &str =
+    "decklog: this standby is not in sync; ask a voter for the member list";
+
 /// The refusal of a standby to serve data that differs from the voters'.
 pub(crate) fn standby_diverged() -> Status {
     Status::data_loss(

@@ -25,6 +25,6 @@ pub(crate) use inputs::{
 pub(crate) use notes::{Damage, DamagedPart, LastWrite, StartNotes};
 pub(crate) use report::{ClusterView, FoundingPlan, ListedMember, MemberReport, PeerAnswer};
 pub(crate) use reporter::{Reporter, stored_view};
-pub(crate) use status::{StartStatus, WaitLog, unix_millis};
+pub(crate) use status::{StandbyFault, StartStatus, WaitLog, unix_millis};
 pub(crate) use survey::{REPORT_PATH, request_change, serving_voter, survey};
 pub(crate) use waits::Wait;

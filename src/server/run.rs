@@ -14,11 +14,14 @@ use crate::telemetry::logging;
 
 /// Enough for the runtime to deliver a signal that has arrived.
 const SIGNAL_TIME: Duration = Duration::from_millis(10);
+/// Follows any advice to use `--rejoin`, which needs a leader that runs Decklog.
+const REATTACH_STANDBY: &str = ". If the voters run etcd, --rejoin does not work: detach and reattach this standby \
+                                instead (docs/standby-etcd.md#detach-the-standby)";
 
 /// Runs the server until a signal or an error stops it. An error is printed.
 #[must_use]
 pub fn run(config: Config) -> ExitCode {
-    let log_is_elsewhere = config.log.has_other_outputs();
+    let (log_is_elsewhere, is_standby) = (config.log.has_other_outputs(), config.member.is_standby);
     match serve(config) {
         Ok(()) => {
             logging::finish();
@@ -26,7 +29,10 @@ pub fn run(config: Config) -> ExitCode {
         }
         Err(error) => {
             logging::claim_last_lines();
-            let error = with_remedy(&*error);
+            let mut error = with_remedy(&*error);
+            if is_standby && error.contains("--rejoin") {
+                error += REATTACH_STANDBY;
+            }
             // The reason for the exit is printed on stderr in any case.
             if log_is_elsewhere {
                 tracing::error!(%error, "decklog cannot continue");

@@ -7,6 +7,7 @@ mod readiness;
 mod root_user;
 mod services;
 mod standby;
+mod standby_faults;
 mod threads;
 
 use std::collections::BTreeSet;
@@ -61,6 +62,7 @@ use crate::storage::datadir::{DataDir, DivergedMark};
 use crate::telemetry::metrics::Metrics;
 use missing_members::MissingMembers;
 use readiness::ReadinessCheck;
+use standby_faults::StandbyFaults;
 use threads::StageThreads;
 
 pub(super) use root_user::check_root_password_file;
@@ -338,6 +340,7 @@ impl Stages {
                 self.metrics.clone(),
                 ReadinessCheck::of(self, config),
             ));
+            jobs.spawn(StandbyFaults::of(self).run());
         }
         jobs.spawn(certificates::run(self.server_tls.clone(), self.metrics.clone()));
         jobs.spawn(startup.watch(self.reporter(config, &self.consensus), self.peers.clone()));

@@ -12,6 +12,7 @@ mod lost_stores;
 mod nearby;
 mod ownership;
 mod restoring;
+mod v2_data;
 mod vacancy;
 mod votes;
 
@@ -42,6 +43,7 @@ pub(crate) use location::{
 pub(crate) use nearby::find_nearby;
 pub(crate) use ownership::ServiceUser;
 pub(crate) use restoring::RestoreMark;
+pub(crate) use v2_data::V2DataMark;
 pub(crate) use vacancy::{
     VacantDirectory, aside_folders, lacks_log, read_notes, room_for_member, write_notes,
 };

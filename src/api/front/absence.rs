@@ -90,6 +90,11 @@ impl Absence {
 
     /// The check of `/readyz` that fails, and why.
     fn failed_check(&self) -> (&'static str, String) {
+        if let Self::Start(_, Some(status)) = self
+            && let Some(fault) = status.standby_faults().into_iter().next()
+        {
+            return (fault.check, fault.reason);
+        }
         match self {
             Self::Start(_, status) => match status.as_ref().and_then(StartStatus::reason) {
                 Some(reason) => ("membership", reason),

@@ -224,19 +224,32 @@ impl Dispatcher {
         if serves.peer && is_get && request.uri().path() == REPORT_PATH {
             return ResponseBody::of_http(report_answer(&self.reporter.report(request.uri().query()).await));
         }
+        let is_readyz = serves.http != HttpScope::None && is_get && request.uri().path() == "/readyz";
+        let includes = |check: &str| {
+            let mut pairs = request.uri().query().unwrap_or_default().split('&');
+            is_readyz && !pairs.any(|pair| pair.strip_prefix("exclude=") == Some(check))
+        };
         if serves.http != HttpScope::None
             && let Some(absence) = self.presence.absence()
             && let Some(answer) = absence.answer_probe(request.uri().path(), request.uri().query())
         {
             return ResponseBody::of_http(answer);
         }
-        if serves.http != HttpScope::None
-            && is_get
-            && request.uri().path() == "/readyz"
-            && !request.uri().query().unwrap_or_default().split('&').any(|pair| pair == "exclude=membership")
+        if is_readyz
+            && let Some(fault) =
+                self.reporter.status.standby_faults().into_iter().find(|it| includes(it.check))
+        {
+            return ResponseBody::of_http(not_ready(fault.check, &fault.reason));
+        }
+        if includes("membership")
             && let Some(reason) = self.reporter.why_not_ready()
         {
             return ResponseBody::of_http(not_ready("membership", &reason));
+        }
+        if serves.peer
+            && let Some(refusal) = peer_http::refuse_stale_list(&request, &self.consensus).await
+        {
+            return ResponseBody::of_http(refusal);
         }
         if serves.peer
             && let Some(answer) = self.peer_http.answer(&request)

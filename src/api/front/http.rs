@@ -305,10 +305,13 @@ pub(super) fn metrics_answer(text: String, asked: &HeaderMap) -> HttpResponse {
     answer
 }
 
+fn version(mixed: Option<&str>) -> HttpResponse {
+    version_answer(reported_version(mixed), mixed)
+}
+
 /// The version, with exactly etcd's fields in etcd's order. Some clients refuse unknown fields.
-pub(super) fn version(mixed: Option<&str>) -> HttpResponse {
-    let [server, cluster] =
-        [reported_version(mixed), mixed.unwrap_or(CLUSTER_VERSION)].map(serde_json::Value::from);
+pub(super) fn version_answer(server: &str, mixed: Option<&str>) -> HttpResponse {
+    let [server, cluster] = [server, mixed.unwrap_or(CLUSTER_VERSION)].map(serde_json::Value::from);
     let body = format!(r#"{{"etcdserver":{server},"etcdcluster":{cluster},"storage":{cluster}}}"#);
     let mut answer = text(StatusCode::OK, &body);
     answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));

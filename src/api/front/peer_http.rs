@@ -2,18 +2,25 @@
 
 mod hashes;
 
+use std::time::Duration;
+
 use http::header::{ALLOW, CONTENT_TYPE, HeaderValue};
 use http::{Method, Request, StatusCode};
 use serde_json::{Map, Value, json};
 
-use super::http::{HttpResponse, path, plain, text, version};
+use super::http::{HttpResponse, path, plain, text, version_answer};
 use crate::base::ids::ClusterId;
-use crate::base::version::DECKLOG_VERSION;
+use crate::base::version::{DECKLOG_VERSION, oldest_mixing_etcd, reported_version};
+use crate::client_error::STANDBY_IS_BEHIND;
 use crate::cluster::corruption::route::{CLUSTER_HEADER, id_header};
 use crate::cluster::peers::DECKLOG_HEADER;
+use crate::pipeline::consensus::Handle;
 use crate::state::members::Members;
 use crate::wire::etcdserverpb::Member;
 pub(super) use hashes::{asks_for_hash, hash_kv};
+
+/// How long a standby tries to catch up before it lists the members.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The data that the endpoints report. Cheap to clone.
 #[derive(Clone)]
@@ -38,8 +45,13 @@ impl PeerEndpoints {
         Some(if path == "/version" { self.version() } else { self.list() })
     }
 
+    /// etcd's leader warns every 4 s about each member with a higher patch version, so a mixed cluster reports the
+    /// oldest one that it supports.
     fn version(&self) -> HttpResponse {
-        let mut answer = version(self.members.now().mixed());
+        let members = self.members.now();
+        let oldest = members.mixed().and_then(oldest_mixing_etcd);
+        let server = oldest.as_deref().unwrap_or(reported_version(members.mixed()));
+        let mut answer = version_answer(server, members.mixed());
         answer.headers_mut().insert(DECKLOG_HEADER, HeaderValue::from_static(DECKLOG_VERSION));
         answer
     }
@@ -48,6 +60,18 @@ impl PeerEndpoints {
         let members: Vec<Value> = self.members.list().into_iter().map(to_json).collect();
         json_answer(self.cluster, &format!("{}\n", Value::Array(members)))
     }
+}
+
+/// Refuses `/members` on a standby that is not up to date. A joining etcd member uses the first list that it receives,
+/// and asks the next peer after an error.
+pub(super) async fn refuse_stale_list<B>(request: &Request<B>, consensus: &Handle) -> Option<HttpResponse> {
+    let progress = consensus.progress();
+    if !progress.is_standby() || request.method() != Method::GET || path(request).ok()? != "/members" {
+        return None;
+    }
+    let barrier = tokio::time::timeout(CATCH_UP_TIMEOUT, consensus.read_barrier()).await;
+    let is_current = matches!(barrier, Ok(Ok(_))) && !progress.standby.has_diverged();
+    (!is_current).then(|| plain(StatusCode::SERVICE_UNAVAILABLE, &format!("{STANDBY_IS_BEHIND}\n")))
 }
 
 fn only_get() -> HttpResponse {

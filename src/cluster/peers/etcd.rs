@@ -34,9 +34,9 @@ use super::queue::PushResult;
 use crate::base::ids::MemberId;
 use crate::base::version::{etcd_cannot_mix, etcd_cluster_version};
 use crate::cluster::leader::LastConfirmation;
-use crate::pipeline::consensus::{MessageType, adapt_for_etcd};
+use crate::pipeline::consensus::{Handle, MessageType, adapt_for_etcd};
 use crate::storage::EtcdVersions;
-use crate::storage::datadir::DataDir;
+use crate::storage::datadir::{DataDir, V2DataMark};
 use crate::wire::peer as pb;
 
 use bodies::RequestRoom;
@@ -67,6 +67,9 @@ pub(super) struct EtcdMembers {
     /// Only a standby pauses.
     snapshot_pause: SnapshotPause,
     versions: EtcdVersions,
+    v2_data: V2DataMark,
+    /// The last member whose version was refused, and why. A lock, because each link has its own task.
+    unsupported: Mutex<Option<(MemberId, String)>>,
     requests: RequestRoom,
     confirmation: LastConfirmation,
     /// When a refused member was last logged. A lock, because any thread may serve its requests.
@@ -82,6 +85,8 @@ impl EtcdMembers {
             snapshot_file: data_dir.store().with_file_name("received.db"),
             snapshot_pause: SnapshotPause::default(),
             versions: EtcdVersions::next_to(&data_dir.store()),
+            v2_data: V2DataMark::of(data_dir.root()),
+            unsupported: Mutex::default(),
             requests: RequestRoom::new(),
             confirmation: LastConfirmation::default(),
             last_refusal: Mutex::default(),
@@ -98,6 +103,33 @@ impl Peers {
     /// Whether a member is connected and runs etcd.
     pub(crate) fn runs_etcd(&self, member: MemberId) -> bool {
         self.session(member).is_some()
+    }
+
+    /// Why this member cannot replicate from the members that run etcd, and the remedy.
+    pub(crate) fn unmet_etcd_requirement(&self, consensus: &Handle) -> Option<String> {
+        if self.only_follows_etcd() && !self.0.etcd.sessions.lock().is_empty() {
+            return Some(
+                "etcd has authentication enabled, which a standby does not support; disable authentication, or \
+                 detach the standby and back up with etcdctl snapshot save"
+                    .to_owned(),
+            );
+        }
+        let (member, why) = self.0.etcd.unsupported.lock().clone()?;
+        // The member may have been removed or converted since.
+        let is_refused = self.0.links.lock().contains_key(&member)
+            && consensus.progress().connections.since(member).is_none();
+        is_refused.then(|| format!("member {:x} {why}", member.0))
+    }
+
+    /// Records the result of a member's version check for `unmet_etcd_requirement`.
+    fn note_version(&self, member: MemberId, versions: &ReportedVersions) {
+        let (refusal, mut unsupported) = (self.version_refusal(versions), self.0.etcd.unsupported.lock());
+        unsupported.take_if(|(earlier, _)| *earlier == member);
+        if let Some(why) = refusal {
+            let remedy =
+                "detach the standby, upgrade all etcd members to one supported version, and reattach it";
+            *unsupported = Some((member, format!("runs etcd {}, but {why}; {remedy}", versions.server)));
+        }
     }
 
     /// Whether members may run etcd. A member that joins learns that only from the leader's data.
@@ -147,25 +179,25 @@ impl Peers {
     ///
     /// # Errors
     /// Cause and remedy.
-    fn check_mixing(
-        &self,
-        ReportedVersions { server: version, cluster }: &ReportedVersions,
-    ) -> Result<(), String> {
-        // Either side may be replaying the time before an upgrade. The higher version is the present one.
-        let members = self.0.tables.members.now();
-        let known = members.mixed().into_iter().chain(cluster.as_deref());
-        let cluster = known.filter_map(etcd_cluster_version).max();
+    fn check_mixing(&self, versions: &ReportedVersions) -> Result<(), String> {
         let cause = if !self.may_meet_etcd() {
             "the migration to Decklog is finalized; convert that member with decklog import".to_owned()
-        } else if let Some(why) = etcd_cannot_mix(version, cluster.as_deref())
-            && !self.0.etcd.allows_untested.load(Ordering::Relaxed)
-        {
+        } else if let Some(why) = self.version_refusal(versions) {
             format!(
                 "{why}; convert all members to the same binary, or use --mix-with-untested-etcd at your own risk"
             )
         } else {
             return Ok(());
         };
-        Err(format!("it runs etcd {version}, and cannot mix with Decklog: {cause}"))
+        Err(format!("it runs etcd {}, and cannot mix with Decklog: {cause}", versions.server))
+    }
+
+    fn version_refusal(&self, ReportedVersions { server, cluster }: &ReportedVersions) -> Option<String> {
+        // Either side may be replaying the time before an upgrade. The higher version is the present one.
+        let members = self.0.tables.members.now();
+        let known = members.mixed().into_iter().chain(cluster.as_deref());
+        let cluster = known.filter_map(etcd_cluster_version).max();
+        etcd_cannot_mix(server, cluster.as_deref())
+            .filter(|_| !self.0.etcd.allows_untested.load(Ordering::Relaxed))
     }
 }

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::base::ids::{LeaseId, MemberId};
 use crate::base::recent_warnings::RecentWarnings;
-use crate::client_error::standby_diverged;
+use crate::client_error::{STANDBY_IS_BEHIND, standby_diverged};
 use crate::cluster::leader::{Leader, MAX_RENEWALS};
 use crate::pipeline::consensus::{Handle, Message};
 use crate::state::command::MemberChange;
@@ -283,7 +283,10 @@ impl Peer for PeerService {
         // The asking member may have been added a moment ago, and this member may not have applied that yet. Without
         // a leader, the local list is the best there is.
         if self.consensus.status().leader != MemberId(0) {
-            drop(tokio::time::timeout(CATCH_UP, self.consensus.read_barrier()).await);
+            let barrier = tokio::time::timeout(CATCH_UP, self.consensus.read_barrier()).await;
+            if self.consensus.progress().is_standby() && !matches!(barrier, Ok(Ok(_))) {
+                return Err(Status::unavailable(STANDBY_IS_BEHIND));
+            }
         }
         let members = self.members.now();
         Ok(Response::new(pb::MembersReply {

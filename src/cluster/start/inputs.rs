@@ -22,6 +22,8 @@ pub(crate) struct StartFlags {
     pub is_standby: bool,
     /// `--expect-data` or `--accept-restore`.
     pub expects_data: bool,
+    /// `--accept-restore`.
+    pub accepts_restore: bool,
     /// `--force-new-cluster`.
     pub forces: bool,
     /// `--continue-alone`.

@@ -20,11 +20,20 @@ const REPEAT_AFTER: Duration = Duration::from_secs(60);
 #[derive(Clone)]
 pub(crate) struct StartStatus(Arc<Mutex<Shared>>);
 
+/// Why a standby of an etcd cluster cannot provide a complete backup.
+#[derive(Clone, PartialEq)]
+pub(crate) struct StandbyFault {
+    /// The check of `/readyz` that fails.
+    pub check: &'static str,
+    pub reason: String,
+}
+
 #[derive(Default)]
 struct Shared {
     is_auto: bool,
     report: MemberReport,
     reason: Option<String>,
+    standby_faults: Vec<StandbyFault>,
     serves_clients: bool,
     callers: BTreeSet<String>,
     revision: i64,
@@ -91,6 +100,14 @@ impl StartStatus {
     /// Why the member is not ready, as far as the start and the other members tell.
     pub fn reason(&self) -> Option<String> {
         self.0.lock().reason().map(str::to_owned)
+    }
+
+    pub fn standby_faults(&self) -> Vec<StandbyFault> {
+        self.0.lock().standby_faults.clone()
+    }
+
+    pub fn set_standby_faults(&self, faults: Vec<StandbyFault>) {
+        self.0.lock().standby_faults = faults;
     }
 
     pub fn is_waiting(&self) -> bool {

@@ -273,6 +273,18 @@ pub(crate) enum Wait {
     )]
     StandbyOfEtcdIsForced(&'static str),
     #[error(
+        "{0} is refused, because this member is a learner of an etcd cluster, and any etcd member that reached it \
+        afterwards would exit. Remove {0}. To recover a lost cluster, use a surviving voter, restore the backup \
+        (docs/standby-etcd.md), or run decklog rescue on this member's data"
+    )]
+    LearnerOfEtcdIsForced(&'static str),
+    #[error(
+        "--accept-restore is waiting, because the standby {0} still has the cluster's data. To restore, stop {0}, \
+        move its data aside, and start it with an empty data directory; stopping it is not enough. To keep the \
+        standby's data instead, remove --accept-restore, and see docs/standby.md#fail-over"
+    )]
+    StandbyBlocksRestore(String),
+    #[error(
         "this member is a standby, and its --continue-alone code was refused or is outdated. Remove that flag, and \
         start it with --standby. If the voters are still lost, it then logs a new code"
     )]

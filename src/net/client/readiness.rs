@@ -36,6 +36,11 @@ impl NotReady {
         Self::of(answer.status(), &String::from_utf8_lossy(answer.body()))
     }
 
+    /// The reason, if this check is the first one that failed.
+    pub(crate) fn reason_of(&self, check: &str) -> Option<&str> {
+        self.0.strip_prefix(check)?.strip_prefix(" failed: ")
+    }
+
     /// Only failed checks count. So the error page of a proxy is not taken for the words of a member.
     fn of(status: StatusCode, body: &str) -> Option<Self> {
         let failed: Vec<_> = body.lines().filter_map(|line| line.strip_prefix("[-]")).collect();

@@ -12,6 +12,7 @@ use crate::state::command::{
 use crate::state::lease::{MAX_TTL, MISSING_TTL};
 use crate::state::mvcc::TxnPath;
 use crate::storage::EtcdVersions;
+use crate::storage::datadir::V2DataMark;
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::AlarmType::{Corrupt, Nospace};
 use crate::wire::etcdserverpb::alarm_request::AlarmAction;
@@ -27,6 +28,8 @@ pub(crate) struct EtcdSettings {
     pub min_lease_ttl: i64,
     /// `None` if the list of members is not needed, as in a rescue. Then no doubt about that list stops `apply`.
     pub max_learners: Option<usize>,
+    /// Only for a standby.
+    pub v2_data: Option<V2DataMark>,
 }
 
 #[derive(Default)]
@@ -68,9 +71,13 @@ impl Applier {
 
     /// Warns of the first write to etcd's v2 store.
     pub(super) fn report_v2_write(&mut self, data: &bytes::Bytes) {
-        if !self.etcd.has_reported_v2
-            && command::etcd::v2_write(data).is_some_and(|write| write.method != "SYNC")
-        {
+        let Some(write) = command::etcd::v2_write(data).filter(|write| write.method != "SYNC") else {
+            return;
+        };
+        if let Some(mark) = self.etcd.settings.v2_data.as_ref().filter(|_| write.method != "DELETE") {
+            mark.set();
+        }
+        if !self.etcd.has_reported_v2 {
             self.etcd.has_reported_v2 = true;
             tracing::warn!(
                 "a client wrote to the v2 API of etcd; Decklog does not store this data, so it will be lost with \
@@ -125,7 +132,7 @@ impl Applier {
         {
             return Err(in_doubt(
                 "only etcd knows whether its user may access an empty range; let etcd apply the entry and stop \
-                 etcd cleanly, or replace this member",
+                 etcd cleanly, or replace this member. Mixed clusters and standbys require authentication to be off",
             )
             .into());
         }

@@ -35,6 +35,7 @@ pub(super) fn of(config: &Config) -> StartFlags {
         service: auto.service.as_ref().map(Url::to_string),
         fixed: None,
         expects_data: member.features.restore.expects_data || member.features.restore.code.is_some(),
+        accepts_restore: member.features.restore.code.is_some(),
         code: auto.recovery_code,
         contradiction: auto.contradiction,
         ..fixed

@@ -1,7 +1,6 @@
 //! The steps that make this process a member of a cluster: it founds one, joins one, or continues alone.
 
 use super::directory::examined_view;
-use super::standby::holds_standby;
 use super::{MIN_PAUSE, Opening, Startup};
 use crate::base::ids::{ClusterId, MemberId, Revision};
 use crate::cluster::start::{
@@ -74,7 +73,7 @@ impl Startup {
         };
         let view = examined_view(&log, &store)?;
         // A force that has begun cannot be taken back.
-        if self.decider.notes.own.unfinished.is_none() && holds_standby(&view, &log, &store) {
+        if self.decider.notes.own.unfinished.is_none() {
             self.refuse_beside_voters(&view, &log, &store).await?;
         }
         if force.revision == 0 {

@@ -25,21 +25,29 @@ pub(in crate::server) fn check_standby_flag(config: &Config) -> Result<(), Error
 }
 
 impl Startup {
-    /// Refuses a forced start of the standby with this view while its voters serve. Beside etcd, it is always refused:
-    /// silent voters may return, and etcd exits as soon as one peer says that it was removed.
+    /// Refuses a forced start of a standby while its voters serve. In a mixed cluster, no learner is ever forced: silent
+    /// voters may return, and etcd exits as soon as one peer says that it was removed. `view` is the examined one.
     pub(super) async fn refuse_beside_voters(
         &self,
         view: &ClusterView,
         log: &OpenedLog,
         store: &OpenedStore,
     ) -> Result<(), Error> {
+        if !view.member(view.own).is_some_and(|own| own.is_learner) {
+            return Ok(());
+        }
+        let is_standby = holds_standby(view, log, store);
         let flag =
             if self.config.member.force_new_cluster { "--force-new-cluster" } else { "--continue-alone" };
         let stored = Membership::clone(&store.state.tables.members.now());
         let [committed, _] =
             logged_members(&log.content, store.store.applied().index, stored).map_err(Error::of_log)?;
         if committed.mixed().is_some() {
-            return Err(Error::of_start(Wait::StandbyOfEtcdIsForced(flag).to_string()));
+            let wait = if is_standby { Wait::StandbyOfEtcdIsForced } else { Wait::LearnerOfEtcdIsForced };
+            return Err(Error::of_start(wait(flag).to_string()));
+        }
+        if !is_standby {
+            return Ok(());
         }
         let Some(url) = start::serving_voter(view, &self.tls).await else { return Ok(()) };
         Err(Error::of_start(Wait::StandbyIsForced { flag, url }.to_string()))
@@ -70,7 +78,7 @@ impl Startup {
 }
 
 /// `view` is the examined one. After a crash, only the WAL may have the client URLs that the member has published.
-pub(super) fn holds_standby(view: &ClusterView, log: &OpenedLog, store: &OpenedStore) -> bool {
+fn holds_standby(view: &ClusterView, log: &OpenedLog, store: &OpenedStore) -> bool {
     let Some(own) = view.member(view.own).filter(|own| own.is_learner) else { return false };
     let applied = store.store.applied().index.0;
     let entries = log.content.entries.iter().filter(|entry| entry.index > applied);

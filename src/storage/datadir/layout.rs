@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use super::{
-    Error, IDENTITY, LOCK, LOG, STORE, diverged, full_path, io_error, known, lost_stores, replace_file, votes,
+    Error, IDENTITY, LOCK, LOG, STORE, diverged, full_path, io_error, known, lost_stores, replace_file,
+    v2_data, votes,
 };
 use crate::storage::check_writable;
 use crate::storage::disk::{make_directory, make_private};
@@ -18,7 +19,7 @@ pub(super) const MEMBER: &str = "member";
 /// The notes of the start. Always in `member/`, so that they are deleted with the data.
 pub(super) const NOTES: &str = "auto.json";
 /// All that a member keeps next to its log. A file has the ending `.new` while it is written.
-const FILES_OF_MEMBER: [&str; 10] = [
+const FILES_OF_MEMBER: [&str; 11] = [
     IDENTITY,
     LOCK,
     STORE,
@@ -26,6 +27,7 @@ const FILES_OF_MEMBER: [&str; 10] = [
     NOTES,
     votes::FILE,
     diverged::FILE,
+    v2_data::FILE,
     "backup.json",
     "backup.unsaved",
     "etcd-versions",

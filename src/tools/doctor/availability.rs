@@ -56,6 +56,8 @@ pub(super) fn unreachable(
             found.push(Finding::skipped("A standby does not accept logins.", "Add a voter to --endpoints."));
             return Some(());
         }
+        // The check `standby` reports the cause, such as authentication, with which a standby cannot check a token.
+        Err(Failure::Call(_)) if server.unmet_requirement().is_some() => return None,
         Err(_) if waits_for_leader(server, examination) || is_out_of_reach(server, examination) => {
             return None;
         }

@@ -98,6 +98,11 @@ impl Server {
         StandbyHealth::of(self.metrics()?)
     }
 
+    /// The requirement for a standby that its etcd cluster does not meet.
+    pub fn unmet_requirement(&self) -> Option<&str> {
+        self.last.not_ready.as_ref()?.reason_of("standby")
+    }
+
     pub fn lacks_leader(&self) -> bool {
         match self.state() {
             Some(state) => state.read.is_err() && state.status.leader == 0,

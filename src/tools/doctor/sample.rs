@@ -29,7 +29,7 @@ pub(super) struct Sample {
     pub taken: Instant,
     pub state: Result<State, Failure>,
     pub metrics: Option<Scrape>,
-    /// What `/readyz` says, if the metrics show no leader.
+    /// What `/readyz` says, if the metrics show no leader or a standby.
     pub not_ready: Option<NotReady>,
     /// The end of the certificate that the server has presented.
     pub certificate_end: Option<SystemTime>,
@@ -133,15 +133,17 @@ impl Probe {
         })
     }
 
-    /// The metrics, and the words of a member without a leader. Neither needs a login, which would fail there.
+    /// The metrics, and the words of a standby or a member without a leader. Neither needs a login, which would fail there.
     async fn pages(
         &self,
         options: &ChannelOptions,
         deadline: Instant,
     ) -> (io::Result<Option<Scrape>>, Option<NotReady>) {
         let metrics = before(deadline, self.get(options, "/metrics")).await.map(|text| Scrape::parse(&text));
-        let is_leaderless = |metrics: &Scrape| metrics.sum("etcd_server_has_leader") == Some(0.0);
-        if !matches!(&metrics, Ok(Some(metrics)) if is_leaderless(metrics)) {
+        let may_explain = |metrics: &Scrape| {
+            metrics.sum("etcd_server_has_leader") == Some(0.0) || metrics.sum("decklog_standby") > Some(0.0)
+        };
+        if !matches!(&metrics, Ok(Some(metrics)) if may_explain(metrics)) {
             return (metrics, None);
         }
         (metrics, timeout_at(deadline, NotReady::ask(&self.target, options.tls())).await.ok().flatten())

@@ -3,6 +3,7 @@
 
 use super::examination::{Examination, Server, name_of};
 use super::report::Finding;
+use super::sample::Failure;
 use crate::tools::standby::DIVERGED_REMEDY;
 
 /// The limit of the alert in `deploy/alerts.yaml`.
@@ -26,6 +27,14 @@ pub(super) fn summary(examination: &Examination) -> String {
 
 pub(super) fn check(server: &Server, examination: &Examination, found: &mut Vec<Finding>) -> Option<()> {
     if !server.is_standby() {
+        return Some(());
+    }
+    if let Some(reason) = server.unmet_requirement() {
+        // The check `unreachable` quotes the reason of a member that does not serve.
+        if !matches!(server.last.state, Err(Failure::NotServing(_))) {
+            let text = format!("The standby cannot back up the cluster completely: {reason}.");
+            found.push(Finding::problem(text, "See \"Requirements\" in docs/standby-etcd.md."));
+        }
         return Some(());
     }
     let health = server.standby_health();

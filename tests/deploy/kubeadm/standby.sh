@@ -22,7 +22,7 @@ execute() {
   esac
 }
 scp() { docker cp --quiet "$name-1:${2#a:}" "$3"; } # scp -r a:FOLDER FOLDER
-may_repeat() { [[ $1 =~ ^curl|hashkv|--dry-run ]]; }
+may_repeat() { [[ $1 =~ ^curl|hashkv|--dry-run|backup\ verify ]]; }
 steps() { section standby-etcd "$1" | sed "s/10\.0\.0\.1\b/$(address 1)/g; s/10\.0\.0\.4\b/$(address d)/g"; }
 follow() { on d rm -f /root/.variables; run_blocks "$(steps "$1")"; }
 store() { run d ". /etc/decklog/client.env && etcdctl $1" "$2"; } # store COMMAND EXPECTED

@@ -13,6 +13,7 @@ mod posts;
 mod refusals;
 mod renewals;
 mod round_trip;
+mod standby;
 mod take_over;
 
 use std::path::{Path, PathBuf};

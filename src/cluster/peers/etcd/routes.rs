@@ -175,7 +175,13 @@ impl PeerService {
         let from = id_of(headers, &FROM).map(MemberId).filter(|from| *from != self.peers.0.member);
         let from = from.ok_or_else(|| Refusal(StatusCode::BAD_REQUEST, "invalid from".to_owned()))?;
         if self.members.now().is_removed(from) || self.peers.0.removed_in_log.contains(&from) {
-            return Err(Refusal(removed, "removed member".to_owned()));
+            // etcd exits as soon as one peer reports its removal, so only voters report it. A learner may be left over
+            // from before a restore, which gives the members their original IDs again.
+            let is_learner = self.members.get(self.peers.0.member).is_some_and(|own| own.is_learner);
+            return Err(match is_learner || self.consensus.progress().is_standby() {
+                true => unknown_sender(),
+                false => Refusal(removed, "removed member".to_owned()),
+            });
         }
         if !self.knows(from) {
             let urls = headers.get(PEER_URLS).and_then(|urls| urls.to_str().ok()).unwrap_or_default();
@@ -198,9 +204,7 @@ impl PeerService {
         if id_of(headers, &TO) != Some(self.peers.0.member.0) {
             return Err(Refusal(StatusCode::PRECONDITION_FAILED, "to field mismatch".to_owned()));
         }
-        // etcd dials again after a moment.
-        let unknown = || Refusal(StatusCode::NOT_FOUND, "error sender not found".to_owned());
-        let frames = ReceiverStream::new(self.peers.session(from).ok_or_else(unknown)?.attach(stream));
+        let frames = ReceiverStream::new(self.peers.session(from).ok_or_else(unknown_sender)?.attach(stream));
         Ok(Response::new(Body::new(StreamBody::new(
             frames.map(|bytes| Ok::<_, Infallible>(Frame::data(bytes))),
         ))))
@@ -215,6 +219,11 @@ impl PeerService {
             self.leader.change_members(change).await?.into_iter().map(EtcdMember::from).collect();
         Ok(whole(StatusCode::OK, serde_json::to_vec(&members).expect("a member has only texts and numbers")))
     }
+}
+
+/// etcd retries after a moment.
+fn unknown_sender() -> Refusal {
+    Refusal(StatusCode::NOT_FOUND, "error sender not found".to_owned())
 }
 
 fn of_lease(exists: bool, answer: &impl Message) -> Result<Response<Body>, Refusal> {

@@ -82,6 +82,7 @@ impl Peers {
     ) -> Result<Infallible, Status> {
         let versions =
             self.before_downgrade(versions).map_err(|error| Status::internal(error.to_string()))?;
+        self.note_version(member, &versions);
         self.check_mixing(&versions).map_err(Status::failed_precondition)?;
         // `apply` needs the version for some of the entries that this session brings.
         self.0.etcd.versions.add(&versions.server).map_err(|error| Status::internal(error.to_string()))?;

@@ -1,9 +1,10 @@
 //! Snapshots to and from etcd. Each is one request: raft's message with its length, then etcd's database file.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use http::{Method, StatusCode};
@@ -33,6 +34,8 @@ use crate::wire::etcd_raft::{self, ConfState, EtcdSnapshot};
 const PIECE_BYTES: usize = 1 << 20;
 /// From this version on, etcd keeps the members in its database up to date.
 const MEMBERS_IN_DATABASE: (u32, u32) = (3, 6);
+/// How often a snapshot that is still arriving from etcd is reported.
+const SLOW_TRANSFER_INTERVAL: Duration = Duration::from_secs(30);
 
 type ConversionError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -126,15 +129,28 @@ impl PeerService {
         }
         tracing::info!(from = %format!("{:x}", from.0), "receiving a snapshot from a member");
         let importer = self.importer.clone();
+        let v2_data = self.consensus.progress().is_standby().then(|| self.peers.0.etcd.v2_data.clone());
         let (path, (queue, waiting)) =
             (self.peers.0.etcd.snapshot_file.clone(), mpsc::channel(MAX_QUEUED_PIECES));
         // The importer allows one snapshot at a time, which also reserves the file.
-        let converting =
-            tokio::task::spawn_blocking(move || convert(&path, waiting, importer.begin()?, &snapshot));
-        let mut next = Some(decoder.received.freeze());
-        // The converting thread returns the error if it takes no more.
-        while self.wait_for_disk(PIECE_TIMEOUT, queue.send(next.clone())).await?.is_ok() && next.is_some() {
-            next = next_bytes(&mut body).await?;
+        let converting = tokio::task::spawn_blocking(move || {
+            if let Some(mark) = v2_data.filter(|_| etcd_files::has_v2_keys(&snapshot.data)) {
+                mark.set();
+            }
+            convert(&path, waiting, importer.begin()?, &snapshot)
+        });
+        let receiving = async {
+            let mut next = Some(decoder.received.freeze());
+            // The converting thread returns the error if it takes no more.
+            while self.wait_for_disk(PIECE_TIMEOUT, queue.send(next.clone())).await?.is_ok() && next.is_some()
+            {
+                next = next_bytes(&mut body).await?;
+            }
+            Ok::<_, Status>(())
+        };
+        tokio::select! {
+            received = receiving => received?,
+            never = warn_while_receiving(from) => match never {},
         }
         let received = self.wait_for_disk(ANSWER_TIMEOUT, converting).await?;
         let received = received.map_err(|error| Status::internal(error.to_string()))?;
@@ -155,6 +171,21 @@ impl PeerService {
         finished.map_err(|_elapsed| {
             Status::unavailable("the disk of this standby is too slow to store the snapshot")
         })
+    }
+}
+
+/// etcd cannot reuse free pages while it sends its database. A total time limit would keep a large store from ever
+/// arriving, so a slow transfer is only reported.
+async fn warn_while_receiving(from: MemberId) -> Infallible {
+    let began = Instant::now();
+    loop {
+        tokio::time::sleep(SLOW_TRANSFER_INTERVAL).await;
+        tracing::warn!(
+            from = %format!("{:x}", from.0),
+            seconds = began.elapsed().as_secs(),
+            "the snapshot from etcd is still arriving, and etcd's database grows with every write until it ends; if \
+             the database nears its quota, remove this member first, and only then defragment etcd"
+        );
     }
 }
 

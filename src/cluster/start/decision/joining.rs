@@ -53,11 +53,7 @@ pub(super) fn join(facts: &Facts<'_>, view: &ClusterView) -> Verdict {
     }
     let is_listed = view.member(facts.notes.id).is_some();
     if !is_listed && view.leader == Leadership::Absent {
-        return match (majority(view, &facts.reports()), facts.round.backup_end) {
-            (Majority::Missing(loss), Some(backup)) => loss.advice(backup).into(),
-            (Majority::Missing(_), None) => NextStep::ReadBackupEnd(view.cluster).into(),
-            _ => Wait::Electing.into(),
-        };
+        return without_leader(facts, view);
     }
     if let Some(wait) = why_unwelcome(facts, view, earlier).filter(|_| !is_listed) {
         return wait.into();
@@ -72,6 +68,17 @@ pub(super) fn join(facts: &Facts<'_>, view: &ClusterView) -> Verdict {
             NextStep::Request(Box::new(view.clone()), JoinRequest::Remove(earlier.id)).into()
         }
         (None, None) => add_learner(facts, view),
+    }
+}
+
+fn without_leader(facts: &Facts<'_>, view: &ClusterView) -> Verdict {
+    let Majority::Missing(loss) = majority(view, &facts.reports()) else { return Wait::Electing.into() };
+    // Continuing with the standby would keep the very writes that a point-in-time recovery is meant to undo.
+    let standby = loss.survivor.filter(|(report, _)| report.has_standby_flag && facts.flags.accepts_restore);
+    match (standby, facts.round.backup_end) {
+        (Some((standby, _)), _) => Wait::StandbyBlocksRestore(standby.name.clone()).into(),
+        (None, Some(backup)) => loss.advice(backup).into(),
+        (None, None) => NextStep::ReadBackupEnd(view.cluster).into(),
     }
 }
 

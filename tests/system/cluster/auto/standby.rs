@@ -233,6 +233,25 @@ async fn a_code_is_refused_beside_healthy_voters() {
 }
 
 #[tokio::test]
+async fn a_forgotten_standby_is_named_as_the_obstacle_to_a_restore() {
+    let mut hosts = Hosts::with_standby();
+    hosts.start_until_ready(&[0, 1, 2, STANDBY]).await;
+    hosts.lose_data(&[0, 1, 2]);
+    let backup = tempfile::tempdir().expect("a temporary folder");
+    let target = format!("--backup-to={}", backup.path().display());
+    for voter in &mut hosts.launches[..STANDBY] {
+        voter.more_flags.extend([target.clone(), "--accept-restore=source:0123abcd".to_owned()]);
+    }
+    hosts.start(&[0, 1, 2]);
+    let advice = hosts.until_waiting(0, "stop dr-3, move its data aside, and start it with an empty").await;
+    assert!(!advice.contains("--continue-alone"), "{advice}");
+    hosts.lose_data(&[STANDBY]);
+    hosts.start(&[STANDBY]);
+    // The voters now go on to read the backup, which is empty in this test.
+    hosts.until_waiting(0, "are empty and there is nothing to restore").await;
+}
+
+#[tokio::test]
 async fn force_is_refused_beside_decklog() {
     force_beside(decklog_program(), "once without --standby and with --force-new-cluster").await;
 }

@@ -1,0 +1,92 @@
+//! A standby of an etcd cluster exists to write the backup. This job finds out why it cannot, and publishes that for
+//! `/readyz` and the log.
+
+use std::time::{Duration, Instant};
+
+use super::Stages;
+use super::standby::CHECK_INTERVAL;
+use crate::base::ticks;
+use crate::cluster::peers::Peers;
+use crate::cluster::start::{StandbyFault, StartStatus, unix_millis};
+use crate::pipeline::consensus::Handle;
+use crate::storage::datadir::V2DataMark;
+use crate::telemetry::metrics::Metrics;
+
+/// The limit of `decklog doctor`.
+const MAX_UNSAVED_SECONDS: i64 = 60;
+/// A working backup saves at least once a minute. Failures meanwhile are transient, or only affect pruning.
+const MAX_SECONDS_SINCE_SAVE: u64 = 70;
+/// Longer than the pause between two attempts of the backup writer.
+const FAILURE_MEMORY: Duration = Duration::from_secs(10);
+
+pub(super) struct StandbyFaults {
+    consensus: Handle,
+    peers: Peers,
+    metrics: Metrics,
+    status: StartStatus,
+    v2_data: V2DataMark,
+    /// The number of backup failures, and when it last rose.
+    failures: (u64, Option<Instant>),
+}
+
+impl StandbyFaults {
+    pub fn of(stages: &Stages) -> Self {
+        Self {
+            consensus: stages.consensus.clone(),
+            peers: stages.peers.clone(),
+            metrics: stages.metrics.clone(),
+            status: stages.status.clone(),
+            v2_data: V2DataMark::of(stages.data_dir.root()),
+            failures: (0, None),
+        }
+    }
+
+    /// Runs until this member is a voter.
+    pub async fn run(mut self) {
+        let mut ticks = ticks::every(CHECK_INTERVAL);
+        while self.consensus.progress().is_standby() {
+            let (earlier, faults) = (self.status.standby_faults(), self.find().await);
+            for fault in faults.iter().filter(|fault| !earlier.contains(fault)) {
+                tracing::warn!(reason = fault.reason, "this standby is not ready");
+            }
+            self.status.set_standby_faults(faults);
+            ticks.tick().await;
+        }
+        self.status.set_standby_faults(Vec::new());
+    }
+
+    async fn find(&mut self) -> Vec<StandbyFault> {
+        let progress = self.consensus.progress();
+        // Divergence stops the backup, too, but has its own check and remedy.
+        if progress.standby.has_diverged() {
+            return Vec::new();
+        }
+        let mut faults = vec![("standby", self.peers.unmet_etcd_requirement(&self.consensus))];
+        if progress.mixed().is_some() && self.metrics.internal().backup_enabled.get() > 0 {
+            let mark = self.v2_data.clone();
+            let v2_data = tokio::task::spawn_blocking(move || mark.reason()).await.unwrap_or_default();
+            faults.extend([("standby", v2_data), ("backup", self.backup_fault())]);
+        }
+        faults
+            .into_iter()
+            .filter_map(|(check, reason)| Some(StandbyFault { check, reason: reason? }))
+            .collect()
+    }
+
+    fn backup_fault(&mut self) -> Option<String> {
+        let failures = self.metrics.backup_failures.get();
+        if failures > self.failures.0 {
+            self.failures = (failures, Some(Instant::now()));
+        }
+        let last_save = self.metrics.internal().backup_last_save.get().unsigned_abs();
+        let is_saving = (unix_millis() / 1000).saturating_sub(last_save) <= MAX_SECONDS_SINCE_SAVE;
+        let cause = if !is_saving && self.failures.1.is_some_and(|at| at.elapsed() < FAILURE_MEMORY) {
+            "the backup cannot be written"
+        } else if self.metrics.backup_unsaved_seconds.get() > MAX_UNSAVED_SECONDS {
+            "writes from over a minute ago cannot be restored from the backup yet"
+        } else {
+            return None;
+        };
+        Some(format!("{cause}; check the --backup-to target and this member's log"))
+    }
+}
