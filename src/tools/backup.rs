@@ -185,6 +185,11 @@ enum Error {
          restore them, select these keys with --only, and try {remedy}"
     )]
     LeftOut { objects: usize, remedy: String },
+    #[error(
+        "Kubernetes objects not replaced because they may have been recreated: {0}. Read their old values with \
+         decklog open"
+    )]
+    Recreated(usize),
     #[error("{0} already exists; choose another name")]
     FileExists(PathBuf),
     #[error("{0}: {1}")]

@@ -6,6 +6,7 @@ mod faulty_standby;
 mod kubelets;
 mod lists;
 mod namespace;
+mod owners;
 mod prefix_quotas;
 mod undo;
 

@@ -3,10 +3,12 @@
 
 mod deletions;
 mod kubernetes;
+mod metadata;
+mod owners;
 mod selection;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
@@ -58,6 +60,10 @@ struct Difference {
     /// Keys that did not exist at the moment.
     added: BTreeSet<Bytes>,
     equal: BTreeSet<Bytes>,
+    /// The keys of `lost` whose live values must not be replaced, each with the reason.
+    conflicts: BTreeMap<Bytes, &'static str>,
+    /// The UIDs of the Kubernetes objects that were read from the cluster and are not terminating.
+    live_uids: HashSet<String>,
 }
 
 impl Undo<'_> {
@@ -113,13 +119,28 @@ impl Undo<'_> {
         if left_out.is_empty() {
             return Ok(());
         }
-        let deletions = Deletions::of(archive, replay, &|key| self.selection.names(key))?;
-        let revision = left_out.iter().map(|object| deletions.before(object)).fold(i64::MAX, i64::min);
-        Err(Error::LeftOut { objects: left_out.len(), remedy: format!("--revision {revision}") })
+        let keys: BTreeSet<&[u8]> = left_out.iter().map(|object| &*object.key).collect();
+        let deletions = Deletions::of(archive, replay, &|key| keys.contains(key))?;
+        Err(Error::LeftOut { objects: left_out.len(), remedy: self.advise_revisions(&left_out, &deletions) })
     }
 
-    /// Returns the terminating objects that `--prefix` or `--only` has asked for, and that were left out. Those that only
-    /// `--namespace` selects are no failure, because the pods of an active namespace end all the time.
+    /// Lists the last revision at which each terminating object was intact, and returns the remedy for the error. A
+    /// namespace gets no common revision, because one of its objects may have been terminating for weeks.
+    fn advise_revisions(&self, objects: &[KeyValue], deletions: &Deletions) -> String {
+        if objects.iter().all(|object| self.selection.names(&object.key)) {
+            let revision = objects.iter().map(|object| deletions.before(object)).fold(i64::MAX, i64::min);
+            return format!("--revision {revision}");
+        }
+        for object in objects {
+            let (key, revision) = (String::from_utf8_lossy(&object.key), deletions.before(object));
+            let text = format!("Before its deletion: --only {} --revision {revision}", shown(&object.key));
+            self.report.line("intact", &text, json!({ "key": key, "revision": revision }));
+        }
+        "the --revision listed for each".into()
+    }
+
+    /// Returns the terminating objects that were left out. Pods that only `--namespace` selects are not a failure, because
+    /// the pods of an active namespace end all the time.
     fn run(&self, pairs: Vec<KeyValue>, ttls: &BTreeMap<i64, i64>) -> Result<Vec<KeyValue>, Error> {
         for namespace in pairs.iter().filter(|pair| self.selection.is_namespace(&pair.key)) {
             if let Some(since) = self.terminating_since(namespace, "at that restore point") {
@@ -143,9 +164,11 @@ impl Undo<'_> {
                 .await?;
             }
             let mut left_out = self.leave_out_terminating(&mut difference);
-            left_out.retain(|object| self.selection.names(&object.key));
+            left_out.retain(|object| self.selection.names(&object.key) || !kubernetes::is_pod(&object.key));
             self.show(&difference);
-            difference.lost.retain(|_, (_, revision)| self.overwrites || *revision == 0);
+            difference.lost.retain(|key, (_, revision)| {
+                *revision == 0 || (self.overwrites && !difference.conflicts.contains_key(key))
+            });
             if let Some(end) = self.unnamed_end
                 && difference.lost.values().any(|(_, revision)| *revision > end)
             {
@@ -157,16 +180,22 @@ impl Undo<'_> {
             let to_write = difference.lost.values().map(|(pair, _)| pair);
             kubernetes::warn_of_encryption(to_write.clone(), self.report);
             kubernetes::warn_of_unknown_phases(to_write, self.report);
+            difference.warn_of_unknown_owners(self.report);
             self.warn_of_absent_namespaces(&client, &difference).await?;
             if self.is_dry_run {
                 let keys = difference.lost.len();
                 let text = format!("Nothing was written. Keys to restore: {keys}");
                 self.report.line("result", &text, json!({ "keys": keys, "dry_run": true }));
-                return Ok(left_out);
+            } else {
+                let lost = difference.lost.into_values();
+                let (first, rest) = lost.partition(|(pair, _)| self.selection.is_namespace(&pair.key));
+                put_back(self.report, &client, ttls, [first, rest]).await?;
             }
-            let (first, rest) =
-                difference.lost.into_values().partition(|(pair, _)| self.selection.is_namespace(&pair.key));
-            put_back(self.report, &client, ttls, [first, rest]).await.map(|()| left_out)
+            // The error for terminating objects takes precedence, because it names the revision to use.
+            if self.overwrites && !difference.conflicts.is_empty() && left_out.is_empty() {
+                return Err(Error::Recreated(difference.conflicts.len()));
+            }
+            Ok(left_out)
         };
         block_on(work).map_err(Error::Runtime)?
     }
@@ -179,6 +208,7 @@ impl Undo<'_> {
             let Phase::Terminating(since) = Phase::of_pair(pair) else { return true };
             self.report.key("terminating, skipped", key, Some(&format!("its deletion began at {since}")));
             left_out.push(pair.clone());
+            difference.conflicts.remove(key);
             false
         });
         left_out
@@ -238,15 +268,24 @@ impl Undo<'_> {
     }
 
     fn show(&self, difference: &Difference) {
-        let changed = if self.overwrites { "changed, to replace" } else { "changed, stays" };
         for (key, (_, revision)) in &difference.lost {
-            let fate = if *revision == 0 { "deleted, to put back" } else { changed };
-            self.report.key(fate, key, None);
+            let conflict = difference.conflicts.get(key).copied();
+            let fate = match conflict {
+                _ if *revision == 0 => "deleted, to put back",
+                _ if !self.overwrites => "changed, stays",
+                Some(_) => "recreated, stays",
+                None => "changed, to replace",
+            };
+            self.report.key(fate, key, conflict);
         }
         difference.added.iter().for_each(|key| self.report.key("new, stays", key, None));
         self.report.note(&format!("Unchanged keys: {}", difference.equal.len()));
-        if !self.overwrites && difference.lost.values().any(|(_, revision)| *revision != 0) {
+        let changed = difference.lost.values().filter(|(_, revision)| *revision != 0).count();
+        if !self.overwrites && changed > difference.conflicts.len() {
             self.report.note("To also replace the changed keys, add --overwrite.");
+        }
+        if !difference.conflicts.is_empty() {
+            self.report.note(owners::CONFLICT_ADVICE);
         }
     }
 }
@@ -255,9 +294,12 @@ impl Difference {
     /// Ranges may overlap, so a key may come twice.
     fn add(&mut self, now: &KeyValue) {
         let key = Bytes::copy_from_slice(&now.key);
+        self.live_uids.extend(owners::active_uid(now));
+        self.conflicts.remove(&key);
         match self.lost.get_mut(&key) {
             Some((then, revision)) if (&then.value, then.lease) != (&now.value, now.lease) => {
                 *revision = now.mod_revision;
+                self.conflicts.extend(owners::conflict(then, now).map(|reason| (key, reason)));
             }
             Some(_) => {
                 self.lost.remove(&key);
@@ -266,6 +308,14 @@ impl Difference {
             None if self.equal.contains(&key) => {}
             None => drop(self.added.insert(key)),
         }
+    }
+
+    /// `lost` must contain only the pairs that will be written.
+    fn warn_of_unknown_owners(&self, report: RestoreReport) {
+        let restored_uids = self.lost.values().filter_map(|(pair, _)| owners::active_uid(pair));
+        let known_uids = self.live_uids.iter().cloned().chain(restored_uids).collect();
+        let deleted = self.lost.values().filter(|(_, revision)| *revision == 0).map(|(pair, _)| pair);
+        owners::warn_of_unknown_owners(deleted, &known_uids, report);
     }
 }
 

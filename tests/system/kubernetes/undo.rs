@@ -73,7 +73,7 @@ async fn deleted_objects_come_back_from_the_backup() {
 }
 
 /// The number that follows a text.
-fn number_after(said: &str, text: &str) -> Option<i64> {
+pub fn number_after(said: &str, text: &str) -> Option<i64> {
     said.split_once(text)?.1.split(|letter: char| !letter.is_ascii_digit()).next()?.parse().ok()
 }
 
@@ -121,8 +121,9 @@ async fn check_objects_with_finalizers(
         restore(&format!("--only {DEFINITION_KEY} --overwrite --revision {late}")).expect_err("too late");
     assert!(is_intact(DEFINITION) && is_intact(&format!("{THINGS}/live")), "{said}");
     let intact = number_after(&said, "try --revision ").expect(&said);
-    restore(&format!("--only {DEFINITION_KEY} --overwrite --revision {intact} --dry-run"))
-        .expect("it was intact");
+    let said = restore(&format!("--only {DEFINITION_KEY} --overwrite --revision {intact} --dry-run"))
+        .expect_err("it was recreated");
+    assert!(said.contains("recreated, stays") && !said.contains("terminating"), "{said}");
 
     deleted_at(CLAIM_KEY).await;
     let said = restore(&format!("--only {CLAIM_KEY}")).expect_err("it is gone");

@@ -2,8 +2,8 @@
 //! those of a real API server.
 
 use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::{DeleteRangeRequest, PutRequest};
-use serde_json::Value;
+use decklog::wire::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
+use serde_json::{Value, json};
 
 use super::{Desk, is_refused, output};
 use crate::support::server::{Server, decklog_program};
@@ -162,7 +162,10 @@ async fn a_terminating_object_neither_comes_back_nor_replaces_a_live_one() {
     cluster.save_and_delete_all().await;
     cluster.put("/registry/example.com/things/shop/live", b"live").await;
     cluster.refuses("--only /registry/pods/shop/old --dry-run", "delete them again: 1.");
-    let said = cluster.run("--namespace shop");
+    let skipped = output(&mut cluster.desk.command(&cluster.restore("--namespace shop")));
+    // The custom resource is a failure, but the pod is not.
+    assert!(skipped.code == Some(1) && skipped.stderr_text().contains("again: 1."), "{skipped:?}");
+    let said = skipped.stdout_text();
     for part in [
         "terminating, skipped  /registry/pods/shop/old: its deletion began at 1970-01-01T00:01:10Z",
         "terminating, skipped  /registry/example.com/things/shop/live: its deletion began at 1970-01-01T00:01:40Z",
@@ -176,6 +179,91 @@ async fn a_terminating_object_neither_comes_back_nor_replaces_a_live_one() {
     assert!(keys.len() == 5 && keys[4] == "/other-program", "{keys:?}");
     let live = "get /registry/example.com/things/shop/live --print-value-only";
     assert_eq!(cluster.desk.ctl(&cluster.server.launch.client_url(), live), "live\n");
+}
+
+#[tokio::test]
+async fn a_terminating_pod_does_not_fail_the_restore_of_its_namespace() {
+    let cluster = Cluster::start().await;
+    cluster.put("/registry/namespaces/shop", ACTIVE).await;
+    cluster.put("/registry/pods/shop/old", TERMINATING).await;
+    cluster.save_and_delete_all().await;
+    assert!(cluster.run("--namespace shop").contains("terminating, skipped"));
+}
+
+/// A custom resource whose owners have these UIDs.
+fn thing(uid: &str, owners: &[&str], size: u32) -> Vec<u8> {
+    let owners: Vec<_> =
+        owners.iter().map(|uid| json!({ "kind": "Thing", "name": "db", "uid": uid })).collect();
+    let metadata = json!({ "uid": uid, "ownerReferences": owners });
+    format!(r#"{{"apiVersion":"example.com/v1","metadata":{metadata},"size":{size}}}"#).into_bytes()
+}
+
+#[tokio::test]
+async fn overwrite_replaces_an_object_only_if_its_uid_and_owners_are_unchanged() {
+    let plain = |text: &str| text.as_bytes().to_vec();
+    let managed =
+        |uid| plain(&format!(r#"{{"action":1,"metadata":{{"managedFields":[{{}}],"uid":"{uid}"}}}}"#));
+    let calico =
+        |uid| plain(&format!(r#"{{"kind":"IPPool","apiVersion":"v3","metadata":{{"uid":"{uid}"}}}}"#));
+    let kept = [
+        ("/registry/recreated", thing("a", &[], 1), thing("b", &[], 1)),
+        ("/registry/adopted", thing("a", &["x"], 1), thing("a", &["y"], 1)),
+        ("/registry/orphaned", thing("a", &["x"], 1), thing("a", &[], 1)),
+        ("/registry/encrypted", plain("k8s:enc:aesgcm:v1:key:1"), plain("k8s:enc:aesgcm:v1:key:2")),
+        ("/registry/encrypted-since", thing("a", &[], 1), plain("k8s:enc:aesgcm:v1:key:2")),
+        ("/registry/cbor", b"\xd9\xd9\xf7\x01".to_vec(), b"\xd9\xd9\xf7\x02".to_vec()),
+        ("/own-root/recreated", thing("a", &[], 1), thing("b", &[], 1)),
+        ("/own-root/managed", managed("a"), managed("b")),
+    ];
+    let replaced = [
+        ("/registry/edited", thing("a", &["x", "y"], 1), thing("a", &["y", "x"], 2)),
+        ("/registry/other-program", plain("10.0.0.1:80"), plain("10.0.0.2:80")),
+        ("/app/json", plain(r#"{"apiVersion":1}"#), plain(r#"{"apiVersion":2}"#)),
+        ("/app/yaml", plain("apiVersion: 1"), plain("apiVersion: 2")),
+        ("/calico/pool", calico("a"), calico("b")),
+    ];
+    let cluster = Cluster::start().await;
+    for (key, old, _) in kept.iter().chain(&replaced) {
+        cluster.put(key, old).await;
+    }
+    cluster.save_and_delete_all().await;
+    for (key, _, live) in kept.iter().chain(&replaced) {
+        cluster.put(key, live).await;
+    }
+    let said = cluster.run("--only /registry/recreated");
+    assert!(said.contains("changed, stays") && said.contains("decklog open"), "{said}");
+    assert!(!said.contains("--overwrite") && cluster.run("--prefix /").contains("add --overwrite"), "{said}");
+    // The prefixes overlap, so some keys are compared twice.
+    for flags in ["--prefix / --overwrite --dry-run", "--prefix / --prefix /registry/ --overwrite"] {
+        cluster.refuses(flags, &format!("may have been recreated: {}.", kept.len()));
+    }
+    let expected = kept.map(|(key, _, live)| (key, live)).into_iter();
+    for (key, value) in expected.chain(replaced.map(|(key, old, _)| (key, old))) {
+        let get = RangeRequest { key: key.into(), ..Default::default() };
+        let found = KvClient::new(cluster.server.channel.clone()).range(get).await.expect("read");
+        assert_eq!(found.into_inner().kvs[0].decode().expect("a pair").value, value, "{key}");
+    }
+}
+
+#[tokio::test]
+async fn an_object_without_its_owner_gets_a_warning() {
+    const OWNER: &str = "/registry/example.com/things/shop/db";
+    const DEPENDENT: &str = "/registry/example.com/things/shop/part";
+    let cluster = Cluster::start().await;
+    cluster.put(OWNER, &thing("a", &[], 1)).await;
+    cluster.put(DEPENDENT, &thing("b", &["a"], 1)).await;
+    cluster.save_and_delete_all().await;
+    let warns = |flags: &str| {
+        let said = cluster.run(&format!("--only {DEPENDENT} {flags}"));
+        said.contains(&format!("{DEPENDENT} is owned by Thing db with UID a,"))
+    };
+    let with_owner = format!("--dry-run --only {OWNER}");
+    assert!(warns("--dry-run") && !warns(&with_owner));
+    let terminating = br#"{"metadata":{"uid":"a","deletionTimestamp":"1970-01-01T00:01:40Z"}}"#.to_vec();
+    for (live, is_lost) in [(thing("a", &[], 2), false), (thing("new", &[], 1), true), (terminating, true)] {
+        cluster.put(OWNER, &live).await;
+        assert_eq!(warns(&with_owner), is_lost, "{}", String::from_utf8_lossy(&live));
+    }
 }
 
 #[tokio::test]

@@ -13,18 +13,18 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use chrono::{DateTime, SecondsFormat};
-use prost::Message;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::super::restore_report::RestoreReport;
 use super::super::shown;
+use super::metadata::{Metadata, PROTOBUF_PREFIX};
 use crate::wire::KeyValue;
 
 /// The default of `--etcd-prefix`, and the two values that it has in OpenShift.
 const ROOTS: [&str; 3] = ["/registry/", "/kubernetes.io/", "/openshift.io/"];
-/// The beginnings of values that identify an object below any other root: protobuf, encrypted, and a custom resource.
-const MARKS: [&str; 3] = ["k8s\0", "k8s:enc:", r#"{"apiVersion":"#];
+const ENCRYPTED_PREFIX: &[u8] = b"k8s:enc:";
+/// CBOR and YAML, which an API server can be configured to store. Other programs use them too.
+const RARE_ENCODING_PREFIXES: [&[u8]; 2] = [b"\xd9\xd9\xf7", b"apiVersion: "];
 const ADVICE: [&str; 2] = [
     "Stop every kube-controller-manager during the restore. Otherwise, its garbage collector deletes objects \
      whose owners have not been restored yet.",
@@ -53,33 +53,6 @@ pub(super) enum Phase {
     Terminating(String),
     /// The value is encrypted, or in an unknown encoding.
     Unknown,
-}
-
-/// `runtime.Unknown`, which wraps each object in protobuf. This and the next messages have only the fields used here.
-#[derive(Message)]
-struct Envelope {
-    #[prost(message, optional, tag = "2")]
-    object: Option<Object>,
-}
-
-#[derive(Message)]
-struct Object {
-    #[prost(message, optional, tag = "1")]
-    metadata: Option<ObjectMeta>,
-}
-
-#[derive(Message)]
-struct ObjectMeta {
-    #[prost(message, optional, tag = "9")]
-    deletion_timestamp: Option<Time>,
-    #[prost(int64, tag = "10")]
-    deletion_grace_period_seconds: i64,
-}
-
-#[derive(Message)]
-struct Time {
-    #[prost(int64, tag = "1")]
-    seconds: i64,
 }
 
 impl Namespace<'_> {
@@ -137,20 +110,32 @@ impl<'k> Place<'k> {
 
 impl Phase {
     /// The pairs of other programs count as active.
-    pub fn of_pair(KeyValue { key, value, .. }: &KeyValue) -> Self {
-        let is_object =
-            below_root(key).is_some() || MARKS.iter().any(|mark| value.starts_with(mark.as_bytes()));
-        if is_object { Self::of(value) } else { Self::Active }
+    pub fn of_pair(pair: &KeyValue) -> Self {
+        if may_be_object(pair) { Self::of(&pair.value) } else { Self::Active }
     }
 
-    /// The API server stores protobuf, but JSON for custom resources, or if `--storage-media-type` says so.
     pub fn of(value: &[u8]) -> Self {
-        let deletion = match value.strip_prefix(b"k8s\0") {
-            Some(encoded) => deletion_in_protobuf(encoded),
-            None => deletion_in_json(value),
-        };
-        deletion.map_or(Self::Unknown, |time| time.map_or(Self::Active, Self::Terminating))
+        let Some(metadata) = Metadata::decode(value) else { return Self::Unknown };
+        metadata.terminating_since.map_or(Self::Active, Self::Terminating)
     }
+}
+
+/// `None` for the pairs of other programs, and for values that cannot be decoded.
+pub(super) fn metadata_of(pair: &KeyValue) -> Option<Metadata> {
+    may_be_object(pair).then(|| Metadata::decode(&pair.value)).flatten()
+}
+
+/// Whether an API server wrote the value, judging without decoding it. The key alone does not tell, because other
+/// programs also use `/registry/`.
+pub(super) fn has_kubernetes_encoding(KeyValue { key, value, .. }: &KeyValue) -> bool {
+    let is_rare = RARE_ENCODING_PREFIXES.iter().any(|prefix| value.starts_with(prefix));
+    value.starts_with(PROTOBUF_PREFIX)
+        || value.starts_with(ENCRYPTED_PREFIX)
+        || (is_rare && below_root(key).is_some())
+}
+
+pub(super) fn is_pod(key: &[u8]) -> bool {
+    Place::of(key).is_some_and(|place| place.resource == b"pods")
 }
 
 /// The name in the key of a Namespace.
@@ -163,13 +148,13 @@ pub(super) fn namespace_prefixes() -> [Bytes; 3] {
     ROOTS.map(|root| format!("{root}namespaces/").into())
 }
 
-/// Counts the values that may hide a `deletionTimestamp`.
+/// Counts the values that may hide a `deletionTimestamp` or an owner.
 pub(super) fn warn_of_unknown_phases<'p>(pairs: impl Iterator<Item = &'p KeyValue>, report: RestoreReport) {
     let values = pairs.filter(|pair| Phase::of_pair(pair) == Phase::Unknown).count();
     if values > 0 {
         report.note(&format!(
             "Warning: values that are encrypted or in an unknown encoding: {values}. If any of these objects \
-             was terminating at that restore point, Kubernetes will delete it again."
+             was terminating at that restore point, or has lost its owner, Kubernetes will delete it again."
         ));
     }
 }
@@ -189,34 +174,25 @@ pub(super) fn warn_of_encryption<'p>(pairs: impl Iterator<Item = &'p KeyValue>, 
     }
 }
 
+/// Below a custom root, only the value identifies an object. The fields of a custom resource are sorted, so nearly all
+/// begin with `apiVersion`. Other JSON objects are recognized by the `managedFields` that an API server adds.
+fn may_be_object(pair: &KeyValue) -> bool {
+    const MANAGED_FIELDS: &[u8] = br#""managedFields":[{"#;
+    let value = &pair.value;
+    below_root(&pair.key).is_some()
+        || has_kubernetes_encoding(pair)
+        || value.starts_with(br#"{"apiVersion":"#)
+        || (value.starts_with(b"{\"")
+            && value.windows(MANAGED_FIELDS.len()).any(|part| part == MANAGED_FIELDS))
+}
+
 fn below_root(key: &[u8]) -> Option<&[u8]> {
     ROOTS.iter().find_map(|root| key.strip_prefix(root.as_bytes()))
 }
 
 /// The provider and the name of its key. Such a value begins with `k8s:enc:PROVIDER:VERSION:NAME:`.
 fn encryption_of(value: &[u8]) -> Option<(String, String)> {
-    let parts: Vec<&[u8]> = value.strip_prefix(b"k8s:enc:")?.splitn(4, |byte| *byte == b':').collect();
+    let parts: Vec<&[u8]> = value.strip_prefix(ENCRYPTED_PREFIX)?.splitn(4, |byte| *byte == b':').collect();
     let [provider, _version, name, _ciphertext] = parts[..] else { return None };
     Some((shown(provider), shown(name)))
-}
-
-/// `None` if this is no object, and `Some(None)` if nobody has asked to delete it.
-fn deletion_in_protobuf(encoded: &[u8]) -> Option<Option<String>> {
-    let metadata = Envelope::decode(encoded).ok()?.object?.metadata?;
-    let grace_seconds = metadata.deletion_grace_period_seconds;
-    Some(metadata.deletion_timestamp.map(|time| time_of_request(time.seconds, grace_seconds)))
-}
-
-fn deletion_in_json(value: &[u8]) -> Option<Option<String>> {
-    let object: Value = serde_json::from_slice(value).ok()?;
-    let metadata = object.get("metadata")?;
-    let Some(time) = metadata["deletionTimestamp"].as_str() else { return Some(None) };
-    let grace_seconds = metadata["deletionGracePeriodSeconds"].as_i64().unwrap_or(0);
-    Some(Some(time_of_request(DateTime::parse_from_rfc3339(time).ok()?.timestamp(), grace_seconds)))
-}
-
-/// A `deletionTimestamp` is the end of the grace period, which begins with the request.
-fn time_of_request(timestamp_seconds: i64, grace_seconds: i64) -> String {
-    let time = DateTime::from_timestamp(timestamp_seconds.saturating_sub(grace_seconds), 0);
-    time.unwrap_or_default().to_rfc3339_opts(SecondsFormat::Secs, true)
 }
