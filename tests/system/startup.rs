@@ -9,6 +9,7 @@ mod ids;
 mod ignored_list;
 mod installers;
 mod logs;
+mod memory;
 mod refused;
 mod stop;
 

@@ -8,11 +8,23 @@ const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 
 /// Bytes of memory that this process may use. This is the machine's memory, or a lower limit of the process's cgroups.
 pub fn memory() -> u64 {
-    let machine = rustix::system::sysinfo();
-    // The types of the fields depend on the architecture.
-    let bytes = machine.totalram as u64 * u64::from(machine.mem_unit);
+    // In an LXC container, only this file shows the limit: `sysinfo` reports the host, and the cgroup may be hidden.
+    let total_kib = read_field(Path::new("/proc/meminfo"), "MemTotal:").filter(|kib| *kib > 0);
+    let bytes = total_kib.map_or_else(host_memory, |kib| kib.saturating_mul(1024));
     let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     cgroup_limit(Path::new(CGROUP_ROOT), &own).map_or(bytes, |limit| limit.min(bytes))
+}
+
+fn host_memory() -> u64 {
+    let machine = rustix::system::sysinfo();
+    // The types of the fields depend on the architecture.
+    machine.totalram as u64 * u64::from(machine.mem_unit)
+}
+
+/// The number after `name` in a file with one field on each line.
+fn read_field(file: &Path, name: &str) -> Option<u64> {
+    let text = fs::read_to_string(file).ok()?;
+    text.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok())
 }
 
 /// The lowest memory limit of a process's cgroups and of those above them. `own` is the text of `/proc/self/cgroup`.
@@ -37,7 +49,9 @@ fn lowest(top: &Path, path: &str) -> Option<u64> {
     let group = top.join(path);
     let groups = group.ancestors().take_while(|group| group.starts_with(top));
     let files = groups.flat_map(|group| FILES.map(|file| group.join(file)));
-    files.filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok()).min()
+    // Version 1 also reports the limits of groups above the visible ones.
+    let inherited = read_field(&top.join("memory.stat"), "hierarchical_memory_limit");
+    files.filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok()).chain(inherited).min()
 }
 
 #[cfg(test)]
@@ -67,6 +81,9 @@ mod tests {
         fs::create_dir_all(groups.join("memory/docker/7")).expect("made");
         fs::write(groups.join("memory/docker/7/memory.limit_in_bytes"), "1000\n").expect("written");
         assert_eq!(cgroup_limit(groups, both), Some(1000));
+        let statistics = "cache 0\nhierarchical_memory_limit 500\nhierarchical_memsw_limit 400\n";
+        fs::write(groups.join("memory/memory.stat"), statistics).expect("written");
+        assert_eq!(cgroup_limit(groups, both), Some(500));
         assert!(memory() > 0);
     }
 }
