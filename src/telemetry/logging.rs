@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tracing::{Event, Level, Subscriber};
-use tracing_subscriber::filter::LevelFilter;
+use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 
 use crate::config::{Config, LogConfig, RotationConfig};
@@ -89,8 +89,11 @@ fn start(config: &LogConfig, rotation: Option<RotationConfig>) -> Result<(), Err
         "error" | "dpanic" | "panic" | "fatal" => LevelFilter::ERROR,
         _ => LevelFilter::INFO,
     };
+    // The S3 library logs every retry. The backup reports the same failures at a limited rate.
+    let s3_level = if level == LevelFilter::DEBUG { level } else { LevelFilter::OFF };
+    let filter = Targets::new().with_default(level).with_target("object_store", s3_level);
     let logger = Logger { format, outputs: OUTPUTS.get_or_init(|| outputs) };
-    let subscriber = tracing_subscriber::registry().with(level).with(logger);
+    let subscriber = tracing_subscriber::registry().with(filter).with(logger);
     if let Err(error) = tracing::subscriber::set_global_default(subscriber) {
         tracing::debug!(%error, "this process already has a logger");
     }

@@ -36,6 +36,8 @@ const OBJECT_REFUSALS: [&str; 2] = ["<Code>AccessDenied<", "<Code>InvalidObjectS
 const NOT_LOST: &str =
     "; the object is not lost, so first fix the permissions or retrieve it from archive storage, then retry";
 const NO_CONDITIONS: &str = "; use an object store that supports PUT with If-None-Match";
+const FOREIGN_KEY: &str = "; another program wrote this path, and it prevents listing the backup. Move or \
+    delete only the objects whose keys start with exactly this path";
 const NO_CREDENTIALS: &str = "; unless this machine has an IAM role, set AWS_ACCESS_KEY_ID and \
     AWS_SECRET_ACCESS_KEY (AWS_PROFILE is not read)";
 
@@ -171,12 +173,14 @@ impl BackupBucket {
         self.fallback.put_opts(path, content.into(), PutMode::Create.into()).await.map(drop)
     }
 
-    /// Repeats a read during an outage, if that was asked for. A missing object and a missing right are answers.
+    /// Repeats a read during an outage, if that was asked for. A missing object, a missing right and a listing
+    /// with an invalid key are answers.
     async fn read<T>(&self, attempt: impl AsyncFn() -> object_store::Result<T>) -> object_store::Result<T> {
         let mut first_failure = None;
         loop {
             let result = attempt().await;
-            let Some(error) = result.as_ref().err().filter(|error| !concerns_object(error)) else {
+            let error = result.as_ref().err();
+            let Some(error) = error.filter(|error| !concerns_object(error) && !has_invalid_key(error)) else {
                 self.has_answered.store(true, Ordering::Relaxed);
                 return result;
             };
@@ -199,6 +203,9 @@ impl BackupBucket {
             object_store::Error::AlreadyExists { source, .. } => source.to_string(),
             error => error.to_string(),
         };
+        if has_invalid_key(error) {
+            return Error::S3(text.replace(char::is_control, "?") + FOREIGN_KEY);
+        }
         let words: Vec<&str> = text.trim_start_matches("Generic S3 error:").split_whitespace().collect();
         Error::S3(words.join(" ") + self.hint)
     }
@@ -233,6 +240,11 @@ fn concerns_object(error: &object_store::Error) -> bool {
         }
         _ => false,
     }
+}
+
+/// The library fails a whole listing if one key contains `//`, a control character, or the segment `.` or `..`.
+fn has_invalid_key(error: &object_store::Error) -> bool {
+    matches!(error, object_store::Error::InvalidPath { .. })
 }
 
 fn asks_for_checksum(error: &object_store::Error) -> bool {

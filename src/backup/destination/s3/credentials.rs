@@ -44,6 +44,9 @@ impl CredentialSource {
         for name in PROFILES.into_iter().filter(is_set) {
             tracing::warn!("{name} has no effect: Decklog does not read AWS profiles");
         }
+        if is_set(&"AWS_EC2_METADATA_SERVICE_ENDPOINT") {
+            tracing::warn!("AWS_EC2_METADATA_SERVICE_ENDPOINT has no effect: use AWS_METADATA_ENDPOINT");
+        }
         if is_set(&"AWS_ROLE_ARN") && !is_set(&"AWS_WEB_IDENTITY_TOKEN_FILE") {
             tracing::warn!("AWS_ROLE_ARN has no effect: it needs AWS_WEB_IDENTITY_TOKEN_FILE");
         }

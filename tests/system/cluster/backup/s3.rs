@@ -155,6 +155,7 @@ async fn bad_container_credentials_fail_only_the_backup() {
         ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", ""),
         ("AWS_PROFILE", "production"),
         ("AWS_METADATA_ENDPOINT", &nowhere),
+        ("AWS_EC2_METADATA_SERVICE_ENDPOINT", &nowhere),
         ("AWS_CONTAINER_CREDENTIALS_FULL_URI", &nowhere),
     ];
     backup.variables.extend(variables.map(|(name, value)| (name.into(), value.into())));
@@ -167,4 +168,16 @@ async fn bad_container_credentials_fail_only_the_backup() {
     assert!(server.wait_for_log("has a line break").await, "{}", server.launch.log());
     put(&server, "key", "value").await;
     assert!(server.launch.log().contains("AWS_PROFILE has no effect"));
+    assert!(server.launch.log().contains("AWS_EC2_METADATA_SERVICE_ENDPOINT has no effect"));
+}
+
+#[tokio::test]
+async fn retries_of_an_unreachable_target_are_logged_only_for_debugging() {
+    let backup = backup_at(&format!("http://127.0.0.1:{}", free_port()));
+    for (level, shows_retries) in [("--log-level=info", false), ("--log-level=debug", true)] {
+        let mut server = Server::launch(backup.launch(&[level])).await;
+        // The member reports this error after the library's last retry.
+        assert!(server.wait_for_log("after 3 retries").await, "{}", server.launch.log());
+        assert_eq!(server.launch.log().contains("backing off"), shows_retries, "{}", server.launch.log());
+    }
 }

@@ -128,6 +128,24 @@ async fn refused_objects_do_not_block_the_others() {
     tokio::join!(check_archived_timeline(&s3), check_refused_manifest(&s3));
 }
 
+/// SeaweedFS merges repeated slashes in a key, so the proxy supplies the listing.
+#[tokio::test]
+async fn a_foreign_key_with_two_slashes_is_not_an_outage() {
+    const LISTING: &str =
+        "<ListBucketResult><CommonPrefixes><Prefix>prod//</Prefix></CommonPrefixes></ListBucketResult>";
+    let Some(s3) = S3::start("a_foreign_key_with_two_slashes_is_not_an_outage").await else { return };
+    let (proxy, backup) = filled(&s3).await;
+    for folder in ["timeline-1", ""] {
+        proxy.follow(move |request| {
+            let is_listing = |query: &str| query.contains("list-type=2") && query.contains(folder);
+            request.uri().query().is_some_and(is_listing).then_some(Fault::Answer(200, LISTING))
+        });
+        let restored = backup.restore(&["--dry-run"]).await;
+        assert!(!restored.text.contains("retrying"), "{restored:?}");
+        restored.fails_with(&["\"prod//\"", "Move or delete only the objects"]);
+    }
+}
+
 async fn check_archived_timeline(s3: &S3) {
     let (proxy, backup) = filled(s3).await;
     let archive = |folder: &'static str| {
