@@ -62,16 +62,16 @@ impl Leader {
     pub(crate) async fn renew_leases(&self, ids: &[LeaseId]) -> Result<Vec<i64>, Status> {
         let term = self.term()?;
         loop {
-            let mut ttls = vec![0; ids.len()];
-            if self.lead(term) {
+            let (mut ttls, knows_leases) = (vec![0; ids.len()], self.lead(term));
+            if knows_leases {
                 ttls = self.restart_leases(ids).await.map_err(ClientError::from)?;
             }
             // After the renewal. A leader elected later gives the leases their full time again.
             tokio::select! {
                 biased;
                 confirmed = self.confirm(term) => confirmed?,
-                () = self.confirm_without_barrier(term, ids, &ttls) => {
-                    self.metrics.lease_renewed.inc_by(ids.len() as u64);
+                () = self.confirm_without_barrier(term, ids, &ttls), if knows_leases => {
+                    self.metrics.lease_renewed.inc_by(ttls.iter().filter(|ttl| **ttl > 0).count() as u64);
                     return Ok(ttls);
                 }
             }
@@ -152,7 +152,8 @@ impl Leader {
     ///
     /// If a majority is still in this term after the renewal, no newer leader exists, and this member's log has every
     /// committed entry. `background/hanging_loop` asks for that. But another member may have applied more of those
-    /// entries. So a lease that is unknown here, or that the log may revoke, needs the barrier.
+    /// entries. So a lease that the log may still grant or revoke needs the barrier. `lead` must have succeeded before the
+    /// renewals, because a leader notes such changes only for the entries of its own term.
     async fn confirm_without_barrier(&self, term: Term, ids: &[LeaseId], ttls: &[i64]) {
         let progress = self.consensus.progress();
         if self.members.now().voters() != [self.own.0] {
@@ -161,11 +162,12 @@ impl Leader {
                 confirmations.wait_for(|last| last.is_some_and(|(of, at)| of == term && at > began));
             drop(confirmed.await.expect("this leader holds the sender"));
         }
-        // In this order: a revocation that is applied by now has left the table of leases.
-        let lives = |(id, ttl): (&LeaseId, &i64)| {
-            *ttl > 0 && !progress.may_revoke(*id) && self.leases.granted_ttl(*id) == Some(*ttl)
+        // In this order: a change that is applied by now has reached the table of leases.
+        let is_certain = |(id, ttl): (&LeaseId, &i64)| match *ttl {
+            0 => !progress.may_grant(*id) && !self.leases.exists(*id),
+            ttl => !progress.may_revoke(*id) && self.leases.granted_ttl(*id) == Some(ttl),
         };
-        if !(ids.iter().zip(ttls).all(lives) && self.term().is_ok_and(|present| present == term)) {
+        if !(ids.iter().zip(ttls).all(is_certain) && self.term().is_ok_and(|present| present == term)) {
             std::future::pending::<()>().await;
         }
     }

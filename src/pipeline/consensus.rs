@@ -1,6 +1,6 @@
 //! Consensus: one loop owns raft and its log. All other modules hold a [`Handle`]. Owns the order and the durability of
 //! commands. It reads four things of a command: membership changes, whether it frees space on a full disk, whether it
-//! is bound to a term, and which lease it revokes. `apply` interprets everything else.
+//! is bound to a term, and which lease it grants or revokes. `apply` interprets everything else.
 //! `docs/internals/consensus.md` defines the words, and lists the invariants.
 
 mod additions;
@@ -10,6 +10,7 @@ mod entry_checksum;
 mod event_loop;
 mod handle;
 mod health;
+mod lease_changes;
 mod log;
 mod message;
 mod node;
@@ -19,7 +20,6 @@ mod proposal;
 mod read_index;
 mod read_queue;
 mod recovery;
-mod revocations;
 mod stall_detector;
 mod standby;
 mod timer;

@@ -82,25 +82,41 @@ pub fn decode(index: u64, data: &Bytes) -> Result<Batch, UndecodableEntry> {
     }
 }
 
-/// The revocations of a `Batch`. All other fields are skipped, which is cheap.
+/// A command that adds or removes a lease, unless `apply` rejects it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LeaseChange {
+    Grant(LeaseId),
+    Revocation(LeaseId),
+}
+
+impl LeaseChange {
+    fn of(grant: Option<pb::LeaseGrantRequest>, revocation: Option<pb::LeaseRevokeRequest>) -> Option<Self> {
+        let grant = grant.map(|request| Self::Grant(LeaseId(request.id)));
+        grant.or(revocation.map(|request| Self::Revocation(LeaseId(request.id))))
+    }
+}
+
+/// The grants and revocations of a `Batch`. All other fields are skipped, which is cheap.
 #[derive(Message)]
-struct BatchRevocations {
+struct BatchLeaseChanges {
     #[prost(message, repeated, tag = "3")]
-    commands: Vec<CommandRevocation>,
+    commands: Vec<CommandLeaseChange>,
 }
 
 #[derive(Message)]
-struct CommandRevocation {
+struct CommandLeaseChange {
+    #[prost(message, optional, tag = "5")]
+    lease_grant: Option<pb::LeaseGrantRequest>,
     #[prost(message, optional, tag = "6")]
     lease_revoke: Option<pb::LeaseRevokeRequest>,
 }
 
-/// The leases that the data of an entry revokes, in Decklog's form or in etcd's.
-pub(crate) fn revoked_leases(data: &Bytes) -> impl Iterator<Item = LeaseId> + use<> {
-    // An entry that cannot be decoded revokes nothing, because `apply` stops at it.
-    let batch = BatchRevocations::decode(&data[..]).unwrap_or_default();
-    let native = batch.commands.into_iter().filter_map(|command| Some(LeaseId(command.lease_revoke?.id)));
-    native.chain(etcd::revoked_lease(data))
+/// The grants and revocations in the data of an entry, in Decklog's form or in etcd's.
+pub(crate) fn lease_changes(data: &Bytes) -> impl Iterator<Item = LeaseChange> + use<> {
+    // An entry that cannot be decoded changes nothing, because `apply` stops at it.
+    let batch = BatchLeaseChanges::decode(&data[..]).unwrap_or_default();
+    let native = batch.commands.into_iter().filter_map(|it| LeaseChange::of(it.lease_grant, it.lease_revoke));
+    native.chain(etcd::lease_change(data))
 }
 
 /// The name of commands that raise or clear alarms.

@@ -127,9 +127,11 @@ pub(crate) struct HeaderOnly {
     pub header: Option<RequestHeader>,
 }
 
-/// The request of an `InternalRaftRequest`, if it revokes a lease. Other requests are skipped, which is cheap.
+/// The request of an `InternalRaftRequest`, if it grants or revokes a lease. Others are skipped, which is cheap.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct RevocationOnly {
+pub(crate) struct LeaseChangeOnly {
+    #[prost(message, optional, tag = "8")]
+    pub grant: Option<pb::LeaseGrantRequest>,
     #[prost(message, optional, tag = "9")]
     pub revocation: Option<pb::LeaseRevokeRequest>,
 }

@@ -283,9 +283,9 @@ impl Loop {
         self.finish_log_read();
         self.start_queued();
         while self.node.has_ready() {
-            // Before the step, whose messages let another member acknowledge the revocation.
-            for (lease, index) in self.node.new_revocations() {
-                self.progress.revocations.note(lease, index);
+            // Before the step, whose messages let another member acknowledge the grant or the revocation.
+            for (change, index) in self.node.new_lease_changes() {
+                self.progress.lease_changes.note(change, index);
             }
             let step = self.node.step(&mut ReportingNetwork {
                 transport: &mut *self.transport,
@@ -420,7 +420,7 @@ impl Loop {
         let led = self.progress.is_leader.swap(self.node.is_leader(), Ordering::AcqRel);
         if led && !self.node.is_leader() {
             self.transport.stopped_leading();
-            self.progress.revocations.clear();
+            self.progress.lease_changes.clear();
         }
         self.progress.is_learner.store(self.node.is_learner(), Ordering::Release);
         if let Some(committed) = committed {

@@ -13,9 +13,9 @@ use super::Status;
 use super::connections::Connections;
 use super::disk_fault::DiskFault;
 use super::health::{Fitness, Health, OtherLeader};
+use super::lease_changes::LeaseChanges;
 use super::node::ProposalOrigin;
 use super::read_index::GrantedReads;
-use super::revocations::Revocations;
 use super::stall_detector::StallDetector;
 use super::standby::StandbyState;
 use crate::base::clock::Clock;
@@ -88,7 +88,7 @@ pub struct Progress {
     pub(super) end_without_leader: Mutex<LogPosition>,
     /// See `witnessed_votes`. Behind a lock, which is taken once per vote and once per report.
     pub(super) votes: Mutex<BTreeMap<u64, u64>>,
-    pub(super) revocations: Revocations,
+    pub(super) lease_changes: LeaseChanges,
     /// The applied membership.
     members: OnceLock<Members>,
 }
@@ -175,7 +175,12 @@ impl Progress {
 
     /// The same for the entries after `index`.
     pub(crate) fn may_revoke_after(&self, lease: LeaseId, index: LogIndex) -> bool {
-        self.revocations.newest(lease) > index
+        self.lease_changes.revocations.newest(lease) > index
+    }
+
+    /// Like `may_revoke`, for a grant.
+    pub(crate) fn may_grant(&self, lease: LeaseId) -> bool {
+        self.lease_changes.grants.newest(lease) > self.applied().index
     }
 
     /// Called by apply: everything through `position` is visible.

@@ -16,8 +16,8 @@ use prost::Message;
 use prost::encoding::{decode_varint, encode_varint};
 use serde::{Deserialize, Serialize};
 
-use crate::base::ids::LeaseId;
-use crate::wire::etcd_raft::{ConfChange, HeaderOnly, RevocationOnly};
+use super::LeaseChange;
+use crate::wire::etcd_raft::{ConfChange, HeaderOnly, LeaseChangeOnly};
 use crate::wire::etcdserverpb::request_op::Request;
 use crate::wire::etcdserverpb::{Member, TxnRequest};
 
@@ -132,10 +132,11 @@ pub(crate) fn request_id(data: &Bytes) -> Option<u64> {
     }
 }
 
-/// The lease that a wrapped entry revokes.
-pub(crate) fn revoked_lease(data: &Bytes) -> Option<LeaseId> {
+/// The grant or the revocation in a wrapped entry.
+pub(crate) fn lease_change(data: &Bytes) -> Option<LeaseChange> {
     let (EtcdEntryKind::Normal, data) = unwrap(data)? else { return None };
-    Some(LeaseId(RevocationOnly::decode(data).ok()?.revocation?.id))
+    let LeaseChangeOnly { grant, revocation } = LeaseChangeOnly::decode(data).ok()?;
+    LeaseChange::of(grant, revocation)
 }
 
 /// `None` for an entry that is empty, or that only Decklog can read.

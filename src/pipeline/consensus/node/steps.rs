@@ -5,8 +5,8 @@ use raft::eraftpb::Entry;
 use super::super::log::is_change;
 use super::super::message::join_appends;
 use super::{CommittedEntry, Error, Network, Node, Step};
-use crate::base::ids::{LeaseId, LogIndex, LogPosition, Term};
-use crate::state::command;
+use crate::base::ids::{LogIndex, LogPosition, Term};
+use crate::state::command::{self, LeaseChange};
 
 impl Node {
     /// Whether `step` has something to do.
@@ -16,11 +16,11 @@ impl Node {
             || self.withheld.front().is_some_and(|entry| self.may_hand_out(entry))
     }
 
-    /// The revocations among the entries that a leader's next step writes. No other member has heard of them yet.
-    pub(crate) fn new_revocations(&self) -> impl Iterator<Item = (LeaseId, LogIndex)> {
+    /// The lease changes among the entries that a leader's next step writes. No other member has heard of them yet.
+    pub(crate) fn new_lease_changes(&self) -> impl Iterator<Item = (LeaseChange, LogIndex)> {
         let entries = if self.is_leader() { self.raw.raft.raft_log.unstable_entries() } else { &[] };
         entries.iter().flat_map(|entry| {
-            command::revoked_leases(&entry.data).map(|lease| (lease, LogIndex(entry.index)))
+            command::lease_changes(&entry.data).map(|change| (change, LogIndex(entry.index)))
         })
     }
 

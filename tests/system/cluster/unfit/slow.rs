@@ -108,6 +108,21 @@ async fn a_majority_with_hanging_logs_renews_leases() {
     }
 }
 
+/// A stream responds in order, so a renewal that waited for the WAL would make the other leases expire.
+#[tokio::test]
+async fn a_revoked_lease_delays_no_renewal_while_the_logs_hang() {
+    let Some(cluster) = stallable_cluster_with(3, &[LONG_ELECTION_TIMEOUT]).await else { return };
+    cluster.transfer_leadership_to(1).await;
+    grant(&cluster, 7, 600).await;
+    grant(&cluster, 8, 600).await;
+    let mut leases = LeaseClient::new(channel(&cluster.urls()[1]));
+    leases.lease_revoke(pb::LeaseRevokeRequest { id: 8 }).await.expect("the lease is revoked");
+    hang_logs(&cluster, &[0, 1, 2]).await;
+    for member in [0, 1] {
+        assert_eq!(Renewals::open(&cluster, member).await.renew(&[8, 7]).await, [0, 600]);
+    }
+}
+
 #[tokio::test]
 async fn a_hang_of_all_logs_does_not_move_the_leadership() {
     let Some(cluster) = stallable_cluster_with(3, &[LONG_ELECTION_TIMEOUT]).await else { return };
