@@ -30,6 +30,10 @@ pub(crate) trait BackupHost: Send + Sync {
     fn author(&self) -> Option<SegmentAuthor>;
     /// Whether an author belongs to this cluster. `None` if this member has never met one with that id.
     fn knows(&self, author: SegmentAuthor) -> Option<bool>;
+    /// Whether this cluster has removed a member with the id of this author.
+    fn has_removed(&self, _author: SegmentAuthor) -> bool {
+        false
+    }
     /// The note about this target, from before the start.
     fn read_note(&self) -> Option<BackupNote>;
     fn write_note(&self, note: &BackupNote) -> io::Result<()>;
@@ -89,6 +93,10 @@ impl BackupHost for ServerHost {
             return Some(incarnation == self.incarnation);
         }
         self.known.is_same(member, incarnation)
+    }
+
+    fn has_removed(&self, author: SegmentAuthor) -> bool {
+        self.consensus.progress().is_removed(MemberId(author.member))
     }
 
     fn read_note(&self) -> Option<BackupNote> {

@@ -4,7 +4,7 @@
 //! | position | author is of this cluster | author is unknown |
 //! | --- | --- | --- |
 //! | an entry that this member has | continue | continue if effects are equal, else after a gap |
-//! | earlier | continue after a gap | continue after a gap if effects are equal |
+//! | earlier | continue after a gap | continue after a gap if effects are equal, or the author was removed |
 //!
 //! In all other cases, and if any effect differs, the member begins a timeline. A gap and a timeline both start from a
 //! new base, so doubt cannot spoil a restore.
@@ -266,12 +266,16 @@ impl KinshipCheck<'_> {
         }
         // A restore with a key refuses objects without encryption, so the first encrypted segment begins a run.
         let begins_encryption = head.key.is_none() && self.archive.key_id().is_some();
+        // A member never meets the one that it replaces, and a compaction may have removed the effects. The removal shows
+        // a common past, but not that the author's last entries belong to it. So it never proves kinship.
+        let is_of_former_member =
+            head.header.author.is_some_and(|author| self.recorder.host.has_removed(author));
         let effects = self.compare(fetched)?;
         let is_own = is_own_author || effects == Effects::Equal;
         Ok(match effects {
             Effects::Different => Kinship::Foreign,
             _ if is_own && is_held && !begins_encryption => Kinship::Proven,
-            _ if is_own || is_held => Kinship::Possible,
+            _ if is_own || is_held || is_of_former_member => Kinship::Possible,
             _ => Kinship::Foreign,
         })
     }

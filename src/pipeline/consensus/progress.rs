@@ -159,6 +159,11 @@ impl Progress {
         self.members.get()?.now().mixed().map(str::to_owned)
     }
 
+    /// Whether the applied membership lists this member as removed.
+    pub(crate) fn is_removed(&self, member: MemberId) -> bool {
+        self.members.get().is_some_and(|members| members.now().is_removed(member))
+    }
+
     /// Whether this member has `--standby`, and is a learner or still joining. Raft's configuration counts, too, because
     /// etcd before 3.5.31 may list a learner as a voter.
     pub(crate) fn is_standby(&self) -> bool {
