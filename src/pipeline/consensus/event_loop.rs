@@ -221,6 +221,9 @@ impl Loop {
 
     /// The work before the first turn.
     fn start(&mut self) -> Result<(), Error> {
+        if self.progress.is_standby() {
+            self.node.enable_standby_checks();
+        }
         self.node.campaign_if_alone()?;
         if self.options.skip_first_timeout {
             self.node.skip_first_timeout();

@@ -14,6 +14,7 @@ mod mixed;
 mod read_index;
 mod refusals;
 mod responses;
+mod standby;
 mod steps;
 mod successors;
 
@@ -28,6 +29,7 @@ use disputes::Dispute;
 use lagging::KeptLog;
 pub use lagging::KeptLogLimit;
 pub(super) use refusals::{ProposalOrigin, RefusalLog};
+use standby::StandbyChecks;
 
 use super::additions::{FollowerReport, NeededLog, Refusal};
 use super::log::RaftLog;
@@ -163,6 +165,7 @@ pub struct Node {
     /// A complete snapshot that raft has not accepted yet.
     received: Option<LeaderSnapshot>,
     dispute: Option<Dispute>,
+    standby: StandbyChecks,
     /// The last report of each follower, with its tick.
     reports: BTreeMap<MemberId, (FollowerReport, u64)>,
     /// The last tick at which this member did not lead.
@@ -218,6 +221,7 @@ impl Node {
             election_since: None,
             received: None,
             dispute: None,
+            standby: StandbyChecks::default(),
             reports: BTreeMap::new(),
             followed_until: 0,
             is_reluctant: false,
@@ -447,6 +451,7 @@ impl Node {
             self.last_seen = now;
             self.leader_lost_since = None;
             self.reads.drop_rounds();
+            self.standby.drop_rounds();
             self.settle_dispute();
         }
         let mixed = mix(self.seed ^ mix(now.0) ^ mix(u64::from(self.is_leader()).wrapping_add(now.1)));

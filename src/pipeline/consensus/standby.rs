@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
 use crate::base::ids::MemberId;
 
@@ -13,6 +14,8 @@ pub(crate) struct StandbyState {
     /// This member, if it has the flag.
     pub(super) member: OnceLock<MemberId>,
     has_diverged: AtomicBool,
+    /// How the voters' log contradicts this member's, once consensus has found that.
+    conflict: watch::Sender<Option<String>>,
     /// Behind a lock, which is taken around each barrier and once per scrape.
     barriers: Mutex<BarrierTimes>,
 }
@@ -37,6 +40,19 @@ impl StandbyState {
 
     pub fn mark_diverged(&self) {
         self.has_diverged.store(true, Ordering::Release);
+    }
+
+    pub(super) fn report_conflict(&self, conflict: &str) {
+        if self.conflict.borrow().is_none() {
+            self.conflict.send_replace(Some(conflict.to_owned()));
+        }
+    }
+
+    /// Waits until consensus has given up on the voters, and returns why. No read barrier succeeds after that.
+    pub async fn conflict(&self) -> String {
+        let mut conflicts = self.conflict.subscribe();
+        let found = conflicts.wait_for(Option::is_some).await.expect("this state holds the sender");
+        found.clone().unwrap_or_default()
     }
 
     pub fn barrier_began(&self, now: Instant) {

@@ -51,11 +51,15 @@ impl Stages {
 /// Returns why this member must stop. A standby with wrong data keeps running, so that its metrics report that. If it
 /// is promoted later, it stops like any such voter.
 async fn run_until_stop(checks: &CorruptionChecks, mark: DivergedMark, may_serve: &Notify) -> String {
+    let progress = checks.consensus.progress();
     let reason = match mark.reason() {
         Some(reason) => reason,
-        None => checks.run(may_serve).await.to_string(),
+        None => tokio::select! {
+            biased;
+            conflict = progress.standby.conflict() => conflict,
+            differs = checks.run(may_serve) => differs.to_string(),
+        },
     };
-    let progress = checks.consensus.progress();
     if !progress.is_standby() {
         return reason;
     }

@@ -42,6 +42,8 @@ impl Stages {
             Ok(_) = lost_data.wait_for(|reborn| *reborn) => return Err(Error::FirstStart(already_bootstrapped(own.0))),
             // A member that was removed while it was down finds no leader. Only the others know the reason.
             Ok(_) = removed.wait_for(|removed| *removed) => return Err(Error::Removed(own)),
+            // This standby will never catch up. It must serve, so that probes and tools see its divergence.
+            _ = self.consensus.progress().standby.conflict() => Ok(()),
             ready = prepare => ready,
         };
         match ready {

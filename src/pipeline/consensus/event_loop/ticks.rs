@@ -66,6 +66,9 @@ impl Loop {
         if self.progress.is_standby() {
             self.node.forget_silent_leader();
         }
+        if let Some(conflict) = self.node.standby_conflict() {
+            self.progress.standby.report_conflict(conflict);
+        }
         self.compare_disks(now);
         *self.progress.lags.lock() = self.node.lags();
         self.check_health(now);

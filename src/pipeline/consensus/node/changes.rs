@@ -250,6 +250,9 @@ impl Node {
 
     /// Handles a complete snapshot with the leader's message for it. Raft accepts it only if this member needs it.
     pub fn receive_snapshot(&mut self, received: LeaderSnapshot) {
+        if self.is_standby_ahead_of(received.position.index.0) {
+            return tracing::info!(index = received.position.index.0, "this standby needs no snapshot");
+        }
         let is_ours = self.has_valid_addresses(&received.message)
             && !self.is_disputed(&received.message)
             && received.members.contains(self.id);

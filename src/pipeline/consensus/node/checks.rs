@@ -38,7 +38,7 @@ impl Node {
                     self.begin_dispute(message, index);
                     Ok(false)
                 }
-                None => Ok(true),
+                None => Ok(!self.is_standby_ahead_of_append(message)),
             },
             _ => Ok(true),
         }

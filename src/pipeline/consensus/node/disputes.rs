@@ -1,6 +1,6 @@
 //! A leader whose log contradicts this member's. That happens only after some member was started with an old copy of
 //! its data. Either side may have the majority. So this member first ignores that leader, and takes part in the
-//! election of another one. It stops only if none is elected.
+//! election of another one. It stops only if none is elected. A standby then keeps running, and reports the conflict.
 
 use raft::INVALID_ID;
 use raft::eraftpb::{Message, MessageType};
@@ -40,24 +40,27 @@ impl Node {
     }
 
     /// Whether a message must be ignored: the disputed leader has sent it in the disputed term or before, or campaigns
-    /// again. Its other messages of later terms count, because it may by then follow a new leader.
+    /// again. Its other messages of later terms count, because it may by then follow a new leader. A standby
+    /// that has given up on its voters ignores them all.
     pub(super) fn is_disputed(&self, message: &Message) -> bool {
         let campaigns =
             matches!(message.get_msg_type(), MessageType::MsgRequestVote | MessageType::MsgRequestPreVote);
-        self.dispute.is_some_and(|dispute| {
-            dispute.leader == message.from && (campaigns || message.term <= dispute.term)
-        })
+        let is_of_leader =
+            |dispute: Dispute| dispute.leader == message.from && (campaigns || message.term <= dispute.term);
+        self.dispute.is_some_and(is_of_leader) || self.standby_conflict().is_some()
     }
 
     /// # Errors
     /// `OtherHistory` if no other leader was elected in time.
-    pub(super) fn check_dispute(&self) -> Result<(), Error> {
-        match self.dispute {
-            Some(Dispute { leader, index, deadline, .. }) if self.ticks >= deadline => {
-                Err(Error::OtherHistory { index, leader })
-            }
-            _ => Ok(()),
+    pub(super) fn check_dispute(&mut self) -> Result<(), Error> {
+        let Some(Dispute { leader, index, .. }) = self.dispute.filter(|it| self.ticks >= it.deadline) else {
+            return Ok(());
+        };
+        if !self.is_standby() {
+            return Err(Error::OtherHistory { index, leader });
         }
+        self.give_up_on_voters(&format!("entry {index} differs from that of the leader, member {leader:x}"));
+        Ok(())
     }
 
     /// Ends the dispute when another leadership has replaced the disputed one.

@@ -66,6 +66,7 @@ impl Node {
             && (!self.is_leader() || raft.commit_to_current_term());
         if can_ask && self.reads.need_round(self.ticks, READ_RETRY_TICKS) {
             let context = self.reads.begin_round(self.ticks);
+            self.note_round(context);
             self.raw.read_index(context.to_vec());
             if self.is_leader() {
                 self.ask_quorum(&context);
@@ -137,6 +138,9 @@ impl Node {
     /// get a response.
     pub(super) fn end_rounds(&mut self) {
         for state in std::mem::take(&mut self.raw.raft.read_states) {
+            if !self.accepts_read_index(&state) {
+                continue;
+            }
             let Some((granted, members)) = self.reads.answered(&state.request_ctx, LogIndex(state.index))
             else {
                 continue;

@@ -6,6 +6,7 @@ mod elections;
 mod lagging;
 mod read_index;
 mod responses;
+mod standby;
 
 use std::sync::Arc;
 

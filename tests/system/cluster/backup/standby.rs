@@ -1,10 +1,13 @@
-//! A standby that writes the backup of an etcd cluster, and needs a snapshot to return.
+//! A standby that writes the backup of an etcd cluster: it returns by snapshot, is replaced, or is ahead of its voters.
 
 use std::time::Instant;
 
+use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+
 use super::*;
 use crate::cluster::doctor::ctl;
-use crate::cluster::standby::{LAG, add_standby, start_voters, write_many};
+use crate::cluster::standby::{LAG, add_standby, probe, start_voters, write_many};
+use crate::support::folders::copy_tree;
 use crate::support::libraries::library_or_skip;
 use crate::support::peers::peer_or_skip;
 use crate::support::scrape::Scrape;
@@ -14,6 +17,8 @@ use crate::support::{bad_disk, http_client};
 /// etcd keeps 5,000 entries for a member that lags.
 const MISSED_WRITES: usize = 5500;
 const CUT_LOG_OFTEN: &str = "--snapshot-count=100";
+const DIVERGED: &str = "decklog_standby_diverged";
+const SHORT_LOG: &str = "--snapshot-catchup-entries=10";
 
 #[tokio::test]
 async fn a_standby_returns_by_snapshot_and_its_backup_restores_into_etcd() {
@@ -38,6 +43,106 @@ async fn a_standby_returns_by_snapshot_and_its_backup_restores_into_etcd() {
     backup.run(&["export", &restored.data_dir().to_string_lossy()]).await.says(&[]);
     let restored = Server::launch(Launch { program: etcd, ..restored }).await;
     assert_eq!(state_of(&restored).await, state_of(&voters[0]).await);
+}
+
+#[tokio::test]
+async fn a_reattached_standby_continues_its_timeline() {
+    let Some(etcd) = peer_or_skip("a reattached standby", "etcd") else { return };
+    let (backup, (voters, _certificates)) =
+        (Backup::in_folder(), start_voters(&etcd, 1, &[CUT_LOG_OFTEN]).await);
+    let (url, standby) = (voters[0].launch.client_url(), attach(&backup, &voters[0], &[]).await);
+    backup.wait_until_saved(1, put(&voters[0], "last", "saved").await).await;
+    let status = MaintenanceClient::new(standby.channel.clone()).status(pb::StatusRequest {}).await;
+    let id = status.expect("it responds").into_inner().header.expect("it has a header").member_id;
+    standby.stop().await;
+    ctl(&url, &format!("member remove {id:x}")).await;
+    // The next standby can compare no effect: the saved value is compacted, and its entry is cut from the log.
+    write_many(&voters[0], MISSED_WRITES, 10).await;
+    ctl(&url, &format!("compact --physical {}", put(&voters[0], "last", "overwritten").await)).await;
+
+    let standby = attach(&backup, &voters[0], &[]).await;
+    assert_eq!(standby.metric(GAPS), 1.0, "{}", standby.launch.log());
+    backup.wait_until_saved(1, put(&voters[0], "late", "value").await).await;
+    assert_eq!(backup.restored_state(&[]).await, state_of(&voters[0]).await);
+}
+
+/// Adds a standby, and waits for its first full backup.
+async fn attach(backup: &Backup, voter: &Server, flags: &[&str]) -> Server {
+    let mut launch = add_standby(voter, flags).await;
+    backup.switch_on(&mut launch);
+    let mut standby = Server::launch(launch).await;
+    assert!(standby.wait_for_log("wrote a full backup").await, "{}", standby.launch.log());
+    standby
+}
+
+/// Starts the only voter from an old copy of its data, beside a standby with these flags.
+async fn check_reverted_voter(program: &Path, flags: &[&str]) {
+    let (backup, (mut voters, _certificates)) = (Backup::in_folder(), start_voters(program, 1, &[]).await);
+    let (voter, copy) = (voters.remove(0), backup.folder.path().join("copy"));
+    let standby = attach(&backup, &voter, flags).await;
+    voter.signal("STOP");
+    copy_tree(&voter.launch.data_dir(), &copy);
+    voter.signal("CONT");
+    for number in 0..300 {
+        put(&voter, "abandoned", number.to_string()).await;
+    }
+    backup.wait_until_saved(1, put(&voter, "abandoned", "last").await).await;
+    // After a restart, the standby's log has only the entries that it must keep.
+    let standby = Server::launch(standby.stop().await).await;
+    let launch = voter.kill();
+    fs::remove_dir_all(launch.data_dir()).expect("the data is removed");
+    fs::rename(&copy, launch.data_dir()).expect("the copy is moved");
+    let mut voter = Server::launch(launch).await;
+    put(&voter, "new", "value").await;
+
+    until("the standby reports its divergence", async || standby.metric(DIVERGED) == 1.0).await;
+    assert_eq!([probe(&standby, "/readyz"), probe(&standby, "/livez")], [503, 200]);
+    assert!(standby.launch.log().contains("started from an old copy"), "{}", standby.launch.log());
+    // No read barrier succeeds, but the standby must still tell why.
+    let mut standby = Server::begin(standby.stop().await);
+    assert!(standby.wait_for_log("has stopped its backup").await);
+    until("the restarted standby reports its divergence", async || {
+        http_client::get(standby.launch.client_port, "/readyz").body.contains("differs from the voters'")
+    })
+    .await;
+    put(&voter, "newer", "value").await;
+    assert_eq!((voter.end(), standby.end()), (None, None));
+    assert!(!standby.launch.log().contains("receiving a snapshot"), "{}", standby.launch.log());
+    assert_eq!(backup.restored_state(&[]).await.texts(), ["abandoned=last"]);
+}
+
+#[tokio::test]
+async fn a_standby_reports_a_reverted_voter() {
+    check_reverted_voter(decklog_program(), &[SHORT_LOG]).await;
+}
+
+#[tokio::test]
+async fn a_standby_reports_a_reverted_etcd() {
+    let Some(etcd) = peer_or_skip("a standby of a reverted etcd", "etcd") else { return };
+    check_reverted_voter(&etcd, &[SHORT_LOG]).await;
+}
+
+/// With its whole log, the standby finds an entry that differs from the leader's.
+#[tokio::test]
+async fn a_standby_with_a_long_log_reports_a_reverted_etcd() {
+    let Some(etcd) = peer_or_skip("a standby of a reverted etcd", "etcd-oldest") else { return };
+    check_reverted_voter(&etcd, &[]).await;
+}
+
+/// After a crash, etcd's only voter may respond with a read index below the standby's commit index.
+#[tokio::test]
+async fn a_crash_of_the_only_etcd_is_no_divergence() {
+    let Some(etcd) = peer_or_skip("a standby of an etcd that crashes", "etcd") else { return };
+    let (backup, (mut voters, _certificates)) = (Backup::in_folder(), start_voters(&etcd, 1, &[]).await);
+    let mut voter = voters.remove(0);
+    let standby = attach(&backup, &voter, &[SHORT_LOG]).await;
+    for _ in 0..3 {
+        write_many(&voter, 200, 10).await;
+        voter = Server::launch(voter.kill()).await;
+        backup.wait_until_saved(1, put(&voter, "after", "crash").await).await;
+        until("the standby is ready", async || probe(&standby, "/readyz") == 200).await;
+    }
+    assert_eq!(standby.metric(DIVERGED), 0.0);
 }
 
 /// The standby's file for the snapshot has this fault until etcd has counted this many failed transfers. Returns the
