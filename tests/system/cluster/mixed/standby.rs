@@ -62,16 +62,19 @@ async fn add_voter(etcd: &Path, voter: &Server, standby: &Launch) -> Launch {
 #[tokio::test]
 async fn a_leftover_standby_does_not_stop_a_member_that_it_knows_as_removed() {
     let Some(etcd) = peer_or_skip("a leftover standby", "etcd") else { return };
-    let mut launches = [(); 2].map(|()| Launch::new(&etcd, &[FAST]));
+    let mut launches = [(); 2].map(|()| Launch::new(&etcd, &[FAST, STEADY]));
     Launch::form_cluster(&mut launches, "http");
     let mut voters = launches.map(Server::begin);
     for voter in &mut voters {
         voter.wait_until_it_serves().await;
     }
+    // The leader must stay, because etcd never responds to a membership change that is lost in an election.
+    voters.sort_by_cached_key(|voter| voter.metric("etcd_server_is_leader") == 0.0);
     let removed = id_at(&voters[0], &voters[1].launch.peer_url());
     ctl(&voters[0].launch.client_url(), &format!("member remove {removed}")).await;
     let mut launch = add_standby(&voters[0], &[]).await;
-    let list = format!("--initial-cluster=m0={},dr={}", voters[0].launch.peer_url(), launch.peer_url());
+    let name = voters[0].launch.flag("--name").expect("it has a name");
+    let list = format!("--initial-cluster={name}={},dr={}", voters[0].launch.peer_url(), launch.peer_url());
     launch.more_flags.push(list);
     let standby = Server::launch(launch).await;
     let own = id_at(&voters[0], &standby.launch.peer_url());
