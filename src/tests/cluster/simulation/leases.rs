@@ -13,7 +13,9 @@ use rand::seq::IteratorRandom;
 use tokio::sync::oneshot::error::TryRecvError;
 
 use super::super::committed::AppliedCommand;
+use super::super::known_bugs::{pass, write};
 use super::super::process::Renewed;
+use super::super::script::Script;
 use super::clients::{PendingAnswer, put};
 use super::tokens::by_root;
 use super::{ELECTION_UNITS, QUIET_UNITS, REQUEST_TIMEOUT, SECOND, Simulation, TICK, UNIT, index_of};
@@ -293,5 +295,31 @@ impl Simulation {
 
     pub(super) fn has_no_leases(&self) -> bool {
         self.committed.naive.leases.is_empty() && self.leases.renewals.is_empty()
+    }
+}
+
+/// The leader's `apply` is stuck, so no read barrier ends. A restarted leader has noted no grant of its earlier term.
+#[test]
+fn without_a_barrier_only_a_lease_that_no_entry_grants_is_unknown() {
+    for restarts in [false, true] {
+        let mut script = Script::with_learners(1, 1);
+        script.lead(1);
+        script.late = Some(1);
+        write(&mut script, 2, Kind::LeaseGrant(pb::LeaseGrantRequest { id: 5, ttl: 60 }));
+        if restarts {
+            script.crash(1);
+            script.start(1);
+            script.lead(1);
+        }
+        let [mut granted, mut unknown] = [5, 6].map(|id| script.process(1).renew(LeaseId(id)));
+        script.settle(|_| true);
+        assert!(matches!(granted.try_recv(), Err(TryRecvError::Empty)));
+        assert_eq!(matches!(unknown.try_recv(), Ok(Ok(Ok(0)))), !restarts);
+        script.late = None;
+        let renewed = (0..10).find_map(|_| {
+            pass(&mut script, &[1], 1, |_| true);
+            granted.try_recv().ok()
+        });
+        assert!(matches!(renewed, Some(Ok(Ok(60)))), "{renewed:?}");
     }
 }
