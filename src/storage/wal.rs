@@ -38,6 +38,8 @@ use record::{HEADER_BYTES, RecordPosition};
 pub(crate) use kept::{Retention, SegmentRead};
 pub use recovery::{InspectedRecord, inspect};
 pub(crate) use scrub::scrub_segment;
+#[cfg(test)]
+pub(crate) use spares::MAX_SPARES;
 pub(crate) use spares::Shortage;
 // The name of 0.1.0.
 #[doc(hidden)]
@@ -147,7 +149,7 @@ pub struct Wal {
     /// The end of the last record in the current segment, and the end of its flushed part.
     offset: usize,
     flushed: usize,
-    /// Bytes that were reserved since the last `append`.
+    /// Bytes that were reserved since the last `append` or `release`.
     reserved: usize,
     /// When the log last got no space for an entry, and why.
     refused: Option<(Instant, Shortage)>,
@@ -208,9 +210,24 @@ impl Wal {
         self.reserve_keeping(bytes, 1)
     }
 
-    /// Whether space is reserved for the next `append`.
-    pub(crate) fn has_reserved(&self) -> bool {
-        self.reserved > 0
+    /// The bytes that are reserved for the next `append`.
+    pub(crate) fn reserved_bytes(&self) -> usize {
+        self.reserved
+    }
+
+    /// Cancels all reservations, and removes the excess spare segments that were created for them. The caller must
+    /// have appended every entry that it still intends to write.
+    ///
+    /// # Errors
+    /// I/O errors.
+    pub(crate) fn release(&mut self) -> Result<(), Error> {
+        self.reserved = 0;
+        self.remove_excess_spares()
+    }
+
+    /// The size of the spare segment that is kept for entries that free space on a full disk.
+    pub(crate) fn full_disk_reserve_bytes(&self) -> u64 {
+        self.options.segment_bytes
     }
 
     /// Whether the log refused an entry for lack of space during the last `FULL_TIME`.

@@ -46,8 +46,8 @@ pub(super) const MAX_QUEUED_REQUESTS: usize = 16 * 1024;
 const MAX_QUEUED_MESSAGES: usize = 4096;
 /// Batches of committed entries in apply's queue. More wait in the loop, in order.
 const MAX_QUEUED_BATCHES: usize = 256;
-/// Bytes of requests and messages that one iteration handles. They make one record, which must fit into a log segment.
-const MAX_ITERATION_BYTES: usize = 8 << 20;
+/// Bytes of requests and messages that one iteration handles.
+const MAX_ITERATION_BYTES: usize = super::node::MAX_STEP_BYTES;
 /// How long the leader waits for the first members of a ReadIndex round before it asks all.
 const PARTIAL_ROUND_TIMEOUT: Duration = Duration::from_millis(2);
 /// The time between two tries to pass work to apply while its queue is full.
@@ -310,7 +310,11 @@ impl Loop {
             self.pass_to_apply();
             self.start_queued();
         }
-        if let Some(member) = self.node.take_snapshot_request() {
+        self.node.release_log_space()?;
+        // While `apply` is stuck, raft repeats its request for a snapshot without end.
+        if let Some(member) = self.node.take_snapshot_request()
+            && !self.backlog.iter().any(|work| matches!(work, Committed::TakeSnapshot(_)))
+        {
             self.backlog.push_back(Committed::TakeSnapshot(member));
         }
         self.start_log_read();
@@ -391,9 +395,11 @@ impl Loop {
             }
         }
         // A follower forwards all proposals, because only the leader knows whether a majority has space.
-        if self.node.is_leader() && self.lacks_space() {
+        if self.node.is_leader()
+            && let Some(error) = self.error_for_writes()
+        {
             let refused = proposals.extract_if(.., |proposal| !proposal.allowed_when_full);
-            refused.for_each(|proposal| proposal.fail(&self.node.error_for_space()));
+            refused.for_each(|proposal| proposal.fail(&error));
         }
         self.node.propose(proposals);
         Ok(keeps_running)

@@ -3,6 +3,7 @@
 
 mod fit;
 mod on_disk;
+mod space;
 
 use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
@@ -17,7 +18,7 @@ use crate::base::ids::{LogIndex, LogPosition, Term};
 use crate::base::memory;
 use crate::state::members::Membership;
 use crate::storage::Error;
-use crate::storage::wal::{self, Retention, Shortage, Wal, WalContent, WalEntry};
+use crate::storage::wal::{self, Retention, Wal, WalContent, WalEntry};
 pub(super) use fit::base_of;
 use on_disk::EntriesOnDisk;
 
@@ -110,24 +111,6 @@ impl RaftLog {
         let (term, commit) = (BEGINNING.term.0, BEGINNING.index.0);
         wal.append(Some(wal::HardState { term, vote: 0, commit }), &[])?;
         wal.flush()
-    }
-
-    /// Reserves space for an entry of `bytes`. Raft cannot take an entry back, so a write that fails later stops the
-    /// process. A full disk that is noticed here only refuses the proposal.
-    ///
-    /// # Errors
-    /// `Full`, which changes nothing. A fault of the disk.
-    pub fn reserve(&mut self, bytes: usize) -> Result<(), Error> {
-        self.wal.reserve(bytes)
-    }
-
-    /// The same for an entry that frees space, or that other members have. It may use the space that is kept for a full
-    /// disk.
-    ///
-    /// # Errors
-    /// `Full`, which changes nothing. A fault of the disk.
-    pub fn reserve_with_spares(&mut self, bytes: usize) -> Result<(), Error> {
-        self.wal.reserve_with_spares(bytes)
     }
 
     /// Writes the hard state and the entries of a `Ready`. They are durable after `flush`. A new commit index alone is
@@ -238,10 +221,6 @@ impl RaftLog {
 
     pub(super) fn written_commit(&self) -> LogIndex {
         LogIndex(self.written_commit)
-    }
-
-    pub(super) fn has_reserved(&self) -> bool {
-        self.wal.has_reserved()
     }
 
     /// Whether the term or the vote is new. Then messages must wait for the flush, because a member that forgets its
@@ -355,16 +334,6 @@ impl RaftLog {
     /// Bytes written since the start.
     pub fn bytes_written(&self) -> u64 {
         self.wal.bytes_written()
-    }
-
-    /// Whether the log has recently refused an entry for lack of space.
-    pub fn is_full(&self) -> bool {
-        self.wal.is_full()
-    }
-
-    /// See `Wal::shortage`.
-    pub(super) fn shortage(&mut self) -> Option<Shortage> {
-        self.wal.shortage()
     }
 
     /// The index of the last entry.

@@ -11,9 +11,11 @@ mod invariants;
 mod lagging;
 mod log_space;
 mod mixed;
+mod proposals;
 mod read_index;
 mod refusals;
 mod responses;
+mod stalled_followers;
 mod standby;
 mod steps;
 mod successors;
@@ -29,29 +31,30 @@ use disputes::Dispute;
 use lagging::KeptLog;
 pub use lagging::KeptLogLimit;
 pub(super) use refusals::{ProposalOrigin, RefusalLog};
+use stalled_followers::Stall;
 use standby::StandbyChecks;
 
 use super::additions::{FollowerReport, NeededLog, Refusal};
 use super::log::RaftLog;
 use super::pending::PendingProposals;
-use super::proposal::{ProposalBatch, Replies};
+use super::proposal::Replies;
 use super::read_index::{GrantedReads, ReadRounds};
 use super::{ConsensusError, Install, LeaderSnapshot, Proposal};
 use crate::base::ids::{LogIndex, LogPosition, MemberId, Term};
 use crate::base::memory;
-use crate::state::command::Rejection;
 use crate::state::members::Membership;
 use crate::storage;
 
 /// The most proposals that wait for a leader, and the most reads that wait for a round. More are refused.
 const MAX_QUEUED: usize = 16 * 1024;
-/// The most bytes of proposals that wait for a leader, unless a single one is larger.
-const MAX_QUEUED_BYTES: usize = 64 << 20;
 /// Appends that a member gets before it responds. A lagging member gets all of them in one step, and others wait for
 /// the end of that step. So their number and size are small.
 const MAX_IN_FLIGHT: usize = 32;
 /// The most bytes of entries in one append, unless a single entry is larger.
 pub(super) const MAX_MESSAGE_BYTES: u64 = 128 << 10;
+/// The bytes of new entries after which a step takes no more. A step writes one WAL record, and a record that exceeds a
+/// segment needs an oversized one.
+pub(super) const MAX_STEP_BYTES: usize = 8 << 20;
 /// The most bytes of uncommitted proposals in raft. More are refused.
 const MAX_UNCOMMITTED_BYTES: usize = 256 << 20;
 
@@ -168,6 +171,8 @@ pub struct Node {
     standby: StandbyChecks,
     /// The last report of each follower, with its tick.
     reports: BTreeMap<MemberId, (FollowerReport, u64)>,
+    /// The unfit followers that were sent entries, and may not have accepted them.
+    stalls: BTreeMap<MemberId, Stall>,
     /// The last tick at which this member did not lead.
     followed_until: u64,
     /// This member has `--avoid-leading`.
@@ -223,6 +228,7 @@ impl Node {
             dispute: None,
             standby: StandbyChecks::default(),
             reports: BTreeMap::new(),
+            stalls: BTreeMap::new(),
             followed_until: 0,
             is_reluctant: false,
         };
@@ -281,6 +287,7 @@ impl Node {
         self.raw.tick();
         self.repeat_transfer();
         self.forget_old_fitness();
+        self.forget_ended_stalls();
         self.pending.forget_closed();
         self.reads.forget_closed();
         self.queued.retain(|proposal| !proposal.is_abandoned());
@@ -310,7 +317,7 @@ impl Node {
         }
         if let Err(fault) = self.reserve_for(&message) {
             tracing::debug!(%fault, from = message.from, "the WAL cannot accept entries of another member");
-            self.refuse_for_space(&message);
+            self.refuse_with(&message, &self.error_for_space());
             return Ok(());
         }
         let (from, term, kind, commit) = (message.from, message.term, message.get_msg_type(), message.commit);
@@ -359,83 +366,10 @@ impl Node {
         self.raw.report_unreachable(peer.0);
     }
 
-    /// Whether a proposal would reach a leader now.
-    fn can_propose(&self) -> bool {
-        self.raw.raft.leader_id != INVALID_ID && self.leader_lost_since.is_none() && !self.is_handing_over()
-    }
-
-    /// Puts proposals into log entries, here or through the leader. Without a leader they wait. A proposal that raft
-    /// refuses gets an error.
-    pub fn propose(&mut self, proposals: impl IntoIterator<Item = Proposal>) {
-        if !self.can_propose() || !self.queued.is_empty() {
-            let mut bytes: usize = self.queued.iter().map(|proposal| proposal.command.len()).sum();
-            for proposal in proposals {
-                bytes += proposal.command.len();
-                // A single larger proposal may wait alone.
-                let has_room = self.queued.len() < MAX_QUEUED && bytes <= memory::part(16, MAX_QUEUED_BYTES);
-                if has_room || self.queued.is_empty() {
-                    self.queued.push_back(proposal);
-                } else {
-                    bytes -= proposal.command.len();
-                    proposal.fail(&ConsensusError::TooManyRequests);
-                }
-            }
-            return;
-        }
-        self.propose_now(proposals);
-    }
-
-    fn propose_now(&mut self, proposals: impl IntoIterator<Item = Proposal>) {
-        let (is_leader, is_mixed) = (self.is_leader(), self.is_mixed());
-        let mut batch = ProposalBatch::default();
-        for proposal in proposals {
-            if !is_leader && !batch.may_join(&proposal) {
-                self.propose_entry(std::mem::take(&mut batch));
-            }
-            batch.push(proposal);
-            if batch.is_full() || is_mixed {
-                self.propose_entry(std::mem::take(&mut batch));
-            }
-        }
-        self.propose_entry(batch);
-    }
-
-    fn propose_entry(&mut self, mut batch: ProposalBatch) {
-        let is_leader = self.is_leader();
-        // Space is reserved first. An entry that raft has taken can no longer be refused. Only an append releases
-        // the space, so an empty batch must reserve none.
-        if is_leader && !batch.is_empty() {
-            batch = self.reserve_for_batch(batch);
-        }
-        if batch.is_empty() {
-            return;
-        }
-        if self.is_mixed() && self.is_of_other_term(&batch) {
-            return batch.fail(&Rejection::OtherTerm.into());
-        }
-        let sequence = self.pending.next_sequence();
-        let (data, replies) = self.entry_of(batch, sequence);
-        let term = self.raw.raft.term;
-        match self.raw.propose(Vec::new(), data.into()) {
-            Ok(()) if is_leader => {
-                self.pending.appended(self.raw.raft.raft_log.last_index(), term, sequence, replies);
-            }
-            Ok(()) => self.pending.forwarded(term, sequence, replies),
-            Err(raft::Error::ProposalDropped) => replies.fail(&ConsensusError::TooManyRequests),
-            Err(error) => {
-                tracing::warn!(%error, "raft refused a proposal");
-                replies.fail(&ConsensusError::NoLeader);
-            }
-        }
-    }
-
     /// Proposes what waited for a leader, and starts a ReadIndex round for waiting readers. The loop calls this after
     /// it has handled all events that it took.
     pub fn start_queued(&mut self) {
-        if !self.queued.is_empty() && self.can_propose() {
-            let queued = std::mem::take(&mut self.queued);
-            self.propose_now(queued.into_iter().filter(|proposal| !proposal.is_abandoned()));
-        }
+        self.propose_queued();
         self.propose_next_change();
         self.begin_round();
     }

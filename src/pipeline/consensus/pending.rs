@@ -64,9 +64,10 @@ impl PendingProposals {
     pub fn committed(&mut self, at: LogPosition, data: &Bytes) -> Replies {
         let sequence = sequence_of(self.member, data);
         let mut found = sequence.and_then(|sequence| self.forwarded.remove(&sequence)).map(|it| it.replies);
-        // Entries are committed in order. So an own entry up to this index is either this one, or was overwritten.
+        // Entries are committed in order. So an own entry up to this index is either this one, or was overwritten. A
+        // later one from an older term is lost, too, and an idle cluster might never reach its index.
         while let Some(first) = self.appended.first_entry()
-            && *first.key() <= at.index.0
+            && (*first.key() <= at.index.0 || first.get().term < at.term.0)
         {
             let (index, appended) = first.remove_entry();
             if index == at.index.0 && appended.term == at.term.0 && Some(appended.sequence) == sequence {
@@ -98,6 +99,11 @@ impl PendingProposals {
         for (_, forwarded) in std::mem::take(&mut self.forwarded) {
             forwarded.replies.fail(error);
         }
+    }
+
+    #[cfg(test)]
+    pub fn is_empty(&self) -> bool {
+        self.appended.is_empty() && self.forwarded.is_empty()
     }
 
     /// Forgets forwarded entries whose callers are all gone.
@@ -187,6 +193,15 @@ mod tests {
         let (sequence, _, replies, mut appended) = entry(&mut pending);
         pending.appended(7, 2, sequence, replies);
         pending.committed(at(7, 2), &Bytes::new());
+        assert_eq!(appended.try_recv(), Ok(Err(ConsensusError::LeaderChanged)));
+    }
+
+    #[test]
+    fn a_proposal_beyond_the_log_of_a_new_leader_fails() {
+        let mut pending = PendingProposals::new(MemberId(5), 300);
+        let (sequence, _, replies, mut appended) = entry(&mut pending);
+        pending.appended(9, 2, sequence, replies);
+        pending.committed(at(7, 3), &Bytes::new());
         assert_eq!(appended.try_recv(), Ok(Err(ConsensusError::LeaderChanged)));
     }
 

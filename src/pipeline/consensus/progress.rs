@@ -116,6 +116,11 @@ impl QueuedBytes {
     pub fn remove(&self, bytes: usize) {
         self.0.fetch_sub(bytes, Ordering::Relaxed);
     }
+
+    #[cfg(test)]
+    pub fn is_empty(&self) -> bool {
+        self.0.load(Ordering::Relaxed) == 0
+    }
 }
 
 impl Progress {
@@ -138,7 +143,8 @@ impl Progress {
         self.members.get_or_init(|| members.clone());
     }
 
-    /// The number of committed entries that each other member lacked at the last tick. Only a leader knows them.
+    /// The number of committed entries that each other member lacked at the last tick. Only a leader knows them, and
+    /// only for the members that have accepted one of its appends.
     pub(crate) fn lags(&self) -> Vec<(MemberId, u64)> {
         self.lags.lock().clone()
     }
@@ -214,6 +220,11 @@ impl Progress {
             granted.readers.retain(|reader| !reader.reply.is_closed());
             !granted.readers.is_empty()
         });
+    }
+
+    #[cfg(test)]
+    pub(super) fn has_granted_readers(&self) -> bool {
+        !self.granted.lock().is_empty()
     }
 
     /// Called by apply after `set_applied`: replies to the readers that waited for it.

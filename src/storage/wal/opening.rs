@@ -74,7 +74,7 @@ impl Wal {
     }
 
     fn repair_files(&mut self, tail: &LogTail) -> Result<(), Error> {
-        self.remove_unfinished_spares()?;
+        self.remove_leftover_spares()?;
         self.find_kept()?;
         if self.segments.is_empty() {
             self.begin_segment(1, 0)?;

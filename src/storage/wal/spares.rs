@@ -1,9 +1,11 @@
 //! Spare segments: files of zeros or of old records that become the next segments of the log.
 
+use std::io::ErrorKind;
+
 use super::{Error, FULL_TIME, Spare, Wal, segment_name};
 
 /// Segments that are kept for reuse. One of them is the reserve for a full disk.
-pub(super) const MAX_SPARES: usize = 3;
+pub(crate) const MAX_SPARES: usize = 3;
 
 /// Why the log gets no further segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,13 +97,29 @@ impl Wal {
         if fitting >= count { Ok(()) } else { self.make_spare(needed) }
     }
 
-    /// Removes spare segments that an ended process left incomplete. They are too short for use, but would count as
-    /// spares.
-    pub(super) fn remove_unfinished_spares(&mut self) -> Result<(), Error> {
-        let is_whole = |spare: &Spare| spare.bytes as u64 >= self.options.segment_bytes;
-        let (whole, unfinished): (Vec<_>, Vec<_>) = self.spares.drain(..).partition(is_whole);
-        self.spares = whole;
-        unfinished.iter().try_for_each(|spare| self.disk.remove(&spare.name))
+    /// Called at startup. Keeps at most `MAX_SPARES` spare segments, all of the standard size. A shorter one was left
+    /// incomplete by the previous process and is unusable. A longer one was created for a large reservation, and would
+    /// otherwise be reused forever.
+    pub(super) fn remove_leftover_spares(&mut self) -> Result<(), Error> {
+        let is_standard = |spare: &Spare| spare.bytes as u64 == self.options.segment_bytes;
+        let (standard, others): (Vec<_>, Vec<_>) = self.spares.drain(..).partition(is_standard);
+        self.spares = standard;
+        others.iter().try_for_each(|spare| self.disk.remove(&spare.name))?;
+        self.remove_excess_spares()
+    }
+
+    /// Removes the largest spare segments until `MAX_SPARES` remain. No reservation may depend on them.
+    pub(super) fn remove_excess_spares(&mut self) -> Result<(), Error> {
+        while self.spares.len() > MAX_SPARES {
+            let largest = (0..self.spares.len()).max_by_key(|place| self.spares[*place].bytes);
+            let spare = self.spares.remove(largest.expect("there are spare segments"));
+            match self.disk.remove(&spare.name) {
+                // An operator has deleted the file to free space.
+                Err(Error::Io { source, .. }) if source.kind() == ErrorKind::NotFound => {}
+                removed => removed?,
+            }
+        }
+        Ok(())
     }
 
     /// The log relies on the space of the files that it will write. A copy may have turned their zeros into holes.

@@ -8,7 +8,6 @@ use proptest::prelude::*;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use super::spares::MAX_SPARES;
 use super::*;
 use crate::storage::disk::{Fault, MemoryDisk, RealDisk};
 
@@ -405,4 +404,42 @@ fn the_next_segment_is_prepared_in_advance() {
     let (_, content) = Wal::open(disk.clone(), OWNER, options).expect("opened");
     assert_eq!(content.entries.len(), 3);
     assert!(!disk.list().expect("listed").contains(&"00000000000000ff.spare".to_owned()));
+}
+
+fn spare_sizes(disk: &MemoryDisk) -> Vec<u64> {
+    let names = disk.list().expect("listed").into_iter().filter(|name| name.ends_with(".spare"));
+    names.map(|name| disk.length(&name).expect("it exists")).collect()
+}
+
+/// Each reservation beyond the size of a segment creates a larger spare segment.
+fn reserve_many_segments(wal: &mut Wal, disk: &MemoryDisk) {
+    (0..20).for_each(|_| wal.reserve(500).expect("reserved"));
+    assert!(spare_sizes(disk).len() > MAX_SPARES);
+}
+
+#[test]
+fn a_release_removes_the_largest_spare_segments() {
+    let disk = MemoryDisk::default();
+    let (mut wal, _) = open(&disk).expect("opened");
+    reserve_many_segments(&mut wal, &disk);
+    let mut sizes = spare_sizes(&disk);
+    sizes.sort_unstable();
+    wal.release().expect("released");
+    assert_eq!((wal.reserved_bytes(), spare_sizes(&disk)), (0, sizes[..MAX_SPARES].to_vec()));
+}
+
+/// Releases up to 0.7.0 can leave a disk full of such files.
+#[test]
+fn startup_removes_excess_and_oversized_spare_segments() {
+    let disk = MemoryDisk::default();
+    let (mut wal, _) = open(&disk).expect("opened");
+    wal.append(None, &[entry(2, 1, 100)]).and_then(|()| wal.flush()).expect("written");
+    reserve_many_segments(&mut wal, &disk);
+    drop(wal);
+    for number in 0xf0..0xf5 {
+        disk.create(&format!("{number:016x}.spare"), SMALL.segment_bytes).expect("created");
+    }
+    let (_, content) = open(&disk).expect("opened");
+    assert_eq!(spare_sizes(&disk), [SMALL.segment_bytes; MAX_SPARES]);
+    assert_eq!(content.entries, [entry(2, 1, 100)]);
 }

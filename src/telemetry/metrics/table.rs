@@ -85,7 +85,7 @@ table! {
     backup_path_has_shell_syntax: Gauge = "decklog_backup_path_has_shell_syntax", "1 if --backup-to includes shell syntax, such as quotes", [], ();
     max_learners: Gauge = "decklog_max_learners", "The value of --max-learners", [], ();
     unsafe_no_fsync: Gauge = "decklog_unsafe_no_fsync", "1 with --unsafe-no-fsync", [], ();
-    peer_lag: GaugeVec = "decklog_peer_lag_entries", "Committed entries a peer lags by; reported only by the leader", ["To"], ();
+    peer_lag: GaugeVec = "decklog_peer_lag_entries", "Committed entries a peer lags by; reported only by the leader, once the peer has responded to it", ["To"], ();
     prefix_keys: GaugeVec = "decklog_prefix_keys", "Keys per prefix", ["prefix"], ();
     prefix_bytes: GaugeVec = "decklog_prefix_bytes", "Stored bytes per prefix, live or history", ["prefix", "kind"], ();
     prefix_calls: GaugeVec = "decklog_prefix_recent_calls", "Reads and writes per prefix in the last minute", ["prefix", "kind"], ();

@@ -2,12 +2,13 @@
 
 use std::error::Error;
 
-use decklog::wire::etcdserverpb::PutRequest;
 use decklog::wire::etcdserverpb::kv_client::KvClient;
+use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use decklog::wire::etcdserverpb::{DeleteRangeRequest, MoveLeaderRequest, PutRequest};
 use tonic::Status;
 
 use crate::cluster::doctor::{ctl, decklog};
-use crate::cluster::members::{Cluster, Options, channel};
+use crate::cluster::members::{Cluster, Options, channel, retry_until_answered};
 use crate::cluster::recorder::is_expected;
 use crate::cluster::unfit::get;
 use crate::support::small_disk::SmallDisk;
@@ -15,6 +16,7 @@ use crate::support::until::until;
 
 const FULL_MEMBER: usize = 0;
 const OTHER_MEMBER: usize = 1;
+const THIRD_MEMBER: usize = 2;
 const VALUE_BYTES: usize = 1 << 20;
 /// More than the small disk holds.
 const MAX_WRITES: usize = 400;
@@ -90,6 +92,53 @@ async fn a_member_recovers_from_a_full_disk() {
     make_room(&cluster).await;
     assert!(!cluster.has_ended(FULL_MEMBER), "the member ended: {}", cluster.log(FULL_MEMBER));
     cluster.wait_until_equal().await;
+}
+
+/// The frozen member's last report counts for an election timeout. Meanwhile, only the full member commits writes.
+#[tokio::test]
+async fn deletions_commit_while_one_follower_is_frozen_and_the_other_is_full() {
+    let flags = ["--election-timeout=3000"];
+    let cluster =
+        Cluster::start_with(3, Options { small_disk: Some(FULL_MEMBER), ..Options::with_flags(&flags) })
+            .await;
+    let Some(disk) = cluster.disk(FULL_MEMBER) else {
+        return; // reported as skipped
+    };
+    cluster.transfer_leadership_to(OTHER_MEMBER).await;
+    cluster.signal(THIRD_MEMBER, "STOP");
+    disk.fill();
+    let refusal = loop {
+        if let Err(status) = put_large(&cluster, OTHER_MEMBER).await {
+            break status;
+        }
+    };
+    assert_eq!(refusal.message(), "etcdserver: mvcc: database space exceeded");
+    let request = DeleteRangeRequest { key: "large".into(), ..DeleteRangeRequest::default() };
+    let mut client = KvClient::new(channel(&cluster.urls()[OTHER_MEMBER]));
+    retry_until_answered(async || client.delete_range(request.clone()).await).await;
+}
+
+/// The leader refuses forwarded writes during the transfer, and the follower retries each of them every 20 ms.
+#[tokio::test]
+async fn a_leadership_transfer_to_a_dead_member_takes_no_disk_space() {
+    let (leader, follower, dead) = (0, 1, 2);
+    let mut cluster = Cluster::start_with(3, Options::with_flags(&["--election-timeout=3000"])).await;
+    cluster.transfer_leadership_to(leader).await;
+    cluster.kill(dead);
+    let request = MoveLeaderRequest { target_id: cluster.id(dead) };
+    let mut client = MaintenanceClient::new(channel(&cluster.urls()[leader]));
+    let transfer = tokio::spawn(async move { client.move_leader(request).await });
+    until("a write has waited for the end of the transfer", async || {
+        cluster.put_at(follower, "large", vec![7; VALUE_BYTES]).await;
+        cluster.log(leader).contains("refused proposals from other members")
+    })
+    .await;
+    transfer.abort();
+    let files = std::fs::read_dir(cluster.data_dir(leader).join("member/wal")).expect("the WAL exists");
+    let spares =
+        files.flatten().filter(|file| file.path().extension().is_some_and(|ending| ending == "spare"));
+    let bytes: u64 = spares.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.len()).sum();
+    assert!(bytes <= 3 * (16 << 20), "the spare segments take {bytes} bytes");
 }
 
 /// The old store has 30 MiB of dead bytes, which are too few for its cleaner. The snapshot fits only without them.

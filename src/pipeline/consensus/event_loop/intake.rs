@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 
 use super::super::node::{CommittedEntry, Error};
-use super::super::{Message, MessageType, is_vote};
+use super::super::{ConsensusError, Message, MessageType, is_vote};
 use super::Loop;
 use crate::base::ids::{LogIndex, MemberId};
 use crate::base::memory;
@@ -105,16 +105,21 @@ impl Loop {
         votes.retain(|id, _| self.node.members().contains(MemberId(*id)));
     }
 
-    /// Whether only commands that free space are accepted, from local clients and from other members.
-    pub(super) fn lacks_space(&self) -> bool {
-        self.progress.disk_full() || self.node.needs_full_follower()
+    /// While only commands that free space are accepted, the error for all other commands. It applies to local clients
+    /// and to other members.
+    pub(super) fn error_for_writes(&self) -> Option<ConsensusError> {
+        if self.progress.disk_full() || self.node.needs_full_follower() {
+            return Some(self.node.error_for_space());
+        }
+        // `Handle` retries until the lagging follower has caught up, or has been silent for too long to count.
+        self.node.followers_with_space_lag().then_some(ConsensusError::TooManyRequests)
     }
 
     fn take_proposal(&mut self, proposal: Message) -> Result<(), Error> {
         let frees_space =
             || proposal.entries.iter().all(|entry| command::batch_allowed_when_full(&entry.data));
-        if self.lacks_space() && !frees_space() {
-            self.node.refuse_for_space(&proposal);
+        if let Some(error) = self.error_for_writes().filter(|_| !frees_space()) {
+            self.node.refuse_with(&proposal, &error);
         } else if !self.intake.is_behind() {
             // Raft drops a membership change from etcd unless it knows that the previous one is applied.
             self.node.applied(self.progress.applied().index);

@@ -139,6 +139,11 @@ impl RaftLog {
         }
     }
 
+    #[cfg(test)]
+    pub(in super::super) fn has_loaded_segments(&self) -> bool {
+        !self.on_disk.loaded.is_empty()
+    }
+
     /// Frees the loaded segments that `is_needed` refuses. It gets their first and last index.
     pub(in super::super) fn unload(&mut self, is_needed: impl Fn(u64, u64) -> bool) {
         self.on_disk.loaded.retain(|part| is_needed(part[0].index, part[part.len() - 1].index));

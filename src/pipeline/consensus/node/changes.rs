@@ -19,7 +19,7 @@ use crate::wire::log::member_change::Kind as Change;
 
 /// A snapshot that is not sent after this many ticks may be made again.
 const SNAPSHOT_TIMEOUT_TICKS: u64 = 100;
-/// Ticks to wait after a failed transfer before the next snapshot for that member is made. Each further failure doubles
+/// Ticks to wait before another snapshot is made for a member that the last one did not help. Each further one doubles
 /// them, because a cause such as a lack of space lasts, and each attempt reads megabytes.
 pub(super) const SNAPSHOT_RETRY_TICKS: u64 = 10;
 const MAX_SNAPSHOT_RETRY_TICKS: u64 = 300;
@@ -40,8 +40,16 @@ pub(super) struct CatchUp {
 pub(super) struct SnapshotPauses {
     /// The first tick at which another snapshot may be made.
     next: u64,
-    /// The members whose last transfer has failed, with the pause after it.
-    pub failed: BTreeMap<MemberId, Range<u64>>,
+    /// The pause after each member's last transfer. It also follows a complete transfer, because the member may still
+    /// refuse the snapshot, for example if its WAL is full.
+    pub members: BTreeMap<MemberId, SnapshotPause>,
+}
+
+/// A pause that applies until the member makes progress.
+pub(super) struct SnapshotPause {
+    ticks: Range<u64>,
+    /// The last entry that the member had accepted when the transfer ended.
+    matched: u64,
 }
 
 impl Node {
@@ -187,19 +195,20 @@ impl Node {
     /// See `Progress::lags`.
     pub(crate) fn lags(&self) -> Vec<(MemberId, u64)> {
         let raft = &self.raw.raft;
-        let others = raft.prs().iter().filter(|(id, _)| self.is_leader() && **id != raft.id);
+        // An election resets `matched` to 0, so a member's lag is unknown until it accepts an append from this leader.
+        let others =
+            raft.prs().iter().filter(|(id, of)| self.is_leader() && **id != raft.id && of.matched > 0);
         others.map(|(id, of)| (MemberId(*id), raft.raft_log.committed.saturating_sub(of.matched))).collect()
     }
 
     /// A member that needs a snapshot, because the log no longer has its next entry. One snapshot is made at a time.
     pub fn take_snapshot_request(&mut self) -> Option<MemberId> {
-        let pauses = &self.snapshot_pauses;
-        let is_due =
-            |id: &u64| pauses.failed.get(&MemberId(*id)).is_none_or(|pause| !pause.contains(&self.ticks));
         // All requests are taken, so that a member in its pause hides no other. Raft repeats those that remain open.
-        let wanted =
-            std::iter::from_fn(|| self.raw.mut_store().take_snapshot_request()).filter(is_due).max()?;
-        if self.ticks < pauses.next || !self.is_leader() {
+        let requests: Vec<u64> =
+            std::iter::from_fn(|| self.raw.mut_store().take_snapshot_request()).collect();
+        let is_due = |id: &u64| !self.snapshot_pause(MemberId(*id)).contains(&self.ticks);
+        let wanted = requests.into_iter().filter(is_due).max()?;
+        if self.ticks < self.snapshot_pauses.next || !self.is_leader() {
             return None;
         }
         self.snapshot_pauses.next = self.ticks + SNAPSHOT_TIMEOUT_TICKS;
@@ -219,17 +228,29 @@ impl Node {
     /// The transfer of a snapshot has ended. `arrived` tells whether it succeeded.
     pub fn snapshot_sent(&mut self, to: MemberId, arrived: bool) {
         self.raw.mut_store().withdraw();
+        let (previous, matched) = (self.snapshot_pause(to), self.matched(to));
+        let length =
+            (2 * (previous.end - previous.start)).clamp(SNAPSHOT_RETRY_TICKS, MAX_SNAPSHOT_RETRY_TICKS);
         let pauses = &mut self.snapshot_pauses;
         pauses.next = self.ticks;
-        let previous = pauses.failed.remove(&to).map_or(0, |pause| pause.end - pause.start);
+        pauses.members.insert(to, SnapshotPause { ticks: self.ticks..self.ticks + length, matched });
+        pauses.members.retain(|member, _| self.members.contains(*member));
         if !arrived {
-            let ticks = (2 * previous).clamp(SNAPSHOT_RETRY_TICKS, MAX_SNAPSHOT_RETRY_TICKS);
-            pauses.failed.insert(to, self.ticks..self.ticks + ticks);
-            pauses.failed.retain(|member, _| self.members.contains(*member));
             self.catching_up.remove(&to);
         }
         let status = if arrived { raft::SnapshotStatus::Finish } else { raft::SnapshotStatus::Failure };
         self.raw.report_snapshot(to.0, status);
+    }
+
+    /// The ticks of the pause after a member's last snapshot. It is empty if the member has made progress since.
+    fn snapshot_pause(&self, member: MemberId) -> Range<u64> {
+        let pause = self.snapshot_pauses.members.get(&member);
+        pause.filter(|pause| pause.matched == self.matched(member)).map_or(0..0, |pause| pause.ticks.clone())
+    }
+
+    /// The last entry that a member has accepted from this leader, or 0.
+    pub(super) fn matched(&self, member: MemberId) -> u64 {
+        self.raw.raft.prs().get(member.0).map_or(0, |progress| progress.matched)
     }
 
     /// Ends the special care for members that were sent a snapshot. It ends once a member has reached `cut`, because

@@ -101,7 +101,7 @@ impl Node {
     pub fn reachable(&mut self, peer: MemberId) {
         // A snapshot for this peer may have failed for lack of space. It may have restarted with more, so its pause
         // ends.
-        self.snapshot_pauses.failed.remove(&peer);
+        self.snapshot_pauses.members.remove(&peer);
         if self.members.voters().contains(&peer.0)
             && let Some(delay) = self.campaign_delay(MemberId(INVALID_ID))
         {

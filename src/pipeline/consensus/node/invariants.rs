@@ -26,7 +26,7 @@ impl Node {
         let is_proposal = |entry: &Entry| entry.term == self.raw.raft.term && !entry.data.is_empty();
         let has_proposal = self.is_leader() && entries.last().is_some_and(is_proposal);
         assert!(
-            !has_proposal || self.log().has_reserved(),
+            !has_proposal || self.log().reserved_bytes() > 0,
             "raft has taken a proposal without space in the log"
         );
     }

@@ -1,21 +1,37 @@
-//! Reserves space in the log before raft takes an entry, and refuses entries that do not fit.
+//! Reserves space in the log before raft takes an entry, and refuses entries that do not fit. Also protects the space
+//! that a follower with a full disk needs for deletions.
 
 use raft::StateRole;
 use raft::eraftpb::{Entry, Message, MessageType};
 
+use super::super::health::Fitness;
 use super::super::proposal::ProposalBatch;
-use super::Node;
+use super::{Error, Node};
+use crate::base::ids::{LogIndex, MemberId};
 use crate::state::command;
 use crate::storage;
 use crate::storage::wal::Shortage;
 
 /// The most bytes that the log needs for an entry in addition to its data.
 const ENTRY_OVERHEAD: usize = 64;
+/// The log may run ahead of the followers with space by this fraction of a full follower's reserve. The last step
+/// can add another half, and the rest remains for deletions.
+const LAG_DIVISOR: u64 = 4;
 
 impl Node {
     /// See `Wal::shortage`.
     pub(crate) fn log_shortage(&mut self) -> Option<Shortage> {
         self.raw.mut_store().shortage()
+    }
+
+    /// Called when raft has nothing left to write. Any space that is still reserved then belongs to an entry or a
+    /// snapshot that raft has refused, for example during a leadership transfer. Retries would otherwise add up, and
+    /// fill the disk with spare segments.
+    ///
+    /// # Errors
+    /// A fault of the disk.
+    pub(crate) fn release_log_space(&mut self) -> Result<(), Error> {
+        Ok(self.raw.mut_store().release()?)
     }
 
     /// Reserves space for the entries of a message. On an error the caller drops the message, and a leader sends its
@@ -68,6 +84,42 @@ impl Node {
         }
         batch.fail(&error);
         ProposalBatch::default()
+    }
+
+    /// Whether each majority includes a follower with a full store. Further writes would use up its reserve, and then
+    /// not even a deletion could be committed.
+    pub(crate) fn needs_full_follower(&self) -> bool {
+        self.has_full_voter() && self.last_entry_of_majority_with_space().is_none()
+    }
+
+    /// Whether the voters with space are a majority, but so far behind that a full follower commits the writes instead.
+    /// This happens when one of them freezes. Its last report counts for an election timeout, which is long enough for
+    /// large writes to use up the full follower's reserve.
+    pub(crate) fn followers_with_space_lag(&self) -> bool {
+        let max_lag = self.log().full_disk_reserve_bytes() / LAG_DIVISOR;
+        let lags = |index| self.log().exceeds_after(index, max_lag);
+        self.has_full_voter() && self.last_entry_of_majority_with_space().is_some_and(lags)
+    }
+
+    fn has_full_voter(&self) -> bool {
+        let is_voter = |id| self.members.get(id).is_some_and(|member| !member.is_learner);
+        self.reported_fitness().any(|(id, fitness)| fitness == Fitness::UnfitAndFull && is_voter(id))
+    }
+
+    /// The commit index that the voters with space would reach on their own. `None` if they are not a majority.
+    fn last_entry_of_majority_with_space(&self) -> Option<LogIndex> {
+        // A member that has not reported cannot be counted on for a majority. But a new leader has no reports yet, so
+        // for one election timeout it assumes that such a member has space.
+        let is_new = self.ticks <= self.followed_until + self.election_ticks as u64;
+        let has_space = |id: &&u64| match self.reports.get(&MemberId(**id)) {
+            Some((report, _)) => report.fitness != Fitness::UnfitAndFull,
+            None => **id == self.id.0 || is_new,
+        };
+        let voters = self.members.voters();
+        let progress = voters.iter().filter(has_space).filter_map(|id| self.raw.raft.prs().get(*id));
+        let mut matched: Vec<_> = progress.map(|progress| LogIndex(progress.matched)).collect();
+        matched.sort_unstable();
+        matched.into_iter().rev().nth(voters.len() / 2)
     }
 }
 

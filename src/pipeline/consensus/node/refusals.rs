@@ -75,9 +75,9 @@ impl Node {
         if is_final { ConsensusError::NoSpace } else { ConsensusError::TooManyRequests }
     }
 
-    /// Refuses a proposal for lack of space.
-    pub(crate) fn refuse_for_space(&mut self, proposal: &Message) {
-        let is_final = self.error_for_space() == ConsensusError::NoSpace;
+    /// Refuses a proposal. After any error other than `NoSpace`, the proposer tries again.
+    pub(crate) fn refuse_with(&mut self, proposal: &Message, error: &ConsensusError) {
+        let is_final = *error == ConsensusError::NoSpace;
         let cause = if is_final { RefusalCause::NoSpace } else { RefusalCause::TryAgain };
         self.refuse(ProposalOrigin::of(proposal), cause);
     }

@@ -1,6 +1,6 @@
 //! One step of the node: flushes the log, sends messages, and hands out committed entries.
 
-use raft::eraftpb::Entry;
+use raft::eraftpb::{Entry, Message};
 
 use super::super::log::is_change;
 use super::super::message::join_appends;
@@ -40,7 +40,7 @@ impl Node {
         let commit = LogIndex(self.raw.raft.raft_log.committed);
         let changes_members = self.raw.store().commits_change(commit, ready.entries());
         let has_new_term_or_vote = ready.hs().is_some_and(|new| self.raw.store().has_new_term_or_vote(new));
-        let mut messages = self.with_additions(join_appends(ready.take_messages()));
+        let mut messages = self.outgoing(ready.take_messages());
         messages.append(&mut self.responses);
         // Followers flush while the leader does (raft thesis, 10.2.1). That is safe, because raft counts the leader's
         // own copy only after `advance_append`.
@@ -57,6 +57,7 @@ impl Node {
         } else {
             self.assert_reserved(ready.entries());
         }
+        self.discount_changes(ready.entries());
         let mut committed = ready.take_committed_entries();
         self.raw.mut_store().append(ready.hs(), ready.entries())?;
         if changes_members {
@@ -80,9 +81,7 @@ impl Node {
                 self.raw.mut_store().flush_commit()?;
             }
         }
-        self.with_additions(join_appends(light.take_messages()))
-            .into_iter()
-            .for_each(|message| network.send(message));
+        self.outgoing(light.take_messages()).into_iter().for_each(|message| network.send(message));
         network.send_buffered();
         committed.append(&mut light.take_committed_entries());
         // After `advance_append`: that panics if the leader that flushed entries is no longer a member.
@@ -90,6 +89,22 @@ impl Node {
         self.step_down_if_removed();
         self.after_raft_call();
         Ok(step)
+    }
+
+    /// Prepares a leader's messages for sending.
+    fn outgoing(&mut self, messages: Vec<Message>) -> Vec<Message> {
+        let mut messages = join_appends(messages);
+        self.pace_stalled_followers(&mut messages);
+        self.with_additions(messages)
+    }
+
+    /// Raft counts the `data` of uncommitted entries, and subtracts it when they are committed. The log drops the `data`
+    /// of a membership change, so it is subtracted here. Raft accepts a proposal above its limit only while the count is
+    /// zero, so a remainder would block such proposals for the rest of the term.
+    fn discount_changes(&mut self, new_entries: &[Entry]) {
+        for change in new_entries.iter().filter(|entry| is_change(entry)) {
+            self.raw.raft.reduce_uncommitted_size(std::slice::from_ref(change));
+        }
     }
 
     fn take_committed(&mut self, entries: Vec<Entry>, step: &mut Step) -> Result<(), Error> {

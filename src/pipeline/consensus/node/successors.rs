@@ -80,24 +80,6 @@ impl Node {
         self.reported_fitness().filter(|(_, fitness)| fitness.is_unfit()).map(|(id, _)| id).collect()
     }
 
-    /// Whether each majority includes a follower with a full store. Further writes would use up its reserve, and then
-    /// not even a deletion could be committed.
-    pub(crate) fn needs_full_follower(&self) -> bool {
-        let is_voter = |id| self.members.get(id).is_some_and(|member| !member.is_learner);
-        if !self.reported_fitness().any(|(id, fitness)| fitness == Fitness::UnfitAndFull && is_voter(id)) {
-            return false;
-        }
-        // A member that has not reported cannot be counted on for a majority. But a new leader has no reports yet, so
-        // for one election timeout it assumes that such a member has space.
-        let is_new = self.ticks <= self.followed_until + self.election_ticks as u64;
-        let has_space = |id: &&u64| match self.reports.get(&MemberId(**id)) {
-            Some((report, _)) => report.fitness != Fitness::UnfitAndFull,
-            None => **id == self.id.0 || is_new,
-        };
-        let voters = self.members.voters();
-        voters.iter().filter(has_space).count() <= voters.len() / 2
-    }
-
     /// The unfit followers, if the other voters that respond are a majority with this leader. A follower trusts this
     /// answer for a while. If it got one in advance, members whose disks fill together would all be sick.
     pub(crate) fn dispensable(&self) -> Vec<MemberId> {

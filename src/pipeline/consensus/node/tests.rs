@@ -5,6 +5,7 @@ mod checks;
 mod elections;
 mod lagging;
 mod read_index;
+mod resources;
 mod responses;
 mod standby;
 
@@ -450,5 +451,5 @@ fn the_next_snapshot_waits_after_a_failed_transfer() {
 fn a_leader_without_proposals_reserves_no_space() {
     let mut leader = leader_of(&MemoryDisk::default(), 3);
     leader.propose([]);
-    assert!(!leader.log().has_reserved());
+    assert_eq!(leader.log().reserved_bytes(), 0);
 }

@@ -41,6 +41,22 @@ impl Loop {
         &mut self.node
     }
 
+    /// The names of the queues and counters that are not empty. An idle, healthy member has none.
+    pub(crate) fn pending_work(&self) -> Vec<&'static str> {
+        let progress = &self.progress;
+        let items = [
+            ("events", self.has_events()),
+            ("work for apply", !self.backlog.is_empty() || self.intake.is_waiting()),
+            ("callers", progress.pending_proposals() > 0),
+            ("bytes of queued proposals", !progress.queued_proposals.0.is_empty()),
+            ("bytes of queued messages", !progress.queued_messages.is_empty()),
+            ("dropped proposals", !progress.dropped_proposals.lock().is_empty()),
+            ("readers that wait for apply", progress.has_granted_readers()),
+        ];
+        let items = items.into_iter().chain(self.node.pending_work());
+        items.filter_map(|(name, is_pending)| is_pending.then_some(name)).collect()
+    }
+
     pub(crate) fn read_log_with(&mut self, start: StartRead) {
         self.log_reader = LogReader::new(start);
     }

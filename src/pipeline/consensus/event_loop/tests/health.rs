@@ -191,9 +191,9 @@ fn a_silent_member_counts_as_having_space_only_for_a_new_leader() {
     three.deliver();
     three.cut_off = 1;
     assert_eq!(three.leaders_during(3), [2]);
-    assert!(!three.member(2).lacks_space());
+    assert_eq!(three.member(2).error_for_writes(), None);
     assert_eq!(three.leaders_during(30), [2]);
-    assert!(three.member(2).lacks_space());
+    assert_eq!(three.member(2).error_for_writes(), Some(ConsensusError::NoSpace));
 }
 
 /// The leader's store always works. In each 20 ticks, its `apply` waits for some, and the others' stores work for some.

@@ -1,0 +1,79 @@
+//! Limits how often a leader resends entries to a follower that cannot store them.
+//!
+//! A follower with a full disk drops appends, and raft resends them after every heartbeat response. That would take
+//! megabytes per second for as long as the disk stays full. If a follower reports a disk fault and has accepted nothing
+//! for an election timeout, the leader therefore pauses between attempts.
+//!
+//! During a pause, appends are sent without their entries. The follower's responses keep raft's view of its log
+//! current, so the first attempt after the repair succeeds. Heartbeats are not affected, because reads need them.
+
+use raft::eraftpb::{Message, MessageType};
+
+use super::Node;
+use crate::base::ids::MemberId;
+
+/// The longest pause for a follower that the quorum does not need.
+const MAX_PAUSE_TICKS: u64 = 100;
+/// The longest pause for a follower that the quorum needs. All writes wait for its recovery.
+const MAX_QUORUM_PAUSE_TICKS: u64 = 10;
+
+/// The attempts to send entries to a follower since it last accepted one.
+#[derive(Clone, Copy)]
+pub(super) struct Stall {
+    /// The last entry that the follower has accepted.
+    matched: u64,
+    /// The ticks of the first and the latest attempt.
+    first_attempt: u64,
+    last_attempt: u64,
+}
+
+impl Node {
+    /// Removes the entries from appends that fall into a pause.
+    pub(super) fn pace_stalled_followers(&mut self, messages: &mut [Message]) {
+        for message in messages {
+            let to = MemberId(message.to);
+            let has_entries = message.get_msg_type() == MessageType::MsgAppend && !message.entries.is_empty();
+            if has_entries && self.reports_unfit(to) && !self.begin_attempt(to) {
+                message.entries.clear();
+            }
+        }
+    }
+
+    /// Called at each tick. Forgets the followers that no longer report a fault.
+    pub(super) fn forget_ended_stalls(&mut self) {
+        let mut stalls = std::mem::take(&mut self.stalls);
+        stalls.retain(|id, _| self.reports_unfit(*id));
+        self.stalls = stalls;
+    }
+
+    fn reports_unfit(&self, follower: MemberId) -> bool {
+        self.reports.get(&follower).is_some_and(|(report, _)| report.fitness.is_unfit())
+    }
+
+    /// Records an attempt to send entries to an unfit follower. Returns `false` instead during a pause.
+    fn begin_attempt(&mut self, follower: MemberId) -> bool {
+        let (matched, now) = (self.matched(follower), self.ticks);
+        let stall = match self.stalls.get(&follower) {
+            Some(stall) if stall.matched == matched => *stall,
+            _ => Stall { matched, first_attempt: now, last_attempt: now },
+        };
+        // A pause is as long as the stall before it, so it doubles with each attempt.
+        let stalled = stall.last_attempt - stall.first_attempt;
+        let pause =
+            if stalled < self.election_ticks as u64 { 0 } else { stalled.min(self.max_pause(follower)) };
+        let is_due = now >= stall.last_attempt + pause;
+        if is_due {
+            self.stalls.insert(follower, Stall { last_attempt: now, ..stall });
+        }
+        is_due
+    }
+
+    fn max_pause(&self, follower: MemberId) -> u64 {
+        let is_voter = self.raw.raft.prs().conf().voters().contains(follower.0);
+        if is_voter && !self.dispensable().contains(&follower) {
+            MAX_QUORUM_PAUSE_TICKS
+        } else {
+            MAX_PAUSE_TICKS
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! What a leader reserves, queues and resends while the cluster is degraded.
+
+use super::*;
+use crate::pipeline::consensus::health::Fitness;
+
+impl Node {
+    /// Each kind of unfinished work, and whether this node has any.
+    pub(crate) fn pending_work(&self) -> [(&'static str, bool); 11] {
+        let raft = &self.raw.raft;
+        [
+            ("proposals in raft", !self.pending.is_empty()),
+            ("queued proposals", !self.queued.is_empty() || !self.changes.is_empty()),
+            ("uncommitted bytes", self.is_leader() && raft.uncommitted_size() > 0),
+            ("reads", self.reads.len() > 0 || self.has_granted() || raft.pending_read_count() > 0),
+            ("withheld entries", !self.withheld.is_empty()),
+            ("a leadership transfer", self.is_handing_over()),
+            ("stalled followers", !self.stalls.is_empty()),
+            ("members that catch up", !self.catching_up.is_empty()),
+            ("a received snapshot", self.received.is_some()),
+            ("retained segments", self.log().kept_bytes() > 0),
+            ("loaded segments", self.log().has_loaded_segments()),
+        ]
+    }
+}
+
+/// A follower responds to a heartbeat. Returns the messages that the leader sends then.
+fn report(leader: &mut Node, from: u64, fitness: Fitness) -> Vec<Message> {
+    let mut response = Message { from, ..message(MessageType::MsgHeartbeatResponse) };
+    FollowerReport { fitness, disks: Default::default(), is_reluctant: false }.add_to(&mut response);
+    leader.receive(response).expect("accepted");
+    run(leader)
+}
+
+/// A leader with entry 3, which member 3 has dropped.
+fn leader_with_a_stalled_follower() -> Node {
+    let mut leader = leader_of(&MemoryDisk::default(), 3);
+    commit_another(&mut leader, 3);
+    leader.unreachable(MemberId(3));
+    leader
+}
+
+/// Runs 400 ticks, in which members 2 and 3 report this fitness. Returns the ticks between the last two attempts to send
+/// entries to member 3.
+fn last_pause(leader: &mut Node, of_2: Fitness, of_3: Fitness) -> usize {
+    let attempts: Vec<_> = (0..400)
+        .filter(|_| {
+            leader.tick();
+            report(leader, 2, of_2);
+            report(leader, 3, of_3).iter().any(|message| message.to == 3 && !message.entries.is_empty())
+        })
+        .collect();
+    attempts[attempts.len() - 1] - attempts[attempts.len() - 2]
+}
+
+#[test]
+fn a_full_follower_gets_entries_less_often_unless_the_quorum_needs_it() {
+    let mut leader = leader_with_a_stalled_follower();
+    assert_eq!(last_pause(&mut leader, Fitness::Fit, Fitness::Unfit), 100);
+    assert_eq!(last_pause(&mut leader, Fitness::Unfit, Fitness::Unfit), 10, "the quorum needs it");
+    assert_eq!(last_pause(&mut leader, Fitness::Fit, Fitness::Fit), 1, "it has space again");
+    assert_eq!(last_pause(&mut leader, Fitness::Fit, Fitness::Slow), 1);
+}
+
+#[test]
+fn a_full_follower_that_accepts_entries_gets_the_next_ones_at_once() {
+    let mut leader = leader_with_a_stalled_follower();
+    last_pause(&mut leader, Fitness::Fit, Fitness::UnfitAndFull);
+    acknowledge(&mut leader, 3, 3);
+    leader.propose([proposal(vec![b'c'; 100])]);
+    assert!(run(&mut leader).iter().any(|message| message.to == 3 && message.entries.len() == 1));
+}
+
+/// A member with a full WAL receives the whole snapshot, and then cannot install it.
+#[test]
+fn the_next_snapshot_waits_until_a_delivered_one_has_helped() {
+    let mut leader = leader_with_a_snapshot(&MemoryDisk::default());
+    run(&mut leader);
+    let ticks_until_request = |leader: &mut Node| {
+        (1..1000).find(|_| {
+            leader.tick();
+            report(leader, 2, Fitness::Fit);
+            leader.raw.raft.mut_prs().get_mut(3).expect("it is a member").become_probe();
+            report(leader, 3, Fitness::Unfit);
+            leader.take_snapshot_request().is_some()
+        })
+    };
+    for factor in [1, 2, 4] {
+        leader.snapshot_sent(MemberId(3), true);
+        assert_eq!(ticks_until_request(&mut leader), Some(factor * SNAPSHOT_RETRY_TICKS));
+    }
+    leader.snapshot_sent(MemberId(3), true);
+    acknowledge(&mut leader, 3, 8);
+    commit_another(&mut leader, 9);
+    leader.cut_log(LogIndex(9), LogIndex(9), 0).expect("cut");
+    assert_eq!(ticks_until_request(&mut leader), Some(1), "it has installed the snapshot");
+}
+
+/// Member 2 has frozen just after a report, so the full member 3 commits the writes.
+#[test]
+fn writes_stop_before_they_use_up_the_reserve_of_a_full_follower() {
+    let mut leader = leader_of(&MemoryDisk::default(), 3);
+    report(&mut leader, 2, Fitness::Fit);
+    report(&mut leader, 3, Fitness::UnfitAndFull);
+    let mut last = 2;
+    while !leader.followers_with_space_lag() {
+        last += 1;
+        leader.propose([proposal(vec![b'c'; 100])]);
+        run(&mut leader);
+        acknowledge(&mut leader, 3, last);
+        assert!(2 * leader.log().bytes() < 4096, "half of the reserve is gone");
+    }
+    assert!(last > 4 && !leader.needs_full_follower());
+    acknowledge(&mut leader, 2, last);
+    assert!(!leader.followers_with_space_lag(), "member 2 was only slow");
+}
+
+/// In a single step, they would need a segment of their total size, and each would create a larger spare segment.
+#[test]
+fn proposals_that_waited_for_a_leader_are_written_in_several_steps() {
+    let mut node = node_of(&MemoryDisk::default(), Membership::new(voters(3)), WalOptions::default());
+    let mut callers = Vec::new();
+    node.propose((0..20).map(|_| {
+        let (reply, caller) = tokio::sync::oneshot::channel();
+        callers.push(caller);
+        Proposal { reply, ..proposal(vec![b'c'; 1 << 20]) }
+    }));
+    lead(&mut node);
+    let written = [(); 3].map(|()| {
+        node.start_queued();
+        run(&mut node);
+        node.log().bytes() >> 20
+    });
+    assert_eq!(written, [8, 16, 20]);
+}
+
+#[test]
+fn a_new_leader_reports_no_lag_for_a_member_that_has_not_responded() {
+    let mut leader = node_of(&MemoryDisk::default(), Membership::new(voters(3)), WalOptions::default());
+    lead(&mut leader);
+    acknowledge(&mut leader, 2, 2);
+    assert_eq!(leader.lags(), [(MemberId(2), 0)]);
+}
+
+#[test]
+fn a_committed_membership_change_leaves_no_uncommitted_bytes() {
+    let mut leader = leader_of(&MemoryDisk::default(), 3);
+    leader.applied(LogIndex(2));
+    leader.propose_change(proposal(Command::from(Kind::MemberChange(removal(3))).encode_to_vec()));
+    leader.start_queued();
+    run(&mut leader);
+    acknowledge(&mut leader, 2, 3);
+    assert!(leader.members().is_removed(MemberId(3)));
+    assert_eq!(leader.raw.raft.uncommitted_size(), 0);
+}
