@@ -25,7 +25,7 @@ const CLUSTERS: u64 = 30;
 const SIZES: [(u64, u64); 8] = [(3, 0), (5, 0), (1, 0), (3, 0), (2, 0), (5, 0), (1, 1), (3, 0)];
 /// From this number on, the runs cover every event often.
 const MANY_CLUSTERS: u64 = 2000;
-/// The clusters of the gate have each of these dozens of times.
+/// The clusters of the gate have each of these many times.
 const FREQUENT_EVENTS: &[&str] = &[
     "write",
     "read",
@@ -49,6 +49,7 @@ const FREQUENT_EVENTS: &[&str] = &[
     "learner added",
     "removed member stopped",
     "transfer",
+    "idle minute",
 ];
 
 /// Runs one seed. Returns a hash of all events, and their counts.
@@ -63,6 +64,7 @@ fn clusters_keep_their_promises_and_recover() {
         coverage.require(FREQUENT_EVENTS);
     }
     if clusters >= MANY_CLUSTERS {
+        require_degraded_phases(&coverage, clusters);
         assert!(coverage.count_of("write") > 100 * clusters && coverage.count_of("read") > 50 * clusters);
         assert!(coverage.faults() > 20 * clusters && coverage.count_of("snapshot received") > 2 * clusters);
         assert!(coverage.count_of("read index asked all") > clusters);
@@ -100,9 +102,11 @@ fn clusters_serve_their_clients_during_one_incident() {
             "hanging store",
             "sick",
             "client moved",
+            "idle minute",
         ]);
     }
     if clusters >= MANY_CLUSTERS {
+        require_degraded_phases(&coverage, clusters);
         assert!(coverage.count_of("sick") > clusters / 8, "{coverage:?}");
         assert!(coverage.count_of("renewed while the log hangs") > clusters / 20, "{coverage:?}");
     }
@@ -115,6 +119,13 @@ fn the_same_seed_gives_the_same_run() {
             assert_eq!(run(seed).0, run(seed).0, "two runs of seed {seed} differ");
         }
     }
+}
+
+/// A third of the runs have a degraded phase, and most of those must reach the check of their idle traffic.
+fn require_degraded_phases(coverage: &Coverage, clusters: u64) {
+    assert!(coverage.count_of("idle minute") > clusters / 4, "{coverage:?}");
+    let faults = ["idle link with retries", "transfer that cannot finish"];
+    assert!(faults.iter().all(|event| coverage.count_of(event) > clusters / 50), "{coverage:?}");
 }
 
 fn sized_by(seed: u64) -> Simulation {

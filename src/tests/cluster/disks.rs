@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 
 use crate::base::ids::LogPosition;
 use crate::state::snapshot::Importer;
-use crate::storage::disk::MemoryDisk;
+use crate::storage::disk::{Disk, MemoryDisk};
 use crate::storage::{MemoryStore, Store};
 
 /// Clones are cheap and share the same disks.
@@ -28,6 +28,10 @@ impl Disks {
     /// Whether an error of the log has an injected cause.
     pub fn log_has_fault(&self) -> bool {
         self.log.failed_call().is_some() || self.log_is_full.load(Ordering::Relaxed)
+    }
+
+    pub fn spare_segments(&self) -> usize {
+        self.log.list().expect("listing has no faults").iter().filter(|name| name.ends_with(".spare")).count()
     }
 
     /// Simulates a power cut.

@@ -6,18 +6,21 @@
 //! - A write gets a higher revision than everything that any member had applied before its request.
 //! - A write is applied at most once, and never if it was refused.
 //! - A read is at least as new as everything that any member had applied before its request.
-//! - `leases`, `tokens` and `watches` list the checks of these.
+//! - `leases`, `tokens`, `watches` and `resources` list the checks of these.
 //!
 //! Checks after the end of all faults:
 //! - The cluster accepts a write within a bounded time.
 //! - All members become equal, and have everything acknowledged.
 //! - Removed members have stopped, and no other is sick.
 //!
+//! A third of the runs then continue with lasting faults and a long idle phase (`degraded`), and repeat these checks.
+//!
 //! `incident` is another kind of run, with one fault and checks of its own. `reluctance` has the runs with
 //! `--avoid-leading`.
 
 mod checks;
 mod clients;
+mod degraded;
 mod failover;
 mod faults;
 mod health;
@@ -26,6 +29,7 @@ mod leases;
 mod machines;
 mod operator;
 mod reluctance;
+mod resources;
 mod tokens;
 mod troubles;
 mod turns;
@@ -48,6 +52,7 @@ use crate::tests::coverage::Coverage;
 use crate::wire::etcdserverpb as pb;
 use clients::PendingRequest;
 use leases::LeaseClients;
+use resources::Traffic;
 use tokens::TokenClients;
 use troubles::Trouble;
 use watches::WatchClient;
@@ -120,6 +125,8 @@ pub struct Simulation {
     /// Links that lose all messages now: from, to.
     cut_links: BTreeSet<(u64, u64)>,
     loss_percent: u32,
+    /// The traffic on each link, from and to. It is only counted while a degraded cluster is idle.
+    idle_traffic: Option<BTreeMap<(u64, u64), Traffic>>,
     requests: Vec<PendingRequest>,
     puts: u64,
     /// The values of the puts that were applied, or refused so that the server may repeat them.
@@ -190,6 +197,7 @@ impl Simulation {
             sent: 0,
             cut_links: BTreeSet::new(),
             loss_percent: 0,
+            idle_traffic: None,
             requests: Vec::new(),
             puts: 0,
             decided_puts: BTreeSet::new(),
@@ -232,7 +240,17 @@ impl Simulation {
             cluster.revisions.len() > before
         });
         self.end_troubles();
+        self.finish()
+    }
+
+    /// The end of every run, after its faults and load. Returns a hash of all events.
+    fn finish(&mut self) -> u64 {
         self.settle();
+        // The other choices by seed have no divisor in common with 3, so each of them gets such runs.
+        if self.seed.is_multiple_of(3) {
+            self.run_degraded();
+            self.settle();
+        }
         self.trace.finish()
     }
 
@@ -247,6 +265,7 @@ impl Simulation {
             cluster.has_no_leases() && cluster.is_in_sync()
         });
         self.check_end();
+        self.check_pending_work_ends();
     }
 
     fn run_until(&mut self, failure: &str, units: u64, mut is_reached: impl FnMut(&mut Self) -> bool) {

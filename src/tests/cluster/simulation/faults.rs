@@ -102,7 +102,7 @@ impl Simulation {
         })
     }
 
-    fn other_trouble(&mut self) -> Trouble {
+    pub(super) fn other_trouble(&mut self) -> Trouble {
         match self.random.random_range(0..12) {
             0 => Trouble::LogHangs,
             1 => Trouble::LogFull,

@@ -11,7 +11,7 @@
 //! - A leader whose connections break is replaced by a single election, before the election timeout.
 //! - Afterwards all members serve again, and are equal.
 
-use std::hash::{Hash, Hasher};
+use std::hash::Hash;
 
 use rand::Rng;
 use rand::seq::IndexedRandom;
@@ -187,8 +187,7 @@ impl Simulation {
         }
         drop(client);
         self.is_quiet = true;
-        self.settle();
-        self.trace.finish()
+        self.finish()
     }
 
     fn begin_incident(&mut self) -> Incident {

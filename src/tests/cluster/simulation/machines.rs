@@ -102,6 +102,7 @@ impl Simulation {
     }
 
     pub(super) fn send(&mut self, index: usize, message: Message) {
+        self.count_traffic(&message);
         let (from, to) = (message.from, message.to);
         let is_refused = self.machines[index_of(to)].refuses_at.is_some_and(|at| at <= self.now);
         let has_link = self.has_link(index, to) && !is_refused;
@@ -177,7 +178,10 @@ impl Simulation {
         let reaches = self.has_link(index, to) && !self.is_lost(from, to) && self.is_running(other);
         if reaches && other != index {
             self.refuses(other, from);
-            if let Some(process) = &mut self.machines[index].process {
+            // A new connection ends the pause between snapshots. The links of an idle cluster stay connected.
+            if self.idle_traffic.is_none()
+                && let Some(process) = &mut self.machines[index].process
+            {
                 process.handle.reachable(MemberId(to));
             }
         }
@@ -186,6 +190,7 @@ impl Simulation {
     pub(super) fn send_snapshot(&mut self, snapshot: SnapshotInTransit) {
         self.sent += 1;
         self.coverage.count("snapshot sent");
+        self.count_traffic(&snapshot.message);
         let arrival = self.now + self.random.random_range(1..150);
         self.snapshots.insert((arrival, self.sent), snapshot);
     }

@@ -107,7 +107,7 @@ impl Simulation {
             Some(Err(error)) => panic!("seed {}: {error}", self.seed),
             // Some failed calls do not end the member, but the machine has stopped.
             _ if disks.log.failed_call().is_some() => self.crash(index),
-            Some(Ok(true)) => {}
+            Some(Ok(true)) => self.check_log_space(index),
             Some(Ok(false)) => {
                 self.coverage.count("restart");
                 self.end_process(index);

@@ -1,0 +1,117 @@
+//! A phase in which up to two members have a lasting fault. Clients first write large values, while an operator tries
+//! to transfer the leadership to the faulty members. Then the clients leave, and the cluster stays idle for 90 s.
+//!
+//! Short faults and steady writes hide leaks: a write releases what was reserved, and a recovery ends the retries.
+
+use std::collections::BTreeMap;
+
+use rand::Rng;
+use rand::seq::{IndexedRandom, IteratorRandom};
+
+use super::clients::put;
+use super::resources::TRAFFIC_WINDOW;
+use super::troubles::Trouble;
+use super::{SECOND, Simulation, index_of};
+use crate::base::ids::{LogIndex, MemberId, Term};
+use crate::state::command::Kind;
+
+const LOAD_TIME: u64 = 10 * SECOND;
+/// Time for the last leases to expire, and for the members to catch up as far as they can.
+const CATCH_UP_TIME: u64 = 15 * SECOND;
+/// Time for the pauses between retries to grow.
+const BACKOFF_TIME: u64 = 15 * SECOND;
+/// The faults end just after the last check.
+const PHASE_TIME: u64 = LOAD_TIME + CATCH_UP_TIME + BACKOFF_TIME + TRAFFIC_WINDOW + 1;
+/// Three such values fill a WAL segment, so a full disk soon refuses entries.
+const LARGE_VALUE_BYTES: usize = 1200;
+
+impl Simulation {
+    /// Begins with a settled cluster, and ends all faults again.
+    pub(super) fn run_degraded(&mut self) {
+        let count = *[0, 1, 1, 1, 2, 2].choose(&mut self.random).expect("there are counts");
+        let faulty = self.committed.members.keys().copied().choose_multiple(&mut self.random, count);
+        // Delayed messages would cause elections, so that the cluster is never idle.
+        self.has_good_network = true;
+        faulty.iter().for_each(|id| self.begin_lasting_fault(*id));
+        self.write_and_transfer(&faulty);
+        self.stay_idle(&faulty);
+        self.cut_links.clear();
+        self.end_troubles();
+    }
+
+    fn begin_lasting_fault(&mut self, id: u64) {
+        let (index, ends) = (index_of(id), self.now + PHASE_TIME);
+        let others: Vec<u64> = self.committed.members.keys().copied().collect();
+        match self.random.random_range(0..12) {
+            0 | 1 => {
+                self.crash(index);
+                self.machines[index].restart_at = ends;
+            }
+            2 => self.machines[index].paused_until = ends,
+            3 => self.cut_links.extend(others.into_iter().map(|other| (id, other))),
+            4 => self.cut_links.extend(others.into_iter().map(|other| (other, id))),
+            5..=8 => self.begin_trouble(index, Trouble::DiskFull, PHASE_TIME),
+            _ => {
+                let trouble = self.other_trouble();
+                self.begin_trouble(index, trouble, PHASE_TIME);
+            }
+        }
+    }
+
+    fn write_and_transfer(&mut self, faulty: &[u64]) {
+        self.is_quiet = false;
+        for _ in 0..LOAD_TIME {
+            if self.random.random_ratio(1, 20) {
+                let (index, value) = (self.random_machine(), "x".repeat(LARGE_VALUE_BYTES));
+                self.propose(index, Kind::Put(put("large".to_owned(), value, 0)), &[]);
+            }
+            if self.random.random_ratio(1, 400)
+                && let Some(to) = faulty.choose(&mut self.random)
+            {
+                self.transfer_to(*to);
+            }
+            self.burden_apply();
+            self.step();
+        }
+        self.is_quiet = true;
+    }
+
+    fn transfer_to(&mut self, to: u64) {
+        let cannot_finish = !self.is_running(index_of(to)) && self.committed.voters().contains(&to);
+        for index in 0..self.machines.len() {
+            if let Some(process) = self.running_process(index).filter(|process| process.is_leader()) {
+                process.handle.transfer_leadership(Some(MemberId(to)));
+                self.coverage.count_many("transfer that cannot finish", cannot_finish.into());
+            }
+        }
+    }
+
+    fn stay_idle(&mut self, faulty: &[u64]) {
+        // The simulation's checkpoints are far more frequent than a server's, and would count as traffic.
+        self.machines.iter_mut().for_each(|machine| machine.next_checkpoint = u64::MAX);
+        self.idle_traffic = Some(BTreeMap::new());
+        self.run_for(CATCH_UP_TIME);
+        let caught_up = self.positions();
+        self.run_for(BACKOFF_TIME);
+        self.idle_traffic = Some(BTreeMap::new());
+        self.run_for(TRAFFIC_WINDOW);
+        // An election or a late entry justifies any traffic. The tests require that most runs have neither.
+        if self.positions() == caught_up {
+            self.check_idle_traffic(faulty);
+        } else {
+            self.coverage.count("idle minute with progress");
+        }
+        self.idle_traffic = None;
+        self.machines.iter_mut().for_each(|machine| machine.next_checkpoint = 0);
+    }
+
+    fn run_for(&mut self, units: u64) {
+        (0..units).for_each(|_| self.step());
+    }
+
+    /// The term and the applied index of each machine that runs.
+    fn positions(&self) -> Vec<(Term, LogIndex)> {
+        let processes = self.machines.iter().filter_map(|machine| machine.process.as_ref());
+        processes.map(|process| (process.handle.status().term, process.applied().index)).collect()
+    }
+}

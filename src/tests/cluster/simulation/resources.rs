@@ -1,0 +1,89 @@
+//! Checks what a cluster costs, because a cluster can answer correctly while it fills a disk or a link.
+//!
+//! - Between two turns, raft has nothing to write. No WAL space is reserved then, and the spare segments are within
+//!   their limit.
+//! - In an idle cluster, each link carries a bounded number of messages per minute, and few of them contain data.
+//! - After the faults have ended and the clients have left, all queues drain within `MAX_DRAIN_TIME`.
+
+use super::{SECOND, Simulation, index_of};
+use crate::pipeline::consensus::{Message, MessageType};
+use crate::storage::wal::MAX_SPARES;
+
+/// The time over which traffic is counted.
+pub(super) const TRAFFIC_WINDOW: u64 = 60 * SECOND;
+/// A heartbeat and an empty append per tick of the fastest clock, which has 667 ticks in the window. The network repeats
+/// one message in 50, and each repeat gets a response.
+const MAX_MESSAGES: u64 = 1500;
+/// An append every 100 ticks, or a snapshot every 300, and the shorter pauses before those.
+const MAX_DATA_MESSAGES: u64 = 10;
+/// A member that the quorum needs gets an append every 10 ticks.
+const MAX_DATA_MESSAGES_FOR_QUORUM: u64 = 70;
+/// The longest timeout is that of a member that catches up after a snapshot: 600 ticks, here on the slowest clock.
+const MAX_DRAIN_TIME: u64 = 70 * SECOND;
+
+/// The messages sent on one link. Simulated values are tiny, so bytes would say little: in a real cluster, a message
+/// with entries or a snapshot can have megabytes, and any other has a few dozen bytes.
+#[derive(Debug, Default)]
+pub(super) struct Traffic {
+    messages: u64,
+    data_messages: u64,
+}
+
+impl Simulation {
+    /// Called after each turn.
+    pub(super) fn check_log_space(&mut self, index: usize) {
+        let (seed, machine) = (self.seed, &mut self.machines[index]);
+        let (id, Some(process)) = (machine.id, &mut machine.process) else { return };
+        let reserved = process.node().log().reserved_bytes();
+        assert_eq!(reserved, 0, "seed {seed}: {id} keeps WAL space reserved with nothing to write");
+        let spares = machine.disks.spare_segments();
+        assert!(spares <= MAX_SPARES, "seed {seed}: {id} keeps {spares} spare segments");
+    }
+
+    pub(super) fn count_traffic(&mut self, message: &Message) {
+        let Some(links) = &mut self.idle_traffic else { return };
+        let has_data = !message.entries.is_empty() || message.get_msg_type() == MessageType::MsgSnapshot;
+        let traffic = links.entry((message.from, message.to)).or_default();
+        traffic.messages += 1;
+        traffic.data_messages += u64::from(has_data);
+    }
+
+    /// Checks the traffic of one window. `faulty` has the ids of the members with a lasting fault.
+    pub(super) fn check_idle_traffic(&mut self, faulty: &[u64]) {
+        let voters = self.committed.voters();
+        let healthy_suffice = voters.iter().filter(|id| !faulty.contains(id)).count() > voters.len() / 2;
+        for ((from, to), traffic) in self.idle_traffic.take().expect("traffic was counted") {
+            let is_needed = !healthy_suffice && voters.contains(&to);
+            let max_data = if is_needed { MAX_DATA_MESSAGES_FOR_QUORUM } else { MAX_DATA_MESSAGES };
+            assert!(
+                traffic.messages <= MAX_MESSAGES && traffic.data_messages <= max_data,
+                "seed {}: too much idle traffic from {from} to {to}, whose fault is {:?}: {traffic:?} {}",
+                self.seed,
+                self.machines[index_of(to)].trouble,
+                self.description()
+            );
+            self.coverage.count_many("idle link with retries", (traffic.data_messages > 0).into());
+            self.coverage.note_most("messages on an idle link", traffic.messages);
+        }
+        self.coverage.count("idle minute");
+    }
+
+    pub(super) fn check_pending_work_ends(&mut self) {
+        let began = self.now;
+        while let Some((id, work)) = self.member_with_pending_work() {
+            let is_overdue = self.now > began + MAX_DRAIN_TIME;
+            assert!(!is_overdue, "seed {}: {id} still has {work:?}: {}", self.seed, self.description());
+            self.step();
+        }
+        self.coverage.note_most("units until all work has ended", self.now - began);
+    }
+
+    fn member_with_pending_work(&mut self) -> Option<(u64, Vec<&'static str>)> {
+        let ids: Vec<u64> = self.committed.members.keys().copied().collect();
+        ids.into_iter().find_map(|id| {
+            let work =
+                self.idle_loop(index_of(id)).map_or_else(|| vec!["a restart"], |idle| idle.pending_work());
+            (!work.is_empty()).then_some((id, work))
+        })
+    }
+}
