@@ -1,5 +1,6 @@
 //! Tells in the log and in metrics how the backup is doing.
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -31,8 +32,8 @@ struct State {
     without_base_since: Option<i64>,
     /// The time at the end of the newest segment, while this member is the writer.
     saved_through: Option<i64>,
-    /// The last logged failure.
-    logged: Option<(&'static str, Instant)>,
+    /// When each kind of failure was last logged.
+    logged: BTreeMap<&'static str, Instant>,
     /// The last warning that the backup is behind.
     warned: Option<Instant>,
 }
@@ -46,8 +47,8 @@ impl BackupMonitor {
     pub fn failed(&self, what: &'static str, error: &dyn Display) {
         self.metrics.backup_failures.inc();
         let mut state = self.state.lock();
-        if state.logged.is_none_or(|(logged, at)| logged != what || at.elapsed() >= LOG_INTERVAL) {
-            state.logged = Some((what, Instant::now()));
+        if state.logged.get(what).is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+            state.logged.insert(what, Instant::now());
             let hint = systemd::read_only_remedy(&error.to_string());
             tracing::warn!(%error, hint, "{what}");
         }

@@ -113,10 +113,12 @@ impl Upkeep {
         self.begin(Task::WriteBase(state), head, head.running_time())
     }
 
-    /// Prunes now and then while segments fail, because the target may be full.
-    pub fn make_room(&mut self, head: &Segment, running_time: i64) -> io::Result<()> {
+    /// Prunes now and then while segments fail, because the target may be full. Pruning may download a whole base, so
+    /// the pause after it grows with `backoff`.
+    pub fn make_room(&mut self, head: &Segment, running_time: i64, backoff: Duration) -> io::Result<()> {
         if self.is_ready() && self.host.uptime() >= self.next_room {
-            self.next_room = self.host.uptime() + ROOM_INTERVAL.min(self.keep);
+            let pause = backoff.clamp(ROOM_INTERVAL, MAX_BASE_PAUSE).min(self.keep);
+            self.next_room = self.host.uptime() + pause;
             self.begin(Task::MakeRoom, head, running_time)?;
         }
         Ok(())

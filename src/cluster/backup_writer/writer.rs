@@ -29,6 +29,10 @@ const QUIET_LOOK_INTERVAL: Duration = Duration::from_secs(90);
 const STALLS_FOR_COPY: u32 = 3;
 const MAX_SEGMENT_BYTES: usize = 8 << 20;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// A target that refuses writes costs a whole segment per attempt. The pause between attempts is therefore this fraction
+/// of the time for which they have failed, up to `MAX_UPLOAD_PAUSE`.
+const UPLOAD_BACKOFF_DIVISOR: u32 = 10;
+const MAX_UPLOAD_PAUSE: Duration = Duration::from_secs(30);
 
 /// One member's part in writing the log. All durations in it are readings of the uptime.
 pub(crate) struct SegmentWriter {
@@ -43,6 +47,8 @@ pub(crate) struct SegmentWriter {
     phase: Phase,
     /// The end of the pause after a failure.
     not_before: Duration,
+    /// The timeline and number of the last segment that the target has refused, and when it first did.
+    refused: Option<((u64, u64), Duration)>,
     note: Option<BackupNote>,
     /// The note is written once after each start, because that of an earlier release does not show a copy.
     is_noted: bool,
@@ -96,6 +102,7 @@ impl SegmentWriter {
             segment_bytes,
             phase: Phase::Untested,
             not_before: Duration::ZERO,
+            refused: None,
             note,
             is_noted: false,
             lineage,
@@ -165,9 +172,19 @@ impl SegmentWriter {
             Err(error) => {
                 self.monitor.failed("cannot write the backup; retrying", &error);
                 let pause = if matches!(error, Error::MissingKey(_)) { LOOK_INTERVAL } else { RETRY_PAUSE };
-                self.not_before = self.uptime() + pause;
+                self.not_before = self.not_before.max(self.uptime() + pause);
             }
         }
+    }
+
+    /// Called when the target has refused a segment. Delays the next attempt, and prunes in case the target is full.
+    fn back_off(&mut self, segment: (u64, u64), previous: &Segment) -> Result<(), Error> {
+        let now = self.uptime();
+        let since = self.refused.filter(|(refused, _)| *refused == segment).map_or(now, |(_, since)| since);
+        let backoff = (now - since) / UPLOAD_BACKOFF_DIVISOR;
+        (self.refused, self.not_before) = (Some((segment, since)), now + backoff.min(MAX_UPLOAD_PAUSE));
+        let running_time = self.running_time(previous);
+        Ok(self.upkeep.make_room(previous, running_time, backoff)?)
     }
 
     fn test_target(&self) -> Result<Phase, Error> {
@@ -337,8 +354,7 @@ impl SegmentWriter {
             if let Some(previous) = previous
                 && matches!(appended, Err(backup::Error::Io { .. } | backup::Error::S3(_)))
             {
-                let running_time = self.running_time(previous);
-                self.upkeep.make_room(previous, running_time)?;
+                self.back_off((timeline, number), previous)?;
             }
             let segment = appended?;
             self.monitor.saved(&segment, self.note.as_ref().map(|note| note.timeline));

@@ -1,4 +1,4 @@
-//! The schedule of audits. It spans hours, so the test turns the clock of an idle single member.
+//! The schedule of audits and retries. It spans hours, so the tests turn the clock of an idle single member.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,10 +22,16 @@ struct FlakyTarget {
     objects: Mutex<BTreeMap<String, Bytes>>,
     fails: Mutex<bool>,
     downloads: Mutex<usize>,
+    /// While the target is read-only, the number of uploads that it has refused.
+    refused_uploads: Mutex<Option<usize>>,
 }
 
 impl ObjectTarget for FlakyTarget {
     fn create(&self, name: &str, content: Bytes) -> Result<(), Error> {
+        if let Some(refused) = &mut *self.refused_uploads.lock() {
+            *refused += 1;
+            return Err(Error::S3("403".to_owned()));
+        }
         if self.exists(name)? {
             return Err(Error::Exists(name.to_owned()));
         }
@@ -115,15 +121,14 @@ impl BackupHost for IdleLeader {
     }
 }
 
-#[test]
-fn an_audit_that_the_target_interrupts_is_repeated_at_the_next_inspection() {
+fn idle_writer() -> (SegmentWriter, Arc<IdleLeader>, Arc<FlakyTarget>, Archive) {
     let (state, _) = ReplicatedState::recover(Arc::new(MemoryStore::new())).expect("the store is empty");
     let applier = Applier::new(state, LogPosition::default());
     let (position, revision, reader) = (applier.position(), applier.revision(), applier.reader());
     let host = Arc::new(IdleLeader { applier: Mutex::new(applier), uptime: Mutex::default() });
     let target = Arc::new(FlakyTarget::default());
     let archive = Archive::on(target.clone(), None).expect("no key is read");
-    let mut writer = SegmentWriter::new(BackupWriterParts {
+    let writer = SegmentWriter::new(BackupWriterParts {
         archive: archive.clone(),
         keep: BASE_INTERVAL,
         cluster: ClusterId(1),
@@ -134,6 +139,34 @@ fn an_audit_that_the_target_interrupts_is_repeated_at_the_next_inspection() {
         start: RecorderStart { position, revision, replayed_through: position.index },
         memory: 1 << 20,
     });
+    (writer, host, target, archive)
+}
+
+#[test]
+fn refused_uploads_are_repeated_less_and_less_often() {
+    let (mut writer, host, target, _) = idle_writer();
+    let mut run_for = |seconds: u32| {
+        for _ in 0..seconds {
+            *host.uptime.lock() += Duration::from_secs(1);
+            writer.step();
+        }
+    };
+    run_for(10);
+    *target.refused_uploads.lock() = Some(0);
+    run_for(70);
+    assert!(target.refused_uploads.lock().is_some_and(|refused| refused >= 10), "a short outage");
+    run_for(600);
+    *target.refused_uploads.lock() = Some(0);
+    run_for(600);
+    assert_eq!(target.refused_uploads.lock().take(), Some(20));
+    let objects = target.objects.lock().len();
+    run_for(30);
+    assert!(target.objects.lock().len() > objects, "the backup continues");
+}
+
+#[test]
+fn an_audit_that_the_target_interrupts_is_repeated_at_the_next_inspection() {
+    let (mut writer, host, target, archive) = idle_writer();
     let mut audits_after = |time: Duration| {
         *host.uptime.lock() += time;
         (0..8).for_each(|_| writer.step());
