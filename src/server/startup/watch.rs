@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use super::{Startup, directory};
+use crate::base::recent_warnings::RecentWarnings;
 use crate::base::ticks;
 use crate::cluster::peers::Peers;
 use crate::cluster::start::{DataState, Directory, DiskRoom, NextStep, OwnMember, Reporter, WaitLog};
@@ -79,6 +80,12 @@ impl Startup {
 
     async fn try_to_store_notes(&mut self) -> bool {
         let stored = if self.status.is_auto() { self.store_notes().await } else { Ok(()) };
-        stored.inspect_err(|error| tracing::warn!(%error, "cannot save the startup state")).is_ok()
+        static FAILURES: RecentWarnings<()> = RecentWarnings::new();
+        if let Err(error) = &stored
+            && FAILURES.admit(())
+        {
+            tracing::warn!(%error, "cannot save the startup state");
+        }
+        stored.is_ok()
     }
 }

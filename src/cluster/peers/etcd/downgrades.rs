@@ -8,6 +8,7 @@ use std::time::Duration;
 use super::super::Peers;
 use super::client::ReportedVersions;
 use crate::base::ids::MemberId;
+use crate::base::recent_warnings::RecentWarnings;
 use crate::base::version::{etcd_cluster_version, minor_and_patch};
 use crate::pipeline::consensus::{ConsensusError, Handle};
 use crate::state::command::Kind;
@@ -35,12 +36,14 @@ impl Peers {
 
     /// Runs as long as the session with `member`. Only the first session acts.
     pub(super) async fn restore_cluster_version(&self, consensus: &Handle, member: MemberId) -> Infallible {
+        let warnings = RecentWarnings::new();
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let is_first = self.0.etcd.sessions.lock().keys().next() == Some(&member);
             if is_first
                 && self.version_to_restore(consensus).is_some()
                 && let Err(error) = self.propose_restored_version(consensus).await
+                && warnings.admit(())
             {
                 tracing::warn!(%error, "cannot restore the cluster version");
             }

@@ -26,6 +26,7 @@ use super::routes::{CLUSTER, DECKLOG_HEADER, FROM, PEER_URLS, TO, VERSION, id_va
 use super::{AUTHENTICATION_IS_ON, TO_FOLLOWER};
 use crate::base::ids::MemberId;
 use crate::base::memory;
+use crate::base::recent_warnings::RecentWarnings;
 use crate::net::Target;
 use crate::pipeline::consensus::{Handle, MessageType};
 use crate::wire::etcd_raft::EtcdMessage;
@@ -123,7 +124,11 @@ impl Peers {
             messages.retain(|message| TO_FOLLOWER.contains(&message.kind));
         }
         let report = |why: &UnknownEntryKind| {
-            tracing::error!(from = %format!("{:x}", from.0), %why, "dropped a message from etcd");
+            // etcd resends the entry after every heartbeat.
+            static SENDERS: RecentWarnings<MemberId> = RecentWarnings::new();
+            if SENDERS.admit(from) {
+                tracing::error!(from = %format!("{:x}", from.0), %why, "dropped a message from etcd");
+            }
         };
         let messages =
             messages.into_iter().filter_map(|message| from_etcd(message).inspect_err(report).ok()).collect();
@@ -163,7 +168,9 @@ impl Session {
             };
             let proposal = (message.kind == MessageType::MsgPropose as u32).then(|| message.clone());
             let message = to_etcd(message).map(|message| message.encode_to_vec().into());
-            if message.is_none() {
+            // Raft resends the entry after every heartbeat.
+            static RECEIVERS: RecentWarnings<MemberId> = RecentWarnings::new();
+            if message.is_none() && RECEIVERS.admit(self.member) {
                 tracing::error!(
                     peer = %format!("{:x}", self.member.0),
                     "a member runs etcd, but needs an entry that only Decklog can read: convert it with decklog import"
