@@ -339,6 +339,7 @@ impl Loop {
             } else {
                 self.read_queue.drain().into_iter().for_each(|reader| self.node.read(reader));
             }
+            self.check_queued_writes();
             self.node.start_queued();
             // A single voter confirms its round at once, which grants more readers.
             if !self.node.has_granted() {

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 
+use super::super::health::Fitness;
 use super::super::node::{CommittedEntry, Error};
 use super::super::{ConsensusError, Message, MessageType, is_vote};
 use super::Loop;
@@ -111,8 +112,24 @@ impl Loop {
         if self.progress.disk_full() || self.node.needs_full_follower() {
             return Some(self.node.error_for_space());
         }
-        // `Handle` retries until the lagging follower has caught up, or has been silent for too long to count.
-        self.node.followers_with_space_lag().then_some(ConsensusError::TooManyRequests)
+        if !self.node.followers_with_space_lag() {
+            return None;
+        }
+        // `Handle` retries until the lagging follower has caught up, or has been silent for too long to count. That is
+        // futile if the quorum needs a follower that reports a fault of its own.
+        let has_other_fault = self.node.reported_fitness().any(|(_, fitness)| fitness == Fitness::Unfit);
+        let is_futile = has_other_fault && self.node.dispensable().is_empty();
+        Some(if is_futile { ConsensusError::NoSpace } else { ConsensusError::TooManyRequests })
+    }
+
+    /// Applies `error_for_writes` to the proposals that waited for a leader, because a disk may have filled meanwhile.
+    pub(super) fn check_queued_writes(&mut self) {
+        if self.node.has_queued_proposals()
+            && self.node.is_leader()
+            && let Some(error) = self.error_for_writes()
+        {
+            self.node.fail_queued_writes(&error);
+        }
     }
 
     fn take_proposal(&mut self, proposal: Message) -> Result<(), Error> {

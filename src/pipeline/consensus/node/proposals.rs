@@ -38,6 +38,21 @@ impl Node {
         self.propose_now(proposals);
     }
 
+    pub(crate) fn has_queued_proposals(&self) -> bool {
+        !self.queued.is_empty()
+    }
+
+    /// Fails the queued proposals that free no space.
+    pub(crate) fn fail_queued_writes(&mut self, error: &ConsensusError) {
+        for proposal in std::mem::take(&mut self.queued) {
+            if proposal.allowed_when_full {
+                self.queued.push_back(proposal);
+            } else {
+                proposal.fail(error);
+            }
+        }
+    }
+
     /// Proposes the queued proposals that the next step has room for. The others follow after that step.
     pub(super) fn propose_queued(&mut self) {
         if self.queued.is_empty() || !self.can_propose() {

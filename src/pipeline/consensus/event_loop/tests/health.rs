@@ -196,6 +196,36 @@ fn a_silent_member_counts_as_having_space_only_for_a_new_leader() {
     assert_eq!(three.member(2).error_for_writes(), Some(ConsensusError::NoSpace));
 }
 
+#[test]
+fn writes_wait_for_a_lagging_follower_only_if_it_can_catch_up() {
+    for (hangs, error) in [(false, ConsensusError::TooManyRequests), (true, ConsensusError::NoSpace)] {
+        let mut three = Three::new();
+        three.fill(&[3]);
+        if hangs {
+            three.member(2).progress.store_thread.begin_piece();
+        }
+        three.leaders_during(60);
+        assert_eq!(three.member(1).error_for_writes(), None);
+        three.cut_off = 2;
+        let put = pb::PutRequest { value: vec![7; 1100].into(), ..pb::PutRequest::default() };
+        three.member(1).node.propose([proposal_of(Kind::Put(put))]);
+        three.deliver();
+        assert_eq!(three.member(1).error_for_writes(), Some(error));
+    }
+}
+
+#[test]
+fn writes_that_waited_for_a_transfer_fail_if_a_disk_has_filled() {
+    let mut three = Three::new();
+    three.cut_off = 3;
+    three.member(1).node.transfer_leadership(MemberId(3));
+    let (reply, mut answer) = oneshot::channel();
+    three.member(1).node.propose([Proposal { reply, ..proposal_of(Kind::Put(pb::PutRequest::default())) }]);
+    three.fill(&[2]);
+    assert_eq!(three.leaders_during(15), [1]);
+    assert_eq!(answer.try_recv(), Ok(Err(ConsensusError::NoSpace)));
+}
+
 /// The leader's store always works. In each 20 ticks, its `apply` waits for some, and the others' stores work for some.
 #[test]
 fn a_leader_hands_over_for_a_slow_store_but_not_for_a_high_load() {
