@@ -22,6 +22,8 @@ const CATCH_UP_TIME: u64 = 15 * SECOND;
 const BACKOFF_TIME: u64 = 15 * SECOND;
 /// The faults end just after the last check.
 const PHASE_TIME: u64 = LOAD_TIME + CATCH_UP_TIME + BACKOFF_TIME + TRAFFIC_WINDOW + 1;
+/// A fault may show late, so each faulty member may still lose the leadership once.
+const MAX_IDLE_ELECTIONS: usize = 2;
 /// Three such values fill a WAL segment, so a full disk soon refuses entries.
 const LARGE_VALUE_BYTES: usize = 1200;
 
@@ -91,10 +93,13 @@ impl Simulation {
         self.machines.iter_mut().for_each(|machine| machine.next_checkpoint = u64::MAX);
         self.idle_traffic = Some(BTreeMap::new());
         self.run_for(CATCH_UP_TIME);
-        let caught_up = self.positions();
+        let (caught_up, elections_before) = (self.positions(), self.leaders.len());
         self.run_for(BACKOFF_TIME);
         self.idle_traffic = Some(BTreeMap::new());
         self.run_for(TRAFFIC_WINDOW);
+        let elections = self.leaders.len() - elections_before;
+        let is_stable = elections <= MAX_IDLE_ELECTIONS || !self.has_healthy_majority(faulty);
+        assert!(is_stable, "seed {}: {elections} elections while idle: {}", self.seed, self.description());
         // An election or a late entry justifies any traffic. The tests require that most runs have neither.
         if self.positions() == caught_up {
             self.check_idle_traffic(faulty);
@@ -103,6 +108,11 @@ impl Simulation {
         }
         self.idle_traffic = None;
         self.machines.iter_mut().for_each(|machine| machine.next_checkpoint = 0);
+    }
+
+    pub(super) fn has_healthy_majority(&self, faulty: &[u64]) -> bool {
+        let voters = self.committed.voters();
+        voters.iter().filter(|id| !faulty.contains(id)).count() > voters.len() / 2
     }
 
     fn run_for(&mut self, units: u64) {

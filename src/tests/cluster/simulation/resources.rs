@@ -50,8 +50,7 @@ impl Simulation {
 
     /// Checks the traffic of one window. `faulty` has the ids of the members with a lasting fault.
     pub(super) fn check_idle_traffic(&mut self, faulty: &[u64]) {
-        let voters = self.committed.voters();
-        let healthy_suffice = voters.iter().filter(|id| !faulty.contains(id)).count() > voters.len() / 2;
+        let (voters, healthy_suffice) = (self.committed.voters(), self.has_healthy_majority(faulty));
         for ((from, to), traffic) in self.idle_traffic.take().expect("traffic was counted") {
             let is_needed = !healthy_suffice && voters.contains(&to);
             let max_data = if is_needed { MAX_DATA_MESSAGES_FOR_QUORUM } else { MAX_DATA_MESSAGES };
