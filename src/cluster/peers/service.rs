@@ -280,6 +280,9 @@ impl Peer for PeerService {
         &self,
         _request: Request<pb::MembersRequest>,
     ) -> Result<Response<pb::MembersReply>, Status> {
+        if self.consensus.progress().standby.has_diverged() {
+            return Err(Status::unavailable(STANDBY_IS_BEHIND));
+        }
         // The asking member may have been added a moment ago, and this member may not have applied that yet. Without
         // a leader, the local list is the best there is.
         if self.consensus.status().leader != MemberId(0) {

@@ -83,7 +83,7 @@ impl StandbyFaults {
         let cause = if !is_saving && self.failures.1.is_some_and(|at| at.elapsed() < FAILURE_MEMORY) {
             "the backup cannot be written"
         } else if self.metrics.backup_unsaved_seconds.get() > MAX_UNSAVED_SECONDS {
-            "writes from over a minute ago cannot be restored from the backup yet"
+            "writes from over a minute ago cannot be restored yet, which is normal while a full backup is written"
         } else {
             return None;
         };

@@ -54,8 +54,8 @@ impl Node {
         self.standby.conflict.get_or_insert_with(|| {
             format!(
                 "{evidence}, so the voters were probably started from an old copy of their data. This standby and \
-                 its backup may have the only copy of the lost writes. Keep both, and give its replacement another \
-                 --backup-to; see docs/standby.md#if-its-data-diverges"
+                 its backup may have the only copy of the lost writes. Stop it and keep both, because a restart \
+                 may overwrite its data. Give its replacement another --backup-to; see docs/standby.md#if-its-data-diverges"
             )
         });
     }
