@@ -36,8 +36,9 @@ const OBJECT_REFUSALS: [&str; 2] = ["<Code>AccessDenied<", "<Code>InvalidObjectS
 const NOT_LOST: &str =
     "; the object is not lost, so first fix the permissions or retrieve it from archive storage, then retry";
 const NO_CONDITIONS: &str = "; use an object store that supports PUT with If-None-Match";
-const FOREIGN_KEY: &str = "; another program wrote this path, and it prevents listing the backup. Move or \
-    delete only the objects whose keys start with exactly this path";
+const FOREIGN_KEY: &str = "; another program wrote this path, and it prevents listing the backup. List the \
+    keys that start with it, and move each one by its exact key. Do not use a recursive command, because some tools \
+    drop the extra slash, and would remove the whole backup";
 const NO_CREDENTIALS: &str = "; unless this machine has an IAM role, set AWS_ACCESS_KEY_ID and \
     AWS_SECRET_ACCESS_KEY (AWS_PROFILE is not read)";
 

@@ -179,6 +179,7 @@ impl Undo<'_> {
             }
             let to_write = difference.lost.values().map(|(pair, _)| pair);
             kubernetes::warn_of_encryption(to_write.clone(), self.report);
+            kubernetes::warn_of_volumes(to_write.clone(), self.report);
             kubernetes::warn_of_unknown_phases(to_write, self.report);
             difference.warn_of_unknown_owners(self.report);
             self.warn_of_absent_namespaces(&client, &difference).await?;
@@ -314,7 +315,11 @@ impl Difference {
     fn warn_of_unknown_owners(&self, report: RestoreReport) {
         let restored_uids = self.lost.values().filter_map(|(pair, _)| owners::active_uid(pair));
         let known_uids = self.live_uids.iter().cloned().chain(restored_uids).collect();
-        let deleted = self.lost.values().filter(|(_, revision)| *revision == 0).map(|(pair, _)| pair);
+        // A live object that is terminating may have lost its owner, too.
+        let is_active =
+            |pair: &KeyValue| owners::active_uid(pair).is_some_and(|uid| self.live_uids.contains(&uid));
+        let deleted = self.lost.values().filter(|(pair, revision)| *revision == 0 || !is_active(pair));
+        let deleted = deleted.map(|(pair, _)| pair);
         owners::warn_of_unknown_owners(deleted, &known_uids, report);
     }
 }

@@ -214,9 +214,13 @@ async fn overwrite_replaces_an_object_only_if_its_uid_and_owners_are_unchanged()
         ("/registry/cbor", b"\xd9\xd9\xf7\x01".to_vec(), b"\xd9\xd9\xf7\x02".to_vec()),
         ("/own-root/recreated", thing("a", &[], 1), thing("b", &[], 1)),
         ("/own-root/managed", managed("a"), managed("b")),
+        ("/registry/persistentvolumes/data", thing("a", &[], 1), thing("a", &[], 2)),
+        ("/own-root/persistentvolumes/data", thing("a", &[], 1), thing("a", &[], 2)),
     ];
     let replaced = [
         ("/registry/edited", thing("a", &["x", "y"], 1), thing("a", &["y", "x"], 2)),
+        ("/registry/damaged", ACTIVE.to_vec(), plain("oops")),
+        ("/registry/configmaps/persistentvolumes/data", thing("a", &[], 1), thing("a", &[], 2)),
         ("/registry/other-program", plain("10.0.0.1:80"), plain("10.0.0.2:80")),
         ("/app/json", plain(r#"{"apiVersion":1}"#), plain(r#"{"apiVersion":2}"#)),
         ("/app/yaml", plain("apiVersion: 1"), plain("apiVersion: 2")),
@@ -264,6 +268,22 @@ async fn an_object_without_its_owner_gets_a_warning() {
         cluster.put(OWNER, &live).await;
         assert_eq!(warns(&with_owner), is_lost, "{}", String::from_utf8_lossy(&live));
     }
+    // A finalizer keeps the dependent while it is terminating.
+    let terminating = json!({ "metadata": {
+        "uid": "b", "deletionTimestamp": "1970-01-01T00:01:40Z", "ownerReferences": [{ "uid": "a" }],
+    } });
+    cluster.put(DEPENDENT, terminating.to_string().as_bytes()).await;
+    assert!(warns("--dry-run --overwrite"));
+    cluster.put(DEPENDENT, &thing("b", &["a"], 2)).await;
+    assert!(!warns("--dry-run --overwrite"), "an active object has its owner");
+}
+
+#[tokio::test]
+async fn a_deleted_persistent_volume_gets_a_warning() {
+    let cluster = Cluster::start().await;
+    cluster.put("/registry/persistentvolumes/data", &thing("a", &[], 1)).await;
+    cluster.save_and_delete_all().await;
+    assert!(cluster.run("--prefix /registry/ --dry-run").contains("PersistentVolumes to restore: 1."));
 }
 
 #[tokio::test]

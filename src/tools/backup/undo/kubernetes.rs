@@ -138,6 +138,32 @@ pub(super) fn is_pod(key: &[u8]) -> bool {
     Place::of(key).is_some_and(|place| place.resource == b"pods")
 }
 
+pub(super) fn is_persistent_volume(pair: &KeyValue) -> bool {
+    match below_root(&pair.key) {
+        Some(path) => path.starts_with(b"persistentvolumes/"),
+        None => {
+            let folder = pair.key.rsplit(|byte| *byte == b'/').nth(1);
+            folder.is_some_and(|folder| folder == b"persistentvolumes") && may_be_object(pair)
+        }
+    }
+}
+
+/// Whether no API server can have written this value, although its key is below a default root.
+pub(super) fn is_foreign_value(pair: &KeyValue) -> bool {
+    below_root(&pair.key).is_some() && !has_kubernetes_encoding(pair) && metadata_of(pair).is_none()
+}
+
+/// Counts the PersistentVolumes that come back, because each names its claim by a UID that may be gone.
+pub(super) fn warn_of_volumes<'p>(pairs: impl Iterator<Item = &'p KeyValue>, report: RestoreReport) {
+    let volumes = pairs.filter(|pair| is_persistent_volume(pair)).count();
+    if volumes > 0 {
+        report.note(&format!(
+            "Warning: PersistentVolumes to restore: {volumes}. If a volume has the reclaim policy Delete, and its \
+             claim does not exist with the same UID, Kubernetes erases its storage. Select the claim, too."
+        ));
+    }
+}
+
 /// The name in the key of a Namespace.
 pub(super) fn namespace_at(key: &[u8]) -> Option<&[u8]> {
     below_root(key)?.strip_prefix(b"namespaces/")

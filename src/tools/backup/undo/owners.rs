@@ -2,7 +2,7 @@
 //!
 //! An object refers to its owners by UID, and is deleted when none of them exists. A recreated object has the same key
 //! but a new UID. Writing its old value back would therefore delete its dependents, and writing old owner references
-//! back could delete the object itself.
+//! back could delete the object itself. A PersistentVolume refers to its claim in the same way.
 
 use std::collections::HashSet;
 
@@ -10,19 +10,25 @@ use serde_json::json;
 
 use super::super::restore_report::RestoreReport;
 use super::super::shown;
-use super::kubernetes::{has_kubernetes_encoding, metadata_of};
+use super::kubernetes::{has_kubernetes_encoding, is_foreign_value, is_persistent_volume, metadata_of};
 use crate::wire::KeyValue;
 
 pub(super) const CONFLICT_ADVICE: &str = "Objects that may have been recreated are never replaced, because \
     Kubernetes could then delete them or their dependents. Read their old values with decklog open, and copy \
-    what you need into the live objects.";
+    what you need into the live objects. To decrypt values, run kube-apiserver with your encryption \
+    configuration against decklog open --writable.";
 const OWNER_ADVICE: &str = "Kubernetes deletes an object and its dependents unless one of its owners exists \
     with the same UID. If the owner was deleted, select it too, at a restore point before its deletion. If it \
     was recreated, read the old values with decklog open instead.";
 
 /// Why the old value of a key must not replace the live one. `None` if it may, which includes the keys of other programs.
 pub(super) fn conflict(old: &KeyValue, live: &KeyValue) -> Option<&'static str> {
+    if is_persistent_volume(live) {
+        return Some("the old PersistentVolume may name a deleted claim, so that Kubernetes would erase it");
+    }
     match (metadata_of(old), metadata_of(live)) {
+        // The API server cannot read a damaged value, so replacing it is the only repair.
+        _ if is_foreign_value(live) => None,
         (Some(old), Some(live)) if old.uid != live.uid => Some("the live object has a different UID"),
         (Some(old), Some(live)) => {
             old.owners.keys().ne(live.owners.keys()).then_some("the live object has different owners")
@@ -40,7 +46,7 @@ pub(super) fn active_uid(pair: &KeyValue) -> Option<String> {
     metadata_of(pair).filter(|metadata| metadata.terminating_since.is_none()).map(|metadata| metadata.uid)
 }
 
-/// Names each owner of a deleted object that is not among `known_uids`. Such an owner may exist outside the selected keys,
+/// Names each owner of a deleted or terminating object that is not among `known_uids`. Such an owner may exist outside the selected keys,
 /// which the user may have no permission to read, so this is only a warning.
 pub(super) fn warn_of_unknown_owners<'p>(
     deleted: impl Iterator<Item = &'p KeyValue>,

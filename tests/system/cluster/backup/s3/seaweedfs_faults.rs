@@ -142,7 +142,7 @@ async fn a_foreign_key_with_two_slashes_is_not_an_outage() {
         });
         let restored = backup.restore(&["--dry-run"]).await;
         assert!(!restored.text.contains("retrying"), "{restored:?}");
-        restored.fails_with(&["\"prod//\"", "Move or delete only the objects"]);
+        restored.fails_with(&["\"prod//\"", "move each one by its exact key"]);
     }
 }
 
