@@ -190,6 +190,11 @@ enum Error {
          decklog open"
     )]
     Recreated(usize),
+    #[error(
+        "PersistentVolumes not restored because Kubernetes could erase their storage: {0}. Read their old values \
+         with decklog open, and recreate the deleted ones with kubectl, with the reclaim policy Retain"
+    )]
+    VolumesSkipped(usize),
     #[error("{0} already exists; choose another name")]
     FileExists(PathBuf),
     #[error("{0}: {1}")]

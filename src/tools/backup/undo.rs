@@ -165,6 +165,7 @@ impl Undo<'_> {
             }
             let mut left_out = self.leave_out_terminating(&mut difference);
             left_out.retain(|object| self.selection.names(&object.key) || !kubernetes::is_pod(&object.key));
+            let volumes = self.leave_out_volumes(&mut difference);
             self.show(&difference);
             difference.lost.retain(|key, (_, revision)| {
                 *revision == 0 || (self.overwrites && !difference.conflicts.contains_key(key))
@@ -179,7 +180,6 @@ impl Undo<'_> {
             }
             let to_write = difference.lost.values().map(|(pair, _)| pair);
             kubernetes::warn_of_encryption(to_write.clone(), self.report);
-            kubernetes::warn_of_volumes(to_write.clone(), self.report);
             kubernetes::warn_of_unknown_phases(to_write, self.report);
             difference.warn_of_unknown_owners(self.report);
             self.warn_of_absent_namespaces(&client, &difference).await?;
@@ -193,10 +193,12 @@ impl Undo<'_> {
                 put_back(self.report, &client, ttls, [first, rest]).await?;
             }
             // The error for terminating objects takes precedence, because it names the revision to use.
-            if self.overwrites && !difference.conflicts.is_empty() && left_out.is_empty() {
-                return Err(Error::Recreated(difference.conflicts.len()));
+            let recreated = if self.overwrites { difference.conflicts.len() } else { 0 };
+            match (left_out.len(), volumes, recreated) {
+                (0, 1.., _) => Err(Error::VolumesSkipped(volumes)),
+                (0, 0, 1..) => Err(Error::Recreated(recreated)),
+                _ => Ok(left_out),
             }
-            Ok(left_out)
         };
         block_on(work).map_err(Error::Runtime)?
     }
@@ -213,6 +215,24 @@ impl Undo<'_> {
             false
         });
         left_out
+    }
+
+    /// An old PersistentVolume names its claim by UID. If that claim is gone, Kubernetes may erase the storage, even if
+    /// another volume uses it now. Returns the number of volumes that would otherwise have been written.
+    fn leave_out_volumes(&self, difference: &mut Difference) -> usize {
+        let mut skipped = 0;
+        difference.lost.retain(|key, (pair, revision)| {
+            if !kubernetes::is_persistent_volume(pair) {
+                return true;
+            }
+            let is_requested = *revision == 0 || self.overwrites;
+            let fate = if is_requested { "volume, skipped" } else { "changed, stays" };
+            self.report.key(fate, key, Some("restoring a PersistentVolume could erase its storage"));
+            skipped += usize::from(is_requested);
+            difference.conflicts.remove(key);
+            false
+        });
+        skipped
     }
 
     /// Names each namespace that gets objects, but will be missing or terminating afterwards.

@@ -214,8 +214,6 @@ async fn overwrite_replaces_an_object_only_if_its_uid_and_owners_are_unchanged()
         ("/registry/cbor", b"\xd9\xd9\xf7\x01".to_vec(), b"\xd9\xd9\xf7\x02".to_vec()),
         ("/own-root/recreated", thing("a", &[], 1), thing("b", &[], 1)),
         ("/own-root/managed", managed("a"), managed("b")),
-        ("/registry/persistentvolumes/data", thing("a", &[], 1), thing("a", &[], 2)),
-        ("/own-root/persistentvolumes/data", thing("a", &[], 1), thing("a", &[], 2)),
     ];
     let replaced = [
         ("/registry/edited", thing("a", &["x", "y"], 1), thing("a", &["y", "x"], 2)),
@@ -279,11 +277,21 @@ async fn an_object_without_its_owner_gets_a_warning() {
 }
 
 #[tokio::test]
-async fn a_deleted_persistent_volume_gets_a_warning() {
+async fn persistent_volumes_are_never_written() {
+    let volumes = ["/own-root/persistentvolumes/data", "/registry/persistentvolumes/data"];
     let cluster = Cluster::start().await;
-    cluster.put("/registry/persistentvolumes/data", &thing("a", &[], 1)).await;
+    for key in volumes {
+        cluster.put(key, &thing("a", &[], 1)).await;
+    }
     cluster.save_and_delete_all().await;
-    assert!(cluster.run("--prefix /registry/ --dry-run").contains("PersistentVolumes to restore: 1."));
+    cluster.refuses("--prefix /", "could erase their storage: 2.");
+    assert!(cluster.keys().is_empty());
+    for key in volumes {
+        cluster.put(key, &thing("a", &[], 2)).await;
+    }
+    cluster.refuses("--prefix / --overwrite", "could erase their storage: 2.");
+    let said = cluster.run("--prefix /");
+    assert!(said.matches("changed, stays").count() == 2 && !said.contains("--overwrite"), "{said}");
 }
 
 #[tokio::test]

@@ -153,17 +153,6 @@ pub(super) fn is_foreign_value(pair: &KeyValue) -> bool {
     below_root(&pair.key).is_some() && !has_kubernetes_encoding(pair) && metadata_of(pair).is_none()
 }
 
-/// Counts the PersistentVolumes that come back, because each names its claim by a UID that may be gone.
-pub(super) fn warn_of_volumes<'p>(pairs: impl Iterator<Item = &'p KeyValue>, report: RestoreReport) {
-    let volumes = pairs.filter(|pair| is_persistent_volume(pair)).count();
-    if volumes > 0 {
-        report.note(&format!(
-            "Warning: PersistentVolumes to restore: {volumes}. If a volume has the reclaim policy Delete, and its \
-             claim does not exist with the same UID, Kubernetes erases its storage. Select the claim, too."
-        ));
-    }
-}
-
 /// The name in the key of a Namespace.
 pub(super) fn namespace_at(key: &[u8]) -> Option<&[u8]> {
     below_root(key)?.strip_prefix(b"namespaces/")

@@ -2,7 +2,7 @@
 //!
 //! An object refers to its owners by UID, and is deleted when none of them exists. A recreated object has the same key
 //! but a new UID. Writing its old value back would therefore delete its dependents, and writing old owner references
-//! back could delete the object itself. A PersistentVolume refers to its claim in the same way.
+//! back could delete the object itself.
 
 use std::collections::HashSet;
 
@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::super::restore_report::RestoreReport;
 use super::super::shown;
-use super::kubernetes::{has_kubernetes_encoding, is_foreign_value, is_persistent_volume, metadata_of};
+use super::kubernetes::{has_kubernetes_encoding, is_foreign_value, metadata_of};
 use crate::wire::KeyValue;
 
 pub(super) const CONFLICT_ADVICE: &str = "Objects that may have been recreated are never replaced, because \
@@ -23,9 +23,6 @@ const OWNER_ADVICE: &str = "Kubernetes deletes an object and its dependents unle
 
 /// Why the old value of a key must not replace the live one. `None` if it may, which includes the keys of other programs.
 pub(super) fn conflict(old: &KeyValue, live: &KeyValue) -> Option<&'static str> {
-    if is_persistent_volume(live) {
-        return Some("the old PersistentVolume may name a deleted claim, so that Kubernetes would erase it");
-    }
     match (metadata_of(old), metadata_of(live)) {
         // The API server cannot read a damaged value, so replacing it is the only repair.
         _ if is_foreign_value(live) => None,
