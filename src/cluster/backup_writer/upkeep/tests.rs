@@ -6,7 +6,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::*;
-use crate::backup::{EachObject, ObjectTarget, SegmentAuthor};
+use crate::backup::{EachObject, ObjectFlaw, ObjectTarget, SegmentAuthor};
 use crate::base::ids::{ClusterId, LogPosition, Term};
 use crate::cluster::backup_writer::{
     BackupNote, BackupWriterParts, Error as WriterError, MemberLineage, RecorderStart, SegmentWriter,
@@ -40,7 +40,8 @@ impl ObjectTarget for FlakyTarget {
     }
 
     fn get(&self, name: &str) -> Result<Bytes, Error> {
-        Ok(self.objects.lock()[name].clone())
+        let missing = || Error::Unusable { name: name.to_owned(), flaw: ObjectFlaw::Missing };
+        self.objects.lock().get(name).cloned().ok_or_else(missing)
     }
 
     fn get_each<'a>(&'a self, names: Box<dyn Iterator<Item = String> + 'a>) -> EachObject<'a> {

@@ -217,6 +217,8 @@ fn writes_wait_for_a_lagging_follower_only_if_it_can_catch_up() {
 #[test]
 fn writes_that_waited_for_a_transfer_fail_if_a_disk_has_filled() {
     let mut three = Three::new();
+    three.fill(&[3]);
+    three.leaders_during(3);
     three.cut_off = 3;
     three.member(1).node.transfer_leadership(MemberId(3));
     let (reply, mut answer) = oneshot::channel();
