@@ -29,7 +29,7 @@ const QUIET_LOOK_INTERVAL: Duration = Duration::from_secs(90);
 const STALLS_FOR_COPY: u32 = 3;
 const MAX_SEGMENT_BYTES: usize = 8 << 20;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// A target that refuses writes costs a whole segment per attempt. The pause between attempts is therefore this fraction
+/// A target that refuses writes costs an upload per attempt. The pause between attempts is therefore this fraction
 /// of the time for which they have failed, up to `MAX_UPLOAD_PAUSE`.
 const UPLOAD_BACKOFF_DIVISOR: u32 = 10;
 const MAX_UPLOAD_PAUSE: Duration = Duration::from_secs(30);
@@ -348,7 +348,9 @@ impl SegmentWriter {
             // The run continues only if the buffer begins where the log ends. Otherwise entries were lost in between.
             let run = place.head().filter(|head| head.header.end.index == held.start.index);
             let run = run.map_or(number, |head| head.header.run);
-            let entries = held.first(self.segment_bytes, goal.moment);
+            // A refused segment is retried with the smallest size. Otherwise each attempt would compress and upload more.
+            let is_retry = self.refused.is_some_and(|(refused, _)| refused == (timeline, number));
+            let entries = held.first(if is_retry { 0 } else { self.segment_bytes }, goal.moment);
             let header = self.header(&place, run, &entries, goal)?;
             let appended = self.archive.append((timeline, number), header, entries.pieces);
             if let Some(previous) = previous
