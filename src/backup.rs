@@ -221,3 +221,6 @@ impl Archive {
         Ok(names::numbers(&self.target.children(folder)?))
     }
 }
+
+#[cfg(test)]
+mod golden_tests;

@@ -3,6 +3,7 @@
 
 mod cluster;
 mod coverage;
+pub(crate) mod golden;
 mod model;
 #[path = "../tests/support/seeds.rs"]
 pub(crate) mod seeds;

@@ -92,3 +92,6 @@ fn run(tool: Tool, args: Vec<OsString>) -> ExitCode {
         Tool::Version => help::version(args),
     }
 }
+
+#[cfg(test)]
+mod golden_tests;

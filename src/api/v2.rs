@@ -189,3 +189,6 @@ fn line(value: &impl serde::Serialize) -> Bytes {
     text.push(b'\n');
     text.into()
 }
+
+#[cfg(test)]
+mod golden_tests;

@@ -318,3 +318,6 @@ impl Archive {
         object::decode(&names::manifest(base.timeline, base.number), &content)
     }
 }
+
+#[cfg(test)]
+mod golden_tests;

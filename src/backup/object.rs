@@ -141,3 +141,6 @@ impl<A: DeserializeOwned> StoredObject<A> {
 pub(super) fn decode<T: DeserializeOwned>(name: &str, json: &[u8]) -> Result<T, Error> {
     serde_json::from_slice(json).map_err(|error| Error::damaged(name, error))
 }
+
+#[cfg(test)]
+mod golden_tests;

@@ -28,3 +28,6 @@ pub(crate) use reporter::{Reporter, stored_view};
 pub(crate) use status::{StandbyFault, StartStatus, WaitLog, unix_millis};
 pub(crate) use survey::{REPORT_PATH, request_change, serving_voter, survey};
 pub(crate) use waits::Wait;
+
+#[cfg(test)]
+mod golden_tests;

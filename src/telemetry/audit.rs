@@ -219,3 +219,6 @@ fn escape_rare_controls(json: &str) -> String {
     }
     escaped
 }
+
+#[cfg(test)]
+mod golden_tests;

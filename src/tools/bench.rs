@@ -251,3 +251,6 @@ fn print(text: &str, operations: u64) -> ExitCode {
 fn fail(error: &str) -> ExitCode {
     terminal::print_error(&format!("decklog bench: {error}"))
 }
+
+#[cfg(test)]
+mod golden_tests;

@@ -28,3 +28,6 @@ impl OutputArguments {
         if self.is_json() { format!("{}\n", json()) } else { text() }
     }
 }
+
+#[cfg(test)]
+mod golden_tests;

@@ -263,3 +263,6 @@ fn time_limit(text: &str) -> Result<Duration, &'static str> {
         .filter(|time| !time.is_zero())
         .ok_or("expected a positive duration, such as 90s or 10m")
 }
+
+#[cfg(test)]
+mod golden_tests;

@@ -134,3 +134,6 @@ fn failure(status: &Status) -> Response<V2Body> {
     };
     message(code, status.message())
 }
+
+#[cfg(test)]
+mod golden_tests;

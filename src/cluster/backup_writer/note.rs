@@ -105,3 +105,6 @@ impl BackupNoteFile {
         whole_file::replace(&self.path, &self.path.with_extension("json.new"), &serde_json::to_vec(stored)?)
     }
 }
+
+#[cfg(test)]
+mod golden_tests;

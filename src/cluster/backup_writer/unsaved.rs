@@ -95,3 +95,6 @@ fn decode(mut content: Bytes) -> Option<(Head, Bytes)> {
     let head = content.split_to(content.iter().position(|byte| *byte == b'\n')? + 1);
     Some((serde_json::from_slice(&head).ok()?, content))
 }
+
+#[cfg(test)]
+mod golden_tests;

@@ -181,3 +181,6 @@ fn read(answer: &Response<Bytes>, cluster: ClusterId, member: &Member) -> Result
         status => Err(HashCallError::Refused(status, text.trim().chars().take(MAX_SHOWN).collect())),
     }
 }
+
+#[cfg(test)]
+mod golden_tests;

@@ -168,3 +168,6 @@ fn operations(txn: &TxnRequest) -> impl Iterator<Item = &Request> {
 
 #[cfg(test)]
 mod tests;
+
+#[cfg(test)]
+mod golden_tests;

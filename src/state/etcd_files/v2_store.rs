@@ -175,3 +175,6 @@ impl Node {
             .or_insert(Self { path, ..Self::default() })
     }
 }
+
+#[cfg(test)]
+mod golden_tests;

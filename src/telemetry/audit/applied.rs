@@ -141,3 +141,6 @@ fn is_administration(kind: &Kind) -> bool {
         _ => false,
     }
 }
+
+#[cfg(test)]
+mod golden_tests;

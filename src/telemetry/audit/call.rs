@@ -276,3 +276,6 @@ impl OpenWrite {
 fn name(user: &str) -> Option<String> {
     Some(shortened(user).to_owned()).filter(|user| !user.is_empty())
 }
+
+#[cfg(test)]
+mod golden_tests;

@@ -63,3 +63,6 @@ impl<'a> CallEnding<'a> {
         Self { result: AuditResult::Denied, error: Some(shortened(why)) }
     }
 }
+
+#[cfg(test)]
+mod golden_tests;

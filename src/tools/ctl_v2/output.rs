@@ -157,3 +157,6 @@ fn go_json(value: &impl Serialize) -> String {
     let escape = |text: String, letter: char| text.replace(letter, &format!("\\u{:04x}", u32::from(letter)));
     ['<', '>', '&', '\u{2028}', '\u{2029}'].into_iter().fold(text, escape)
 }
+
+#[cfg(test)]
+mod golden_tests;

@@ -271,3 +271,6 @@ fn unchanged_size(error: &Error) -> String {
 fn record(text: &str) -> Result<ReleaseRecord, serde_json::Error> {
     serde_json::from_str(text)
 }
+
+#[cfg(test)]
+mod golden_tests;
