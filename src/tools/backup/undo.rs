@@ -163,9 +163,9 @@ impl Undo<'_> {
                 })
                 .await?;
             }
+            let volumes = self.leave_out_volumes(&mut difference);
             let mut left_out = self.leave_out_terminating(&mut difference);
             left_out.retain(|object| self.selection.names(&object.key) || !kubernetes::is_pod(&object.key));
-            let volumes = self.leave_out_volumes(&mut difference);
             self.show(&difference);
             difference.lost.retain(|key, (_, revision)| {
                 *revision == 0 || (self.overwrites && !difference.conflicts.contains_key(key))

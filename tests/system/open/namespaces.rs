@@ -278,20 +278,23 @@ async fn an_object_without_its_owner_gets_a_warning() {
 
 #[tokio::test]
 async fn persistent_volumes_are_never_written() {
-    let volumes = ["/own-root/persistentvolumes/data", "/registry/persistentvolumes/data"];
+    let volumes =
+        ["/own-root", "/registry", "/registry/prod"].map(|root| format!("{root}/persistentvolumes/data"));
     let cluster = Cluster::start().await;
-    for key in volumes {
+    for key in &volumes[..2] {
         cluster.put(key, &thing("a", &[], 1)).await;
     }
+    // No earlier revision is advised for a terminating volume, because that one would be skipped too.
+    cluster.put(&volumes[2], TERMINATING).await;
     cluster.save_and_delete_all().await;
-    cluster.refuses("--prefix /", "could erase their storage: 2.");
+    cluster.refuses("--prefix /", "could erase their storage: 3.");
     assert!(cluster.keys().is_empty());
-    for key in volumes {
+    for key in &volumes {
         cluster.put(key, &thing("a", &[], 2)).await;
     }
-    cluster.refuses("--prefix / --overwrite", "could erase their storage: 2.");
+    cluster.refuses("--prefix / --overwrite", "could erase their storage: 3.");
     let said = cluster.run("--prefix /");
-    assert!(said.matches("changed, stays").count() == 2 && !said.contains("--overwrite"), "{said}");
+    assert!(said.matches("changed, stays").count() == 3 && !said.contains("--overwrite"), "{said}");
 }
 
 #[tokio::test]

@@ -138,14 +138,11 @@ pub(super) fn is_pod(key: &[u8]) -> bool {
     Place::of(key).is_some_and(|place| place.resource == b"pods")
 }
 
+/// Recognizes a PersistentVolume by the last two components of its key, because `--etcd-prefix` can be any path. Objects
+/// in a namespace named `persistentvolumes` also match, which only causes them to be skipped and reported.
 pub(super) fn is_persistent_volume(pair: &KeyValue) -> bool {
-    match below_root(&pair.key) {
-        Some(path) => path.starts_with(b"persistentvolumes/"),
-        None => {
-            let folder = pair.key.rsplit(|byte| *byte == b'/').nth(1);
-            folder.is_some_and(|folder| folder == b"persistentvolumes") && may_be_object(pair)
-        }
-    }
+    let parent = pair.key.rsplit(|byte| *byte == b'/').nth(1);
+    parent.is_some_and(|parent| parent == b"persistentvolumes") && may_be_object(pair)
 }
 
 /// Whether no API server can have written this value, although its key is below a default root.

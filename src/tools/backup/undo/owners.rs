@@ -18,8 +18,8 @@ pub(super) const CONFLICT_ADVICE: &str = "Objects that may have been recreated a
     what you need into the live objects. To decrypt values, run kube-apiserver with your encryption \
     configuration against decklog open --writable.";
 const OWNER_ADVICE: &str = "Kubernetes deletes an object and its dependents unless one of its owners exists \
-    with the same UID. If the owner was deleted, select it too, at a restore point before its deletion. If it \
-    was recreated, read the old values with decklog open instead.";
+    with the same UID. If the owner was deleted, select it too, at a restore point before its deletion, and \
+    stop every kube-controller-manager during the restore. If it was recreated, read the old values with decklog open instead.";
 
 /// Why the old value of a key must not replace the live one. `None` if it may, which includes the keys of other programs.
 pub(super) fn conflict(old: &KeyValue, live: &KeyValue) -> Option<&'static str> {
