@@ -5,13 +5,13 @@
 //! is the whole state at the end of one segment. Objects never change, and only one writer can create each.
 //! `docs/internals/backup.md` defines the other words, and lists the invariants.
 
-mod base;
 mod catalog;
+mod change_log;
 mod choice;
 mod dates;
 mod destination;
+mod full_backup;
 mod key;
-mod log;
 mod names;
 mod object;
 mod objects;
@@ -19,7 +19,7 @@ mod point;
 mod prune;
 pub(crate) mod records;
 mod replay;
-mod survey;
+mod scan;
 mod times;
 
 use std::io;
@@ -31,24 +31,24 @@ use bytes::Bytes;
 use crate::config::{AwsVariables, BackupLocation};
 pub use crate::renamed::backup::run;
 use crate::state::snapshot;
-pub(crate) use base::{Base, state_hash};
 pub(crate) use catalog::{Span, Timeline};
+pub(crate) use change_log::{FetchedSegment, Segment, SegmentAuthor, SegmentHeader};
 pub(crate) use choice::{
     BackupSummary, RestoreCandidate, RestoreChoice, TimelineEnd, TimelineOrigin, TimelineSummary,
 };
-pub(crate) use dates::{described, distance, shown_time};
+pub(crate) use dates::{describe_point, format_interval, format_time};
 use destination::ArchiveTarget;
 pub(crate) use destination::block_on;
+pub(crate) use full_backup::{FullBackup, state_hash};
 use key::BackupKeys;
-pub(crate) use log::{FetchedSegment, Segment, SegmentAuthor, SegmentHeader};
 pub(crate) use object::MAX_OBJECT_BYTES;
 #[cfg(test)]
-pub(crate) use objects::EachObject;
+pub(crate) use objects::ObjectIter;
 pub(crate) use objects::ObjectTarget;
-pub(crate) use point::{MAX_BUMP, MAX_FILE_BUMP, MAX_KNOWN_REVISION, REVISION_STEP, RestorePoint};
-pub(crate) use records::Moment;
+pub(crate) use point::{MAX_BUMP, MAX_FILE_BUMP, MAX_KNOWN_REVISION, REVISION_STEP, RestoreTarget};
+pub(crate) use records::RestorePoint;
 pub(crate) use replay::{Bounds, Replay};
-pub(crate) use times::{CLOCK_TOLERANCE, SegmentTimes, Setback};
+pub(crate) use times::{CLOCK_TOLERANCE, ClockRegression, SegmentTimes};
 
 /// The object that shows whether the target lets only one writer create an object.
 pub(crate) const PROBE: &str = "decklog-backup";
@@ -56,8 +56,8 @@ pub(crate) const PROBE: &str = "decklog-backup";
 /// Objects are named by their path within the backup.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
-    #[error("cannot use the key file {path}: {what}")]
-    KeyFile { path: String, what: String },
+    #[error("cannot use the key file {path}: {reason}")]
+    KeyFile { path: String, reason: String },
     #[error("cannot use S3: {0}")]
     Settings(String),
     #[error("{path}: {source}")]
@@ -72,17 +72,17 @@ pub(crate) enum Error {
     /// Another writer was first.
     #[error("{0} already exists")]
     Exists(String),
-    #[error("{name} {flaw}")]
-    Unusable { name: String, flaw: ObjectFlaw },
+    #[error("{name} {defect}")]
+    Unusable { name: String, defect: ObjectDefect },
     #[error("the backup does not contain the restore point {0}")]
-    NoPoint(RestorePoint),
+    NoRestoreTarget(RestoreTarget),
     #[error(transparent)]
     State(#[from] snapshot::Error),
 }
 
 /// Why an object cannot be used. Another attempt would have the same result, unless it is `Unreadable`.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ObjectFlaw {
+pub(crate) enum ObjectDefect {
     #[error("is missing")]
     Missing,
     /// The target answers, but not for this object: it is archived, forbidden, or on a bad sector.
@@ -95,7 +95,7 @@ pub(crate) enum ObjectFlaw {
     #[error("is swapped: it belongs to a different history than the objects before it")]
     OutOfChain,
     #[error("has format {0}, which needs a newer version of Decklog")]
-    Newer(u32),
+    NewerFormat(u32),
     #[error("is encrypted with the key {0}: provide that key with --backup-key-file")]
     NoKey(String),
     #[error("is encrypted with the key {0}, which is not in the key file")]
@@ -105,35 +105,35 @@ pub(crate) enum ObjectFlaw {
     NotEncrypted,
 }
 
-impl ObjectFlaw {
+impl ObjectDefect {
     fn at(self, name: &str) -> Error {
-        Error::Unusable { name: name.to_owned(), flaw: self }
+        Error::Unusable { name: name.to_owned(), defect: self }
     }
 }
 
 impl Error {
-    pub fn damaged(name: &str, what: impl ToString) -> Self {
-        ObjectFlaw::Damaged(what.to_string()).at(name)
+    pub fn damaged(name: &str, reason: impl ToString) -> Self {
+        ObjectDefect::Damaged(reason.to_string()).at(name)
     }
 
     /// Whether an object is at fault, and not the way to it.
-    pub fn is_flaw(&self) -> bool {
+    pub fn is_defect(&self) -> bool {
         matches!(self, Self::Unusable { .. })
     }
 
     pub fn is_unreadable(&self) -> bool {
-        matches!(self, Self::Unusable { flaw: ObjectFlaw::Unreadable(_), .. })
+        matches!(self, Self::Unusable { defect: ObjectDefect::Unreadable(_), .. })
     }
 
     /// Whether the object is intact, but does not fit the key file.
-    pub fn is_about_keys(&self) -> bool {
-        use ObjectFlaw::{NoKey, NotEncrypted, WrongKey};
-        matches!(self, Self::Unusable { flaw: NoKey(_) | WrongKey(_) | NotEncrypted, .. })
+    pub fn is_key_mismatch(&self) -> bool {
+        use ObjectDefect::{NoKey, NotEncrypted, WrongKey};
+        matches!(self, Self::Unusable { defect: NoKey(_) | WrongKey(_) | NotEncrypted, .. })
     }
 
     /// Returns a flaw for the caller to handle, and passes any other error on.
-    pub fn into_flaw(self) -> Result<Self, Self> {
-        if self.is_flaw() { Ok(self) } else { Err(self) }
+    pub fn into_defect(self) -> Result<Self, Self> {
+        if self.is_defect() { Ok(self) } else { Err(self) }
     }
 }
 
@@ -154,11 +154,11 @@ impl Archive {
         key_file: Option<&Path>,
         variables: &AwsVariables,
     ) -> Result<Self, Error> {
-        Self::on(Arc::new(ArchiveTarget::open(location, variables)?), key_file)
+        Self::with_target(Arc::new(ArchiveTarget::open(location, variables)?), key_file)
     }
 
     /// The same for a command. See `ArchiveTarget::wait_out_outages`.
-    pub fn open_patiently(
+    pub fn open_with_retries(
         location: &BackupLocation,
         key_file: Option<&Path>,
         variables: &AwsVariables,
@@ -166,12 +166,12 @@ impl Archive {
     ) -> Result<Self, Error> {
         let mut target = ArchiveTarget::open(location, variables)?;
         target.wait_out_outages(warn);
-        Self::on(Arc::new(target), key_file)
+        Self::with_target(Arc::new(target), key_file)
     }
 
     /// # Errors
     /// `KeyFile`.
-    pub fn on(target: Arc<dyn ObjectTarget>, key_file: Option<&Path>) -> Result<Self, Error> {
+    pub fn with_target(target: Arc<dyn ObjectTarget>, key_file: Option<&Path>) -> Result<Self, Error> {
         Ok(Self { target, keys: Arc::new(key_file.map(BackupKeys::read).transpose()?.unwrap_or_default()) })
     }
 
@@ -202,8 +202,10 @@ impl Archive {
     }
 
     /// Whether a folder has no trace of a backup that had this timeline, as when it is not mounted.
-    pub fn has_vanished(&self, timeline: u64) -> Result<bool, Error> {
-        Ok(self.target.is_folder() && !self.target.exists(PROBE)? && self.last_segment(timeline)?.is_none())
+    pub fn is_backup_missing(&self, timeline: u64) -> Result<bool, Error> {
+        Ok(self.target.is_directory()
+            && !self.target.exists(PROBE)?
+            && self.last_segment(timeline)?.is_none())
     }
 
     /// The numbers of all timelines, from the oldest.
@@ -213,12 +215,12 @@ impl Archive {
 
     /// The id of the key that encrypts new objects.
     pub fn key_id(&self) -> Option<&str> {
-        self.keys.newest().map(key::BackupKey::id)
+        self.keys.active().map(key::BackupKey::id)
     }
 
     /// The numbers in a folder of the layout, in ascending order.
-    fn numbers(&self, folder: &str) -> Result<Vec<u64>, Error> {
-        Ok(names::numbers(&self.target.children(folder)?))
+    fn list_numbers(&self, directory: &str) -> Result<Vec<u64>, Error> {
+        Ok(names::numbers(&self.target.children(directory)?))
     }
 }
 

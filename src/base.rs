@@ -12,7 +12,7 @@ pub(crate) mod long_work;
 pub(crate) mod memory;
 pub(crate) mod prefix;
 pub(crate) mod prefix_quota;
-pub(crate) mod recent_sums;
+pub(crate) mod recent_checksums;
 pub(crate) mod recent_warnings;
 pub mod reply_queue;
 pub(crate) mod system;

@@ -39,7 +39,7 @@ mod values;
 
 use crate::base::ids::{ClusterId, MemberId};
 pub use auth::{AuthConfig, JwtConfig, TokenConfig};
-pub(crate) use auto::{AutoConfig, DRILL, MOVED, RESUME_PREFIX};
+pub(crate) use auto::{AutoConfig, DRILL_SUFFIX, MOVED_SUFFIX, RESUME_PREFIX};
 pub(crate) use backup::{AwsVariables, BackupConfig, BackupLocation};
 pub(crate) use build::UNPACED_COMPACTION_BATCH;
 use command_line::ParsedCommandLine;
@@ -116,7 +116,7 @@ pub struct MemberConfig {
     pub(crate) token: String,
     pub(crate) mixes_with_untested_etcd: bool,
     /// `--unsafe-no-fsync`.
-    pub(crate) skips_log_flushes: bool,
+    pub(crate) skips_wal_fsync: bool,
     pub(crate) features: FeatureConfig,
     /// Drop all other members from the cluster. Only for a data directory that already holds a member.
     pub force_new_cluster: bool,
@@ -342,8 +342,8 @@ impl Error {
             | Self::NotInCluster { advertise: setting, .. } => setting.line(),
             _ => None,
         };
-        let place = line.map_or(String::new(), |line| format!("line {line}: "));
-        Self::File { path: path.to_owned(), what: format!("{place}{self}") }
+        let line_prefix = line.map_or(String::new(), |line| format!("line {line}: "));
+        Self::File { path: path.to_owned(), what: format!("{line_prefix}{self}") }
     }
 }
 
@@ -381,10 +381,10 @@ pub(crate) fn load_with(
         }
     };
     if let Some(source) = &mut config.member.features.restore.source {
-        source.variables = AwsVariables::of(env);
+        source.variables = AwsVariables::from_env(env);
     }
     if let Some(backup) = &mut config.member.features.backup {
-        backup.variables = AwsVariables::of(env);
+        backup.variables = AwsVariables::from_env(env);
     }
     Ok(Invocation::Serve(Box::new(config)))
 }

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use crate::config::{self, BindAddress, Config, Invocation};
 use crate::net::{self, BindOptions, Listener};
 use crate::server::{self, process};
-use crate::storage::datadir::{self, KnownMembers, Places};
+use crate::storage::datadir::{self, DataDirPaths, KnownMembers};
 
 /// A cluster of one member, which serves the etcd v3 API on a free port of 127.0.0.1. The [crate] has an example.
 ///
@@ -64,7 +64,7 @@ impl EmbeddedMember {
     /// # Errors
     /// The directory is in use, cannot be written, is damaged, or belongs to etcd or to a cluster of several members.
     pub fn start(directory: impl AsRef<Path>) -> Result<Self, Error> {
-        Self::begin(directory.as_ref()).map_err(|cause| Error(cause.into()))
+        Self::try_start(directory.as_ref()).map_err(|cause| Error(cause.into()))
     }
 
     /// The URL for clients, such as `http://127.0.0.1:41529`. Each start chooses a new port.
@@ -77,13 +77,13 @@ impl EmbeddedMember {
     /// # Errors
     /// The member has failed, for example because its disk did. It has served no new request since.
     pub fn stop(mut self) -> Result<(), Error> {
-        self.end().map_err(|cause| Error(cause.into()))
+        self.shut_down().map_err(|cause| Error(cause.into()))
     }
 
-    fn begin(directory: &Path) -> Result<Self, Cause> {
+    fn try_start(directory: &Path) -> Result<Self, Cause> {
         // The program may change its working directory later.
         let directory = std::path::absolute(directory)?;
-        check_alone(&directory)?;
+        check_single_member(&directory)?;
         let (socket, address) = open_free_port()?;
         let endpoint = format!("http://{address}");
         let config = configure(&directory, &endpoint)?;
@@ -94,12 +94,12 @@ impl EmbeddedMember {
         let mut member = Self { endpoint, running: Some((stop, thread)) };
         if readiness.recv().is_err() {
             // The thread has ended, and its result is the error of the start.
-            member.end()?;
+            member.shut_down()?;
         }
         Ok(member)
     }
 
-    fn end(&mut self) -> Result<(), Cause> {
+    fn shut_down(&mut self) -> Result<(), Cause> {
         let Some((stop, thread)) = self.running.take() else { return Ok(()) };
         drop(stop);
         thread.join().unwrap_or(Err(Cause::Panicked))
@@ -108,17 +108,19 @@ impl EmbeddedMember {
 
 impl Drop for EmbeddedMember {
     fn drop(&mut self) {
-        if let Err(error) = self.end() {
+        if let Err(error) = self.shut_down() {
             tracing::warn!(%error, "the embedded member did not shut down cleanly");
         }
     }
 }
 
 /// A member of a larger cluster would call the others under its name, and wait for them forever.
-fn check_alone(directory: &Path) -> Result<(), Cause> {
+fn check_single_member(directory: &Path) -> Result<(), Cause> {
     // Without an identity, the start creates one, or reports why it cannot.
     let Ok(identity) = datadir::identity(directory) else { return Ok(()) };
-    let members = KnownMembers::of(&Places::of(directory, None).home)?.members().unwrap_or(identity.members);
+    let members = KnownMembers::of(&DataDirPaths::of(directory, None).member_dir)?
+        .members()
+        .unwrap_or(identity.members);
     match members.iter().all(|member| member.id == identity.member) {
         true => Ok(()),
         false => Err(Cause::NotAlone(directory.display().to_string())),

@@ -11,13 +11,13 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     let mut args = std::env::args_os();
-    let program = PathBuf::from(args.next().unwrap_or_default());
+    let binary = PathBuf::from(args.next().unwrap_or_default());
     let args: Vec<_> = args.collect();
-    if let Some(code) = run_tool(&program, &args) {
+    if let Some(code) = run_tool(&binary, &args) {
         return code;
     }
     let env: Vec<_> = std::env::vars_os().collect();
-    match server::configure(&program, &args, &env) {
+    match server::configure(&binary, &args, &env) {
         Ok(Invocation::Print(text)) => terminal::print(&text),
         Ok(Invocation::Serve(config)) => server::run(*config),
         Err(error) => {

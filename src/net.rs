@@ -15,7 +15,7 @@ pub mod testing;
 pub mod tls;
 
 pub use dial::{Dialer, Target};
-pub(crate) use http_call::{HttpConnection, collect_answer};
+pub(crate) use http_call::{HttpConnection, collect_response};
 pub use listen::{Acceptor, BindOptions, Listener, bind};
 pub use shared::{DetachedStream, SharedStream};
 pub use socket::{DetachedSocket, Socket};
@@ -23,6 +23,6 @@ pub use stream::Stream;
 pub use tls::{Tls, WireProtocol};
 
 /// The text of the first cause of an error.
-fn innermost(error: &(dyn std::error::Error + 'static)) -> String {
+fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
     std::iter::successors(Some(error), |error| (*error).source()).last().unwrap_or(error).to_string()
 }

@@ -53,7 +53,7 @@ pub(crate) use restore::{fill_from_backup, restore_replacing, restore_temporary}
 pub use run::run;
 #[doc(hidden)]
 pub use startup::note_removal;
-use startup::{EarlyAnswers, Startup};
+use startup::{EarlyResponders, Startup};
 pub use stop::{RunningServer, StopResult};
 pub use tuning::persist_metrics;
 // The names of 0.1.0.
@@ -126,11 +126,11 @@ pub enum Error {
 
 impl Error {
     /// A start that is refused. The variants of this type are released, so it cannot have one of its own.
-    fn of_start(reason: String) -> Self {
+    fn startup_refused(reason: String) -> Self {
         Self::Stage { stage: "startup", reason }
     }
 
-    fn of_log(fault: storage::Error) -> Self {
+    fn from_wal(fault: storage::Error) -> Self {
         if matches!(fault, storage::Error::Damaged { .. }) {
             Self::DamagedLog(fault)
         } else {
@@ -153,7 +153,7 @@ impl Error {
     /// The end of the process's last line, for the faults of a disk whose own text names no remedy.
     fn remedy(&self) -> &'static str {
         use storage::Error::{Damaged, Full, Io};
-        let is_of_disk = |source: &io::Error| {
+        let is_disk_fault = |source: &io::Error| {
             let errno = Errno::from_io_error(source);
             matches!(errno, Some(Errno::IO | Errno::NOSPC | Errno::DQUOT))
                 || errno.is_some_and(system::is_file_system_damage)
@@ -163,7 +163,7 @@ impl Error {
             Self::Store(Io { .. } | Damaged { .. }) | Self::Log(Io { .. }) | Self::Keyspace(_) => CHECK_DISK,
             Self::DataDir(datadir::Error::Io { source, .. })
             | Self::Tls(net::tls::Error::File(net::tls::files::Error::Io { source, .. }))
-                if is_of_disk(source) =>
+                if is_disk_fault(source) =>
             {
                 CHECK_DISK
             }
@@ -234,7 +234,7 @@ pub(crate) async fn start_on(
     let listeners = open::listeners(&config.listen, &server_tls, bound)?;
     let metrics = Metrics::new(config.extensive_metrics);
     let mut startup = Startup::new(&config, &server_tls.peers, metrics.clone());
-    let early = EarlyAnswers::begin(&listeners, &metrics, &startup.status, config.raft.request_timeout())?;
+    let early = EarlyResponders::start(&listeners, &metrics, &startup.status, config.raft.request_timeout())?;
     observers::log_start(&config, memory_limit);
     startup.status.report_to_systemd(config.notify_socket.clone());
     if let Some(discovery) = &config.discovery {
@@ -251,6 +251,6 @@ pub(crate) async fn start_on(
     observers::log_build();
     let stages = stages::start(&config, opened, (server_tls, tokens, backup), observers, &startup)?;
     drop(early.for_others);
-    let limits = ConnectionLimits::within(max_open_files, memory_limit);
+    let limits = ConnectionLimits::with_memory_limit(max_open_files, memory_limit);
     stages.serve(&config, listeners, limits, (startup, early.for_clients)).await
 }

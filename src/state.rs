@@ -88,9 +88,9 @@ impl Tables {
     }
 
     /// Begins the sums that members compare. The tables were loaded as of this entry.
-    pub(crate) fn begin_sums(&self, index: LogIndex) {
-        self.leases.begin_sums(index);
-        self.auth.begin_sums(index);
+    pub(crate) fn start_checksums(&self, index: LogIndex) {
+        self.leases.start_checksums(index);
+        self.auth.start_checksums(index);
     }
 
     /// Replaces all tables by those of a received snapshot, which the store already has.
@@ -121,12 +121,15 @@ impl ReplicatedState {
         store: &dyn Store,
     ) -> Result<(Self, bool), storage::Error> {
         let RecoveredKeyspace { keyspace, attachments, compaction_is_open } = recovered;
-        let leased_keys = LeasedKeys::of(&attachments);
-        Self::of_index(RecoveredIndex { keyspace, leased_keys, compaction_is_open }, store)
+        let leased_keys = LeasedKeys::from_attachments(&attachments);
+        Self::from_index(RecoveredIndex { keyspace, leased_keys, compaction_is_open }, store)
     }
 
     /// See `with_tables`.
-    pub(crate) fn of_index(index: RecoveredIndex, store: &dyn Store) -> Result<(Self, bool), storage::Error> {
+    pub(crate) fn from_index(
+        index: RecoveredIndex,
+        store: &dyn Store,
+    ) -> Result<(Self, bool), storage::Error> {
         let RecoveredIndex { keyspace, leased_keys, compaction_is_open } = index;
         let tables = Tables {
             leases: Leases::with_keys(store, leased_keys)?,

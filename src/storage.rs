@@ -252,7 +252,7 @@ pub trait Store: Send + Sync + 'static {
     /// # Errors
     /// `Damaged`; I/O errors.
     fn verify(&self, from: FullRevision) -> Result<Option<FullRevision>, Error> {
-        scan_part(self, from..FullRevision::start_of(Revision(i64::MAX)), &mut |_| {})
+        scan_chunk(self, from..FullRevision::start_of(Revision(i64::MAX)), &mut |_| {})
     }
 
     /// Like `verify`, but for about `bytes` of all changes, and as the device has them. For the writing thread.
@@ -339,17 +339,17 @@ pub trait Store: Send + Sync + 'static {
 }
 
 /// Visits about `PART_BYTES` of the changes in `range`. Returns where the next call continues, or `None` at the end.
-pub(crate) fn scan_part(
+pub(crate) fn scan_chunk(
     store: &(impl Store + ?Sized),
     range: Range<FullRevision>,
     visit: &mut dyn FnMut(&StoredChange),
 ) -> Result<Option<FullRevision>, Error> {
-    const PART_BYTES: u64 = if cfg!(test) { 64 << 10 } else { 1 << 20 };
+    const CHUNK_BYTES: u64 = if cfg!(test) { 64 << 10 } else { 1 << 20 };
     let (mut bytes, mut next) = (0, None);
     store.scan(range.start, range.end, &mut |change| {
         visit(change);
         bytes += change_size(change);
-        next = (bytes >= PART_BYTES).then(|| change.at.successor());
+        next = (bytes >= CHUNK_BYTES).then(|| change.at.successor());
         if next.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     })?;
     Ok(next)

@@ -12,7 +12,7 @@ mod help;
 mod help_text;
 mod host_certificates;
 pub mod inspect;
-mod moving;
+mod migration;
 mod output;
 mod pflag;
 mod proxy;
@@ -39,9 +39,9 @@ use crate::config::Tool;
 use crate::net::client::tls_failure;
 
 /// Runs the tool that the name of the program or its first argument chooses. Returns `None` for the server.
-pub fn run_tool(program: &Path, args: &[OsString]) -> Option<ExitCode> {
+pub fn run_tool(binary: &Path, args: &[OsString]) -> Option<ExitCode> {
     // A name may end with a version, as in `etcdctl-3.7`.
-    let name = program.file_name().unwrap_or_default().as_encoded_bytes();
+    let name = binary.file_name().unwrap_or_default().as_encoded_bytes();
     let (word, rest) = match name.first_chunk() {
         Some(b"etcdctl") => ("ctl".as_ref(), args),
         Some(b"etcdutl") => ("utl".as_ref(), args),
@@ -53,14 +53,14 @@ pub fn run_tool(program: &Path, args: &[OsString]) -> Option<ExitCode> {
             let code = run(tool, rest.to_vec());
             // The arguments of etcdctl may be secret values, and its scripts expect the output of etcd's.
             let may_suggest = !matches!(tool, Tool::Ctl) || std::io::stderr().is_terminal();
-            if code != ExitCode::SUCCESS && may_suggest && tls_failure::has_happened() {
-                host_certificates::suggest(program, args);
+            if code != ExitCode::SUCCESS && may_suggest && tls_failure::blocked_all_connections() {
+                host_certificates::suggest(binary, args);
             }
             Some(code)
         }
         // etcd ignores this flag. Whoever types it alone asks for the version, and does not want a server.
         None if word == "-v" && rest.is_empty() => Some(run(Tool::Version, Vec::new())),
-        None => help::correct(word),
+        None => help::suggest_command(word),
     }
 }
 
@@ -80,7 +80,7 @@ fn run(tool: Tool, args: Vec<OsString>) -> ExitCode {
         Tool::Help => help::run(&args, run),
         Tool::Import => convert::import(args),
         Tool::Inspect => inspect::run(args),
-        Tool::Move => moving::run(args),
+        Tool::Move => migration::run(args),
         Tool::Open => backup::open(args),
         Tool::Rescue => rescue::run(args),
         Tool::Resize => resize::run(args),

@@ -40,18 +40,18 @@ impl Activity {
         let args = ["range-many", "--keys", &keys, "--clients", "1", "--connections", "1", "--warm-up", "0"];
         let range = Load::new(cluster, tool, &args).seconds(options.seconds).from(Machine::Separate);
         let revision = client::known_revision(&member).await?;
-        let began = Instant::now();
+        let started = Instant::now();
         match self {
-            Self::CpuBound => compute(1, options.seconds).await?,
+            Self::CpuBound => run_busy_loops(1, options.seconds).await?,
             Self::Range => drop(range.run_in_background().await?),
             Self::Compaction => client::compact(&member, revision).await?,
             Self::Defragment => {
-                while began.elapsed().as_secs_f64() < options.seconds {
+                while started.elapsed().as_secs_f64() < options.seconds {
                     client::defragment(&member).await?;
                 }
             }
         }
-        Ok(began.elapsed())
+        Ok(started.elapsed())
     }
 }
 
@@ -59,8 +59,8 @@ impl Activity {
 ///
 /// # Errors
 /// A program cannot be started.
-pub async fn compute(programs: usize, seconds: f64) -> Result<(), String> {
-    let _loops = BusyLoops::start(programs, Machine::Separate)?;
+pub async fn run_busy_loops(count: usize, seconds: f64) -> Result<(), String> {
+    let _loops = BusyLoops::start(count, Machine::Separate)?;
     tokio::time::sleep(Duration::from_secs_f64(seconds)).await;
     Ok(())
 }
@@ -71,11 +71,11 @@ pub struct BusyLoops(Vec<Child>);
 impl BusyLoops {
     /// # Errors
     /// A program cannot be started.
-    pub fn start(programs: usize, machine: Machine) -> Result<Self, String> {
+    pub fn start(count: usize, machine: Machine) -> Result<Self, String> {
         // They end with this process, even if it is killed.
         let script = r#"while kill -0 "$PPID"; do i=0; while [ $i -lt 100000 ]; do i=$((i + 1)); done; done"#;
         let mut loops = Self(Vec::new());
-        for _ in 0..programs {
+        for _ in 0..count {
             loops
                 .0
                 .push(machine.command("sh").args(["-c", script]).spawn().map_err(|error| error.to_string())?);
@@ -86,8 +86,8 @@ impl BusyLoops {
 
 impl Drop for BusyLoops {
     fn drop(&mut self) {
-        for program in &mut self.0 {
-            if let Err(error) = program.kill().and_then(|()| program.wait()) {
+        for child in &mut self.0 {
+            if let Err(error) = child.kill().and_then(|()| child.wait()) {
                 eprintln!("compare: cannot end a busy loop: {error}");
             }
         }

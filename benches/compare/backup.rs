@@ -21,28 +21,29 @@ use crate::{client, usage};
 const KEY: &str = "00112233445566778899aabbccddeeff00112233445566778899aabbccddeeff";
 const CLIENTS: u64 = 100;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-const LIMIT: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Gets the name, the unit and the value of a row.
-type Add<'a> = dyn FnMut(&str, &str, f64) + 'a;
+type AddRow<'a> = dyn FnMut(&str, &str, f64) + 'a;
 
 /// A backup with its key, and room for restores.
-struct Place<'a> {
+struct BackupDir<'a> {
     tool: &'a str,
-    folder: TempDir,
+    dir: TempDir,
 }
 
 /// # Errors
 /// A server or a tool fails.
-pub async fn measure(tool: &str, options: &Options, add: &mut Add<'_>) -> Result<(), String> {
+pub async fn measure(tool: &str, options: &Options, add: &mut AddRow<'_>) -> Result<(), String> {
     for round in 0..options.rounds {
         let mut cpu = [[0.0; 2]; 2];
         for has_backup in [round % 2 == 0, round % 2 == 1] {
-            let place = Place::new(tool)?;
+            let backup = BackupDir::new(tool)?;
             let cluster =
-                if has_backup { place.start(1).await? } else { Cluster::start(tool, 1, &[QUOTA]).await? };
+                if has_backup { backup.start(1).await? } else { Cluster::start(tool, 1, &[QUOTA]).await? };
             let load = Load::new(&cluster, tool, &["put"]).seconds(options.seconds).run()?;
-            cpu[usize::from(has_backup)] = [cpu_per_operation(&load)?, random_puts(&cluster, options).await?];
+            cpu[usize::from(has_backup)] =
+                [cpu_per_operation(&load)?, cpu_per_random_put(&cluster, options).await?];
         }
         add("CPU per put with a backup, ratio to none", "", cpu[1][0] / cpu[0][0]);
         add(
@@ -50,19 +51,19 @@ pub async fn measure(tool: &str, options: &Options, add: &mut Add<'_>) -> Result
             "",
             cpu[1][1] / cpu[0][1],
         );
-        add("time from a write to its backup, when the leader is killed", "s", unsaved_time(tool).await?);
+        add("time from a write to its backup, when the leader is killed", "s", backup_delay(tool).await?);
     }
-    restores(tool, options, add).await
+    measure_restores(tool, options, add).await
 }
 
 /// The server's CPU seconds per put of 256 random bytes. The load tool repeats one value.
-async fn random_puts(cluster: &Cluster, options: &Options) -> Result<f64, String> {
+async fn cpu_per_random_put(cluster: &Cluster, options: &Options) -> Result<f64, String> {
     let member = cluster.first()?;
-    let (pid, kv) = (member.running()?, KvClient::new(client::channel(&member.endpoint())?));
-    let (began, before) = (Instant::now(), usage::cpu_seconds(pid)?);
+    let (pid, kv) = (member.running_pid()?, KvClient::new(client::channel(&member.endpoint())?));
+    let (started, before) = (Instant::now(), usage::cpu_seconds(pid)?);
     let clients = (0..CLIENTS).map(async |seed| {
         let (mut kv, mut random, mut puts) = (kv.clone(), SmallRng::seed_from_u64(seed), 0_u32);
-        while began.elapsed().as_secs_f64() < options.seconds {
+        while started.elapsed().as_secs_f64() < options.seconds {
             let (key, value) =
                 (format!("{:024}", random.random_range(0..10_000)), random.random::<[u8; 256]>());
             let put = PutRequest { key: key.into(), value: value.to_vec().into(), ..PutRequest::default() };
@@ -76,26 +77,26 @@ async fn random_puts(cluster: &Cluster, options: &Options) -> Result<f64, String
 }
 
 /// The write comes just after a segment, and its leader dies shortly before the next one.
-async fn unsaved_time(tool: &str) -> Result<f64, String> {
-    let place = Place::new(tool)?;
-    let mut cluster = place.start(3).await?;
+async fn backup_delay(tool: &str) -> Result<f64, String> {
+    let backup = BackupDir::new(tool)?;
+    let mut cluster = backup.start(3).await?;
     let leader = client::leader(&cluster.endpoints()).await?;
     let channel = client::channel(&cluster.members[leader].endpoint())?;
     let write = async || {
         client::put(channel.clone(), "value").await.map_err(|status| status.to_string())?;
         client::known_revision(&channel).await
     };
-    place.wait_until_saved(write().await?).await?;
+    backup.wait_until_saved(write().await?).await?;
     let (revision, acknowledged) = (write().await?, Instant::now());
     tokio::time::sleep(Duration::from_millis(2500)).await;
     cluster.members[leader].kill();
-    place.wait_until_saved(revision).await?;
+    backup.wait_until_saved(revision).await?;
     Ok(acknowledged.elapsed().as_secs_f64())
 }
 
 /// The backup has a base with all keys, and one change of each.
-async fn restores(tool: &str, options: &Options, add: &mut Add<'_>) -> Result<(), String> {
-    let place = Place::new(tool)?;
+async fn measure_restores(tool: &str, options: &Options, add: &mut AddRow<'_>) -> Result<(), String> {
+    let backup = BackupDir::new(tool)?;
     // The backup begins only after the first fill, so that its base has all keys.
     let mut cluster = Cluster::start(tool, 1, &[QUOTA]).await?;
     let member = cluster.members.first_mut().ok_or("no member")?;
@@ -103,42 +104,42 @@ async fn restores(tool: &str, options: &Options, add: &mut Add<'_>) -> Result<()
     let fill = || Load::of(tool, &["fill", "--keys", &keys], std::slice::from_ref(&endpoint), &[]).run();
     fill()?;
     member.terminate().await?;
-    member.settings.more_flags.extend(place.flags());
+    member.settings.more_flags.extend(backup.flags());
     member.launch();
     member.wait_until_healthy().await?;
-    place.wait_until_saved(1).await?;
+    backup.wait_until_saved(1).await?;
     fill()?;
     let channel = client::channel(&endpoint)?;
     let revision = client::known_revision(&channel).await?;
-    place.run(&["snapshot", "save", "history.db", "--endpoints", &endpoint])?;
+    backup.run(&["snapshot", "save", "history.db", "--endpoints", &endpoint])?;
     client::compact(&channel, revision).await?;
-    place.run(&["snapshot", "save", "compacted.db", "--endpoints", &endpoint])?;
-    place.wait_until_saved(revision).await?;
+    backup.run(&["snapshot", "save", "compacted.db", "--endpoints", &endpoint])?;
+    backup.wait_until_saved(revision).await?;
     member.terminate().await?;
     for _ in 0..options.rounds {
-        let ours = place.time(&["restore", "--from=backup", "--backup-key-file=key"])?;
-        add(&format!("restore of a base and {keys} changes"), "s", ours);
+        let restore_seconds = backup.time_restore(&["restore", "--from=backup", "--backup-key-file=key"])?;
+        add(&format!("restore of a base and {keys} changes"), "s", restore_seconds);
         for (file, name) in [("history.db", "the same data"), ("compacted.db", "its compacted result")] {
-            let ratio = ours / place.time(&["snapshot", "restore", file])?;
+            let ratio = restore_seconds / backup.time_restore(&["snapshot", "restore", file])?;
             add(&format!("that restore, ratio to snapshot restore of {name}"), "", ratio);
         }
     }
     Ok(())
 }
 
-impl<'a> Place<'a> {
+impl<'a> BackupDir<'a> {
     fn new(tool: &'a str) -> Result<Self, String> {
-        let place = Self { tool, folder: tempfile::tempdir().map_err(|error| error.to_string())? };
-        fs::write(place.at("key"), KEY).map_err(|error| error.to_string())?;
-        Ok(place)
+        let backup = Self { tool, dir: tempfile::tempdir().map_err(|error| error.to_string())? };
+        fs::write(backup.path("key"), KEY).map_err(|error| error.to_string())?;
+        Ok(backup)
     }
 
-    fn at(&self, name: &str) -> String {
-        self.folder.path().join(name).display().to_string()
+    fn path(&self, name: &str) -> String {
+        self.dir.path().join(name).display().to_string()
     }
 
     fn flags(&self) -> [String; 2] {
-        [format!("--backup-to={}", self.at("backup")), format!("--backup-key-file={}", self.at("key"))]
+        [format!("--backup-to={}", self.path("backup")), format!("--backup-key-file={}", self.path("key"))]
     }
 
     async fn start(&self, members: usize) -> Result<Cluster, String> {
@@ -148,23 +149,24 @@ impl<'a> Place<'a> {
 
     /// Returns the standard output.
     fn run(&self, args: &[&str]) -> Result<String, String> {
-        output_of(Command::new(self.tool).args(args).current_dir(self.folder.path()))
+        output_of(Command::new(self.tool).args(args).current_dir(self.dir.path()))
     }
 
     /// The seconds that a restore takes.
-    fn time(&self, args: &[&str]) -> Result<f64, String> {
-        let began = Instant::now();
+    fn time_restore(&self, args: &[&str]) -> Result<f64, String> {
+        let started = Instant::now();
         self.run(&[args, &["--data-dir=restored"]].concat())?;
-        let took = began.elapsed();
-        fs::remove_dir_all(self.at("restored")).map_err(|error| error.to_string())?;
+        let took = started.elapsed();
+        fs::remove_dir_all(self.path("restored")).map_err(|error| error.to_string())?;
         Ok(took.as_secs_f64())
     }
 
     async fn wait_until_saved(&self, revision: i64) -> Result<(), String> {
-        let began = Instant::now();
-        let end = |listed: String| listed.rsplit_once("to   revision ")?.1.split(' ').next()?.parse().ok();
-        while self.run(&["backup", "list", "backup"]).ok().and_then(end) < Some(revision) {
-            if began.elapsed() > LIMIT {
+        let started = Instant::now();
+        let last_revision =
+            |listed: String| listed.rsplit_once("to   revision ")?.1.split(' ').next()?.parse().ok();
+        while self.run(&["backup", "list", "backup"]).ok().and_then(last_revision) < Some(revision) {
+            if started.elapsed() > TIMEOUT {
                 return Err(format!("revision {revision} does not reach the backup"));
             }
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -11,7 +11,7 @@ use crate::client;
 use crate::load::Load;
 use crate::options::Options;
 use crate::report::Case;
-use crate::servers::{Cluster, Kind, Machine, Programs};
+use crate::servers::{Binaries, Cluster, Kind, Machine};
 
 const FILL: [&str; 7] = ["fill", "--keys", "100000", "--value-size", "500", "--clients", "500"];
 const PUTS: [&str; 9] = ["put", "--clients", "100", "--rate", "500", "--keys", "1000", "--key-size", "25"];
@@ -26,25 +26,25 @@ const ROOT: &str = "root:secret";
 struct Round<'a> {
     cluster: Cluster,
     kind: Kind,
-    programs: &'a Programs,
+    binaries: &'a Binaries,
     options: &'a Options,
     cases: &'a mut Vec<Case>,
 }
 
 /// # Errors
 /// A server, etcdctl or the load tool fails.
-pub async fn measure(programs: &Programs, options: &Options, cases: &mut Vec<Case>) -> Result<(), String> {
+pub async fn measure(binaries: &Binaries, options: &Options, cases: &mut Vec<Case>) -> Result<(), String> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     for round in 0..options.rounds {
-        for kind in programs.round_order(round) {
+        for kind in binaries.round_order(round) {
             eprintln!("round {} of {}: {kind:?}", round + 1, options.rounds);
-            let cluster = Cluster::start(programs.of(kind), 1, &[]).await?;
+            let cluster = Cluster::start(binaries.of(kind), 1, &[]).await?;
             // The second time leaves old revisions for the compaction.
             for _ in 0..2 {
-                Load::new(&cluster, &programs.decklog, &FILL).run()?;
+                Load::new(&cluster, &binaries.decklog, &FILL).run()?;
             }
             let _loops = BusyLoops::start(LOOPS_PER_CORE * cores, Machine::Shared)?;
-            Round { cluster, kind, programs, options, cases }.run().await?;
+            Round { cluster, kind, binaries, options, cases }.run().await?;
         }
     }
     Ok(())
@@ -54,7 +54,7 @@ impl Round<'_> {
     async fn run(mut self) -> Result<(), String> {
         let member = self.cluster.first()?;
         let (endpoint, snapshot) = (member.endpoint(), member.settings.data_dir().join("snapshot.db"));
-        let ctl = Etcdctl { program: Path::new(&self.programs.etcd).with_file_name("etcdctl"), endpoint };
+        let ctl = Etcdctl { binary: Path::new(&self.binaries.etcd).with_file_name("etcdctl"), endpoint };
         let channel = client::channel(&ctl.endpoint)?;
         let (list, snapshot) = (["get", "", "--prefix", "-w", "protobuf"], snapshot.to_string_lossy());
         self.repeat("list", async || ctl.run(&list).await).await?;
@@ -71,9 +71,9 @@ impl Round<'_> {
         let id = client::add_learner(&channel, &new.peer_url()).await?;
         let join = async {
             new.launch();
-            let (new_channel, began) = (client::channel(&new.endpoint())?, Instant::now());
+            let (new_channel, started) = (client::channel(&new.endpoint())?, Instant::now());
             while client::revision(&new_channel).await < Some(revision) {
-                if began.elapsed() > JOIN_LIMIT {
+                if started.elapsed() > JOIN_LIMIT {
                     return Err("the new member does not get the data in time".to_owned());
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -87,9 +87,9 @@ impl Round<'_> {
             ctl.run(args).await?;
         }
         for _ in 0..NOISY_SAMPLES {
-            let began = Instant::now();
+            let started = Instant::now();
             ctl.run(&["--user", ROOT, "get", "key"]).await?;
-            self.add("login and get", began.elapsed().as_secs_f64() * 1e3);
+            self.add("login and get", started.elapsed().as_secs_f64() * 1e3);
         }
         Ok(())
     }
@@ -106,8 +106,8 @@ impl Round<'_> {
     async fn repeat(&mut self, name: &str, work: impl AsyncFn() -> Result<(), String>) -> Result<(), String> {
         let seconds = self.options.seconds;
         let repeated = async {
-            let (began, mut times) = (Instant::now(), 0);
-            while began.elapsed().as_secs_f64() < seconds {
+            let (started, mut times) = (Instant::now(), 0);
+            while started.elapsed().as_secs_f64() < seconds {
                 work().await?;
                 times += 1;
             }
@@ -123,10 +123,10 @@ impl Round<'_> {
         work: impl Future<Output = Result<u32, String>>,
     ) -> Result<(), String> {
         let timed = async {
-            let began = Instant::now();
-            work.await.map(|times| began.elapsed() / times)
+            let started = Instant::now();
+            work.await.map(|times| started.elapsed() / times)
         };
-        let (puts, took) = Load::new(&self.cluster, &self.programs.decklog, &PUTS).during(timed).await?;
+        let (puts, took) = Load::new(&self.cluster, &self.binaries.decklog, &PUTS).during(timed).await?;
         self.add(name, took.as_secs_f64() * 1e3);
         self.add(
             &format!("{name}, p99 latency of concurrent puts"),
@@ -143,17 +143,17 @@ impl Round<'_> {
 
 /// The client of operators, for one member.
 struct Etcdctl {
-    program: PathBuf,
+    binary: PathBuf,
     endpoint: String,
 }
 
 impl Etcdctl {
     async fn run(&self, args: &[&str]) -> Result<(), String> {
-        let mut command = Command::new(&self.program);
+        let mut command = Command::new(&self.binary);
         command.args(["--endpoints", &self.endpoint, "--command-timeout", "120s"]).args(args);
         let output = tokio::task::spawn_blocking(move || command.stdout(Stdio::null()).output()).await;
         let output = output.map_err(|error| error.to_string())?;
-        let output = output.map_err(|error| format!("{}: {error}", self.program.display()))?;
+        let output = output.map_err(|error| format!("{}: {error}", self.binary.display()))?;
         let failed = || format!("etcdctl {}: {}", args.join(" "), String::from_utf8_lossy(&output.stderr));
         if output.status.success() { Ok(()) } else { Err(failed()) }
     }

@@ -19,9 +19,9 @@ const HIGHEST: f64 = 1.0;
 pub fn draw(cases: &[Case]) -> String {
     let rows =
         Vec::from_iter(cases.iter().filter(|case| MEASURES.iter().any(|(_, pointer)| case.has(pointer))));
-    let is_drawn = |place: usize| rows.iter().any(|row| row.has(MEASURES[place].1));
+    let is_drawn = |index: usize| rows.iter().any(|row| row.has(MEASURES[index].1));
     // Single bars need no legend, and less room.
-    let has_groups = (0..MEASURES.len()).filter(|place| is_drawn(*place)).count() > 1;
+    let has_groups = (0..MEASURES.len()).filter(|index| is_drawn(*index)).count() > 1;
     let group = if has_groups { GROUP } else { GROUP / 2.0 };
     let (width, height) = (LEFT + STEP * (HIGHEST - LOWEST) + 110.0, TOP + group * rows.len() as f64 + 20.0);
     let x = |ratio: f64| LEFT + STEP * (ratio.log2().clamp(LOWEST, HIGHEST) - LOWEST);
@@ -33,12 +33,12 @@ pub fn draw(cases: &[Case]) -> String {
         "<text x=\"{}\" y=\"20\" text-anchor=\"end\">Decklog's cost relative to etcd: further left is better</text>\n",
         LEFT - 20.0
     );
-    for (place, (name, _)) in MEASURES.iter().enumerate().filter(|(place, _)| has_groups && is_drawn(*place))
+    for (index, (name, _)) in MEASURES.iter().enumerate().filter(|(index, _)| has_groups && is_drawn(*index))
     {
-        let at = LEFT + 150.0 * place as f64;
+        let at = LEFT + 150.0 * index as f64;
         svg += &format!(
             "<rect x=\"{at}\" y=\"10\" width=\"12\" height=\"12\" fill=\"{}\"/><text x=\"{}\" y=\"20\">{name}</text>\n",
-            COLOURS[place],
+            COLOURS[index],
             at + 18.0
         );
     }
@@ -56,8 +56,8 @@ pub fn draw(cases: &[Case]) -> String {
         );
         doubling += 1.0;
     }
-    for (place, row) in rows.iter().enumerate() {
-        let top = TOP + group * place as f64;
+    for (index, row) in rows.iter().enumerate() {
+        let top = TOP + group * index as f64;
         svg += &format!(
             "<text x=\"{}\" y=\"{}\" text-anchor=\"end\">{}</text>\n",
             LEFT - 10.0,

@@ -18,7 +18,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::servers::Member;
 
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The interval between two attempts of a write while there is no leader.
 const TRY_INTERVAL: Duration = Duration::from_millis(5);
@@ -38,15 +38,15 @@ pub fn channel(endpoint: &str) -> Result<Channel, String> {
 
 /// The index of the leader, as soon as a member reports that it leads.
 pub async fn leader(endpoints: &[String]) -> Result<usize, String> {
-    let began = Instant::now();
-    while began.elapsed() < LIMIT {
-        for (place, endpoint) in endpoints.iter().enumerate() {
-            let answer = MaintenanceClient::new(channel(endpoint)?).status(pb::StatusRequest {}).await;
+    let started = Instant::now();
+    while started.elapsed() < TIMEOUT {
+        for (index, endpoint) in endpoints.iter().enumerate() {
+            let response = MaintenanceClient::new(channel(endpoint)?).status(pb::StatusRequest {}).await;
             let leads = |status: &pb::StatusResponse| {
                 status.header.as_ref().is_some_and(|header| header.member_id == status.leader)
             };
-            if answer.is_ok_and(|answer| leads(answer.get_ref())) {
-                return Ok(place);
+            if response.is_ok_and(|response| leads(response.get_ref())) {
+                return Ok(index);
             }
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -67,12 +67,12 @@ pub async fn put(channel: Channel, value: &'static str) -> Result<(), Status> {
 pub async fn wait_for_write(channels: &[Channel]) -> Result<(), String> {
     let mut tries = JoinSet::new();
     let mut next = tokio::time::interval(TRY_INTERVAL);
-    let began = Instant::now();
+    let started = Instant::now();
     let mut last = "no answer".to_owned();
-    while began.elapsed() < LIMIT {
+    while started.elapsed() < TIMEOUT {
         tokio::select! {
             biased;
-            Some(ended) = tries.join_next() => match ended.map_err(|error| error.to_string())? {
+            Some(result) = tries.join_next() => match result.map_err(|error| error.to_string())? {
                 Ok(()) => return Ok(()),
                 Err(status) => last = Status::to_string(&status),
             },
@@ -116,8 +116,8 @@ pub async fn fill(channel: &Channel, keys: u64) -> Result<(), String> {
             Ok::<(), Status>(())
         });
     }
-    while let Some(ended) = tasks.join_next().await {
-        ended
+    while let Some(result) = tasks.join_next().await {
+        result
             .map_err(|error| error.to_string())?
             .map_err(|status| format!("cannot fill the store: {status}"))?;
     }
@@ -128,8 +128,8 @@ pub async fn fill(channel: &Channel, keys: u64) -> Result<(), String> {
 pub async fn revision(channel: &Channel) -> Option<i64> {
     let request = pb::RangeRequest { key: PREFIX.into(), serializable: true, ..Default::default() };
     let mut kv = KvClient::new(channel.clone());
-    let answer = tokio::time::timeout(Duration::from_secs(1), kv.range(request)).await.ok()?.ok()?;
-    Some(answer.into_inner().header?.revision)
+    let response = tokio::time::timeout(Duration::from_secs(1), kv.range(request)).await.ok()?.ok()?;
+    Some(response.into_inner().header?.revision)
 }
 
 /// Like `revision`, but a missing answer is an error.
@@ -138,19 +138,19 @@ pub async fn known_revision(channel: &Channel) -> Result<i64, String> {
 }
 
 /// Waits until a starting member answers a linearizable read.
-pub async fn first_read(member: &mut Member) -> Result<(), String> {
+pub async fn wait_for_first_read(member: &mut Member) -> Result<(), String> {
     let mut kv = KvClient::new(channel(&member.endpoint())?);
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
         let request = pb::RangeRequest { key: PREFIX.into(), ..Default::default() };
         match kv.range(request).await {
             Ok(_) => return Ok(()),
-            Err(status) if began.elapsed() > LIMIT => {
+            Err(status) if started.elapsed() > TIMEOUT => {
                 return Err(format!("no read after the start: {status}"));
             }
             Err(_) => tokio::time::sleep(TRY_INTERVAL).await,
         }
-        member.check_runs()?;
+        member.check_running()?;
     }
 }
 
@@ -160,13 +160,13 @@ pub async fn compact(channel: &Channel, revision: i64) -> Result<(), String> {
 }
 
 pub async fn send_compaction(channel: &Channel, request: pb::CompactionRequest) -> Result<(), String> {
-    let answer = KvClient::new(channel.clone()).compact(request).await;
-    answer.map(drop).map_err(|status| format!("compacting: {status}"))
+    let response = KvClient::new(channel.clone()).compact(request).await;
+    response.map(drop).map_err(|status| format!("compacting: {status}"))
 }
 
 pub async fn defragment(channel: &Channel) -> Result<(), String> {
-    let answer = MaintenanceClient::new(channel.clone()).defragment(pb::DefragmentRequest {}).await;
-    answer.map(drop).map_err(|status| format!("defragmenting: {status}"))
+    let response = MaintenanceClient::new(channel.clone()).defragment(pb::DefragmentRequest {}).await;
+    response.map(drop).map_err(|status| format!("defragmenting: {status}"))
 }
 
 /// Watches all keys from a revision. Returns the stream after its `created` response.
@@ -201,24 +201,25 @@ pub async fn count(channel: &Channel) -> Result<u64, String> {
         count_only: true,
         ..Default::default()
     };
-    let answer = KvClient::new(channel.clone()).range(request).await.map_err(|status| status.to_string())?;
-    u64::try_from(answer.into_inner().count).map_err(|error| error.to_string())
+    let response =
+        KvClient::new(channel.clone()).range(request).await.map_err(|status| status.to_string())?;
+    u64::try_from(response.into_inner().count).map_err(|error| error.to_string())
 }
 
 /// Adds a learner and returns its id. Retries, because members count as connected only some time after their start.
 pub async fn add_learner(channel: &Channel, peer_url: &str) -> Result<u64, String> {
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
         let request = pb::MemberAddRequest { peer_ur_ls: vec![peer_url.to_owned()], is_learner: true };
         match ClusterClient::new(channel.clone()).member_add(request).await {
-            Ok(answer) => {
-                return answer
+            Ok(response) => {
+                return response
                     .into_inner()
                     .member
                     .map(|member| member.id)
                     .ok_or_else(|| "the response has no member".to_owned());
             }
-            Err(status) if began.elapsed() > LIMIT => return Err(format!("adding a member: {status}")),
+            Err(status) if started.elapsed() > TIMEOUT => return Err(format!("adding a member: {status}")),
             Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
@@ -226,7 +227,7 @@ pub async fn add_learner(channel: &Channel, peer_url: &str) -> Result<u64, Strin
 
 /// Waits until each member knows the new one. etcd ends a new member that contacts a member without this knowledge.
 pub async fn wait_until_known(endpoints: &[String], id: u64) -> Result<(), String> {
-    let began = Instant::now();
+    let started = Instant::now();
     for endpoint in endpoints {
         let mut member = ClusterClient::new(channel(endpoint)?);
         loop {
@@ -234,7 +235,7 @@ pub async fn wait_until_known(endpoints: &[String], id: u64) -> Result<(), Strin
             if known.is_ok_and(|known| known.get_ref().members.iter().any(|known| known.id == id)) {
                 break;
             }
-            if began.elapsed() > LIMIT {
+            if started.elapsed() > TIMEOUT {
                 return Err(format!("{endpoint} does not know the new member in time"));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -245,6 +246,6 @@ pub async fn wait_until_known(endpoints: &[String], id: u64) -> Result<(), Strin
 
 pub async fn remove(channel: &Channel, id: u64) -> Result<(), String> {
     let request = pb::MemberRemoveRequest { id };
-    let answer = ClusterClient::new(channel.clone()).member_remove(request).await;
-    answer.map(drop).map_err(|status| format!("removing a member: {status}"))
+    let response = ClusterClient::new(channel.clone()).member_remove(request).await;
+    response.map(drop).map_err(|status| format!("removing a member: {status}"))
 }

@@ -16,7 +16,7 @@ use crate::certificates::Certificates;
 use crate::load::Load;
 use crate::options::Options;
 use crate::report::Case;
-use crate::servers::{self, AUTO_TLS, Cluster, Kind, Member, Programs};
+use crate::servers::{self, AUTO_TLS, Binaries, Cluster, Kind, Member};
 use crate::{device, usage};
 use components::Components;
 use metrics::Metrics;
@@ -37,17 +37,17 @@ const MAX_P99_FACTOR: f64 = 2.0;
 
 /// # Errors
 /// A program is missing or fails, or the machine cannot carry the load.
-pub async fn measure(programs: &Programs, options: &Options, cases: &mut Vec<Case>) -> Result<(), String> {
+pub async fn measure(binaries: &Binaries, options: &Options, cases: &mut Vec<Case>) -> Result<(), String> {
     let size = Size::of(options.nodes);
     for round in 0..options.rounds {
-        for kind in programs.round_order(round) {
+        for kind in binaries.round_order(round) {
             eprintln!("round {} of {}: {kind:?} with {} nodes", round + 1, options.rounds, size.nodes);
             let mut add = |name: &str, unit: &str, result: Value| {
                 eprintln!("    {name}: {result}");
                 Case::named(cases, name, unit).add(kind, result);
             };
             device::check_quiet().await?;
-            let mut run = Run::start(programs, kind, size).await?;
+            let mut run = Run::start(binaries, kind, size).await?;
             let real = run.observe().await.map_err(|why| format!("{why}; try fewer --nodes"))?;
             if real.busy_share > MAX_BUSY_SHARE {
                 let percent = 100.0 * real.busy_share;
@@ -56,18 +56,18 @@ pub async fn measure(programs: &Programs, options: &Options, cases: &mut Vec<Cas
             for (name, unit, figure) in real.figures() {
                 add(name, unit, json!({"once": figure}));
             }
-            if options.wants(page::NEEDED_MEMORY) {
-                let (mib, with_half) = run.needed_memory(real.peak_mib).await?;
-                add(page::NEEDED_MEMORY, "MiB", json!({"once": mib, "with_half": with_half}));
+            if options.wants(page::MINIMUM_MEMORY) {
+                let (mib, with_half) = run.minimum_memory(real.peak_mib).await?;
+                add(page::MINIMUM_MEMORY, "MiB", json!({"once": mib, "with_half": with_half}));
             }
             drop(run);
             if options.wants(page::LOAD) {
-                let imitation = page::rates(&imitate(programs, kind, size).await?);
+                let synthetic = page::rates(&run_synthetic_load(binaries, kind, size).await?);
                 let (size, busy, real) = (size.text(), real.busy_share, page::rates(&real.store));
                 add(
                     page::LOAD,
                     "",
-                    json!({"size": size, "busy": busy, "real": real, "imitation": imitation}),
+                    json!({"size": size, "busy": busy, "real": real, "imitation": synthetic}),
                 );
             }
         }
@@ -87,21 +87,21 @@ struct Run {
 
 impl Run {
     /// Returns when all pods run, and the next turn of the API server's compactor will remove something.
-    async fn start(programs: &Programs, kind: Kind, size: Size) -> Result<Self, String> {
+    async fn start(binaries: &Binaries, kind: Kind, size: Size) -> Result<Self, String> {
         let certificates = Certificates::create().map_err(|error| format!("certificates: {error}"))?;
-        let is_old = kind == Kind::Etcd && servers::etcd_version(&programs.etcd)?.starts_with("3.5.");
+        let is_old = kind == Kind::Etcd && servers::etcd_version(&binaries.etcd)?.starts_with("3.5.");
         let progress =
             format!("--{}watch-progress-notify-interval=5s", if is_old { "experimental-" } else { "" });
         let tls = certificates.server_flags();
         let flags: Vec<_> =
             tls.iter().map(String::as_str).chain([&progress, "--snapshot-count=10000"]).collect();
-        let cluster = Cluster::start(programs.of(kind), 1, &flags).await?;
+        let cluster = Cluster::start(binaries.of(kind), 1, &flags).await?;
         let components = Components::start(&cluster.first()?.endpoint(), &certificates).await?;
         // The compactor's first turn only notes a revision.
-        let first_turn = tokio::time::Instant::now() + COMPACTION_INTERVAL;
+        let first_compactor_run = tokio::time::Instant::now() + COMPACTION_INTERVAL;
         let workload = Workload::start(&components.api, size).await?;
         tokio::time::sleep(SETTLING_TIME).await;
-        tokio::time::sleep_until(first_turn).await;
+        tokio::time::sleep_until(first_compactor_run).await;
         Ok(Self { size, workload, components, cluster, _certificates: certificates })
     }
 
@@ -109,14 +109,14 @@ impl Run {
     async fn observe(&mut self) -> Result<Observation, String> {
         const COMPACTIONS: u32 = 2;
         let (before, cores) = (Counters::of(self.cluster.first()?)?, usage::busy_times()?);
-        let api = self.carry_load(COMPACTION_INTERVAL * COMPACTIONS).await?;
+        let api = self.sustain_load(COMPACTION_INTERVAL * COMPACTIONS).await?;
         let store = Counters::of(self.cluster.first()?)?.since(&before);
         let busy_share = usage::busy_since(cores)?;
         let compacted = store.metrics.sum("grpc_server_started_total", "\"Compact\"");
         if compacted < f64::from(COMPACTIONS) {
             return Err(format!("the API server compacted {compacted} times instead of {COMPACTIONS}"));
         }
-        let (_, peak_mib) = usage::memory_mib(self.cluster.first()?.running()?)?;
+        let (_, peak_mib) = usage::memory_mib(self.cluster.first()?.running_pid()?)?;
         Ok(Observation { store, api, peak_mib, busy_share })
     }
 
@@ -125,13 +125,13 @@ impl Run {
     ///
     /// # Errors
     /// The load was not carried: a program ended, a request failed, or too few pods started. Or its p99 is unknown.
-    async fn carry_load(&mut self, time: Duration) -> Result<Metrics, String> {
+    async fn sustain_load(&mut self, time: Duration) -> Result<Metrics, String> {
         let before = Metrics::parse(&self.components.api.text("/metrics").await?);
         self.workload.take_tally();
         tokio::time::sleep(time).await;
         let tally = self.workload.take_tally();
-        self.cluster.members[0].check_runs()?;
-        self.components.check_run()?;
+        self.cluster.members[0].check_running()?;
+        self.components.check_all_running()?;
         let api = Metrics::parse(&self.components.api.text("/metrics").await?).since(&before);
         if let Some(failure) = tally.first_failure {
             return Err(format!("a request failed: {failure}"));
@@ -145,7 +145,7 @@ impl Run {
             return Err(format!("only {started} of {due:.0} pods started"));
         }
         if !p99_ms(&api).is_finite() {
-            return Err(format!("the API server's histogram {CALLS} gives no p99"));
+            return Err(format!("the API server's histogram {STORE_LATENCY} gives no p99"));
         }
         Ok(api)
     }
@@ -155,7 +155,7 @@ impl Run {
     ///
     /// # Errors
     /// The load fails with plenty of memory, or a program of Kubernetes ends. Neither shows what the server needs.
-    async fn needed_memory(&mut self, peak_mib: f64) -> Result<(u32, String), String> {
+    async fn minimum_memory(&mut self, peak_mib: f64) -> Result<(u32, String), String> {
         let mut mib = (2 * peak_mib as u32).next_power_of_two();
         let usual_ms =
             self.p99_ms_with(mib, f64::INFINITY).await.map_err(|why| format!("with {mib} MiB: {why}"))?;
@@ -165,10 +165,10 @@ impl Run {
                 Ok(_) => mib /= 2,
                 Err(why) => {
                     // A server that the kernel has killed causes any of the other failures.
-                    if self.cluster.members[0].check_runs().is_err_and(|end| end.contains("SIGKILL")) {
+                    if self.cluster.members[0].check_running().is_err_and(|end| end.contains("SIGKILL")) {
                         return Ok((mib, "the server was killed".to_owned()));
                     }
-                    self.components.check_run()?;
+                    self.components.check_all_running()?;
                     return Ok((mib, why));
                 }
             }
@@ -184,8 +184,8 @@ impl Run {
         self.components.wait_until_ready().await?;
         tokio::time::sleep(SETTLING_TIME).await;
         let mut attempt = async || {
-            self.cluster.members[0].check_runs()?;
-            let result = self.carry_load(COMPACTION_INTERVAL).await.map(|api| p99_ms(&api));
+            self.cluster.members[0].check_running()?;
+            let result = self.sustain_load(COMPACTION_INTERVAL).await.map(|api| p99_ms(&api));
             let outcome = result.as_ref().map_or_else(Clone::clone, |p99| format!("p99 {p99:.1} ms"));
             eprintln!("    with {limit_mib} MiB: {outcome}");
             match result? {
@@ -195,16 +195,16 @@ impl Run {
         };
         match attempt().await {
             Err(_first) => attempt().await,
-            carried => carried,
+            success => success,
         }
     }
 }
 
 /// The API server's histogram of its calls to the store.
-const CALLS: &str = "etcd_request_duration_seconds";
+const STORE_LATENCY: &str = "etcd_request_duration_seconds";
 
 fn p99_ms(api: &Metrics) -> f64 {
-    api.quantile(CALLS, 0.99) * 1e3
+    api.quantile(STORE_LATENCY, 0.99) * 1e3
 }
 
 /// What the store and the API server did in a period.
@@ -222,7 +222,7 @@ impl Observation {
         [
             ("CPU usage", "ms per s", self.store.cpu_ms_per_second()),
             ("disk writes", "KiB per s", self.store.written_bytes / 1024.0 / self.store.seconds),
-            ("mean storage latency at the API server", "us", self.api.mean(CALLS) * 1e6),
+            ("mean storage latency at the API server", "us", self.api.mean(STORE_LATENCY) * 1e6),
             ("p99 storage latency at the API server", "ms", p99_ms(&self.api)),
             ("peak resident memory", "MiB", self.peak_mib),
         ]
@@ -239,7 +239,7 @@ struct Counters {
 
 impl Counters {
     fn of(member: &Member) -> Result<Self, String> {
-        let pid = member.running()?;
+        let pid = member.running_pid()?;
         Ok(Self {
             metrics: Metrics::parse(&member.metrics_text()?),
             read_at: Instant::now(),
@@ -273,8 +273,8 @@ impl StoreUsage {
 }
 
 /// Runs `decklog bench kube` with as many nodes, pods and new pods, and measures one compaction interval of it.
-async fn imitate(programs: &Programs, kind: Kind, size: Size) -> Result<StoreUsage, String> {
-    let cluster = Cluster::start(programs.of(kind), 1, &[AUTO_TLS]).await?;
+async fn run_synthetic_load(binaries: &Binaries, kind: Kind, size: Size) -> Result<StoreUsage, String> {
+    let cluster = Cluster::start(binaries.of(kind), 1, &[AUTO_TLS]).await?;
     let args = format!(
         "kube --nodes {} --objects {} --object-size {} --churn {} --compaction-interval {} --insecure-skip-tls-verify",
         size.nodes,
@@ -283,7 +283,7 @@ async fn imitate(programs: &Programs, kind: Kind, size: Size) -> Result<StoreUsa
         size.pods_per_second(),
         COMPACTION_INTERVAL.as_secs()
     );
-    let load = Load::new(&cluster, &programs.decklog, &args.split(' ').collect::<Vec<_>>());
+    let load = Load::new(&cluster, &binaries.decklog, &args.split(' ').collect::<Vec<_>>());
     let load = load.seconds((COMPACTION_INTERVAL + SETTLING_TIME).as_secs_f64()).run_in_background();
     let observe = async {
         tokio::time::sleep(SETTLING_TIME).await;

@@ -36,7 +36,7 @@ impl DiskProbe {
     /// # Errors
     /// No space below `$TMPDIR`.
     pub fn start() -> Result<Self, String> {
-        let file = prepared().map_err(|error| format!("cannot write below $TMPDIR: {error}"))?;
+        let file = preallocated_file().map_err(|error| format!("cannot write below $TMPDIR: {error}"))?;
         let (stop, stopped) = mpsc::sync_channel(0);
         let is_over = move || stopped.recv_timeout(PAUSE) != Err(RecvTimeoutError::Timeout);
         let thread = std::thread::spawn(move || longest_flush(&file, is_over));
@@ -59,12 +59,12 @@ impl DiskProbe {
 /// # Errors
 /// The disk fails or has no space.
 pub fn longest_flush_in(time: Duration) -> io::Result<Duration> {
-    let (file, began) = (prepared()?, Instant::now());
-    longest_flush(&file, || began.elapsed() > time)
+    let (file, started) = (preallocated_file()?, Instant::now());
+    longest_flush(&file, || started.elapsed() > time)
 }
 
 /// A file with allocated space, like the files of the log.
-fn prepared() -> io::Result<File> {
+fn preallocated_file() -> io::Result<File> {
     let file = tempfile::tempfile()?;
     for page in 0..PAGES {
         file.write_all_at(&[0; PAGE.len()], page * PAGE.len() as u64)?;

@@ -83,8 +83,8 @@ pub fn figure(number: f64) -> String {
     };
     let mut text = format!("{number:.decimals$}");
     if decimals == 0 {
-        for place in (1..text.len()).rev().skip(2).step_by(3) {
-            text.insert(place, ',');
+        for position in (1..text.len()).rev().skip(2).step_by(3) {
+            text.insert(position, ',');
         }
     }
     text

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::load::{Load, find_errors};
 use crate::options::Options;
 use crate::report::{Case, P99, Report, Spread};
-use crate::servers::{Cluster, Kind, Machine, Programs};
+use crate::servers::{Binaries, Cluster, Kind, Machine};
 use crate::usage;
 
 const MEMORY_MIB: u32 = 512;
@@ -92,14 +92,14 @@ impl Drop for Flood {
 
 /// # Errors
 /// The floods are too short, or a server does not start or cannot be filled.
-pub async fn measure(programs: &Programs, options: &Options, cases: &mut Vec<Case>) -> Result<(), String> {
+pub async fn measure(binaries: &Binaries, options: &Options, cases: &mut Vec<Case>) -> Result<(), String> {
     if options.seconds < MIN_SECONDS {
         return Err(format!("a short flood may never reach the server: use --seconds {MIN_SECONDS}"));
     }
     for round in 0..options.rounds {
         for flood in FLOODS.iter().filter(|(name, ..)| options.wants(name)) {
-            for kind in programs.round_order(round) {
-                let result = run(programs.of(kind), &programs.decklog, flood, options.seconds).await?;
+            for kind in binaries.round_order(round) {
+                let result = run(binaries.of(kind), &binaries.decklog, flood, options.seconds).await?;
                 eprintln!("round {} of {}: {kind:?}, {}: {result}", round + 1, options.rounds, flood.0);
                 Case::named(cases, flood.0, "ms").add(kind, result);
             }
@@ -109,16 +109,16 @@ pub async fn measure(programs: &Programs, options: &Options, cases: &mut Vec<Cas
 }
 
 async fn run(
-    program: &str,
+    binary: &str,
     tool: &str,
     (_, processes, command): &(&str, usize, &str),
     seconds: f64,
 ) -> Result<Value, String> {
     let mut cluster =
-        Cluster::start_on(Machine::Limited(MEMORY_MIB), program, 1, &["--quota-backend-bytes=8000000000"])
+        Cluster::start_on(Machine::Limited(MEMORY_MIB), binary, 1, &["--quota-backend-bytes=8000000000"])
             .await?;
     Load::new(&cluster, tool, &FILL).seconds(100.0).run()?;
-    let (pid, url) = (cluster.first()?.running()?, cluster.first()?.endpoint());
+    let (pid, url) = (cluster.first()?.running_pid()?, cluster.first()?.endpoint());
     usage::wait_until_idle(pid).await?;
     let mut flood = Flood(Vec::new());
     let log = cluster.first()?.settings.folder.path().join("flood.log");
@@ -135,7 +135,7 @@ async fn run(
     };
     let quiet = Load::new(&cluster, tool, &QUIET).allowing_errors().during(flooding).await;
     // Only the server's exit and failed requests are results. Any other failure is one of the harness.
-    if let Err(exit) = cluster.members[0].check_runs() {
+    if let Err(exit) = cluster.members[0].check_running() {
         eprintln!("    {exit}");
         return Ok(json!({"end": "killed"}));
     }
@@ -155,14 +155,14 @@ fn cell(rounds: &[Value]) -> String {
     let median = |field| Spread::of(rounds.iter().filter_map(|round| round[field].as_f64())).median;
     let served = Some(median("p99_ms")).filter(|p99| p99.is_finite());
     let served = served.map(|p99| format!("{p99:.0} ms, {:.0} MiB", median("peak_mib")));
-    let ends = ["killed", "errors"].into_iter().filter_map(|end| {
-        let count = rounds.iter().filter(|round| round["end"] == end).count();
+    let failures = ["killed", "errors"].into_iter().filter_map(|failure| {
+        let count = rounds.iter().filter(|round| round["end"] == failure).count();
         (count > 0).then(|| match rounds.len() {
-            1 => format!("**{end}**"),
-            all => format!("**{end}** in {count} of {all} rounds"),
+            1 => format!("**{failure}**"),
+            all => format!("**{failure}** in {count} of {all} rounds"),
         })
     });
-    served.into_iter().chain(ends).collect::<Vec<_>>().join("; ")
+    served.into_iter().chain(failures).collect::<Vec<_>>().join("; ")
 }
 
 pub fn table(report: &Report) -> String {

@@ -34,7 +34,7 @@ const QUEUED: usize = 4096;
 const WINDOW_BYTES: u32 = 16 << 20;
 
 type Events = mpsc::Sender<Result<pb::WatchResponse, Status>>;
-type Log = mpsc::Sender<Work>;
+type WorkQueue = mpsc::Sender<Work>;
 type HttpResponse = http::Response<tonic::body::Body>;
 
 enum Work {
@@ -54,12 +54,12 @@ pub async fn serve() -> Result<(), Box<dyn std::error::Error>> {
     };
     let file = create_ring(Path::new(&flag("--data-dir=")?))?;
     let listener = TcpListener::bind(flag("--listen-client-urls=http://")?).await?;
-    let (log, work) = mpsc::channel(QUEUED);
+    let (queue, work) = mpsc::channel(QUEUED);
     tokio::spawn(async move {
         while let Ok((socket, _)) = listener.accept().await {
             drop(socket.set_nodelay(true));
-            let log = log.clone();
-            let calls = hyper::service::service_fn(move |request| call(log.clone(), request));
+            let queue = queue.clone();
+            let calls = hyper::service::service_fn(move |request| call(queue.clone(), request));
             let mut http = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
             http.initial_stream_window_size(WINDOW_BYTES).initial_connection_window_size(WINDOW_BYTES);
             http.max_concurrent_streams(None).auto_date_header(false);
@@ -129,11 +129,11 @@ fn header(revision: i64) -> Option<pb::ResponseHeader> {
     Some(pb::ResponseHeader { revision, ..Default::default() })
 }
 
-async fn call(log: Log, request: http::Request<Incoming>) -> Result<HttpResponse, Infallible> {
+async fn call(queue: WorkQueue, request: http::Request<Incoming>) -> Result<HttpResponse, Infallible> {
     Ok(match request.uri().path() {
         "/etcdserverpb.KV/Put" => {
             unary(request, async move |put| {
-                let header = write(&log, vec![Operation::RequestPut(put)]).await?;
+                let header = write(&queue, vec![Operation::RequestPut(put)]).await?;
                 Ok(pb::PutResponse { header, ..Default::default() })
             })
             .await
@@ -141,7 +141,7 @@ async fn call(log: Log, request: http::Request<Incoming>) -> Result<HttpResponse
         "/etcdserverpb.KV/Txn" => {
             unary(request, async move |txn: pb::TxnRequest| {
                 let operations = txn.success.into_iter().filter_map(|operation| operation.request);
-                let header = write(&log, operations.collect()).await?;
+                let header = write(&queue, operations.collect()).await?;
                 Ok(pb::TxnResponse { header, succeeded: true, ..Default::default() })
             })
             .await
@@ -149,7 +149,7 @@ async fn call(log: Log, request: http::Request<Incoming>) -> Result<HttpResponse
         "/etcdserverpb.Lease/LeaseGrant" => {
             unary(request, async move |grant: pb::LeaseGrantRequest| {
                 let put = pb::PutRequest { value: grant.encode_to_vec().into(), ..Default::default() };
-                let header = write(&log, vec![Operation::RequestPut(put)]).await?;
+                let header = write(&queue, vec![Operation::RequestPut(put)]).await?;
                 Ok(pb::LeaseGrantResponse { header, id: 1, ttl: grant.ttl, ..Default::default() })
             })
             .await
@@ -159,14 +159,14 @@ async fn call(log: Log, request: http::Request<Incoming>) -> Result<HttpResponse
             unary(request, async |(): ()| Ok(pb::CompactionResponse { header: header(1) })).await
         }
         "/etcdserverpb.Watch/Watch" => {
-            let watch = Once(Some(move |requests| watch(log, requests)));
+            let watch = Once(Some(move |requests| watch(queue, requests)));
             Grpc::new(MessageCodec::default()).streaming(watch, request).await
         }
         _ => Status::unimplemented("the floor lacks this call").into_http(),
     })
 }
 
-async fn write(log: &Log, operations: Vec<Operation>) -> Result<Option<pb::ResponseHeader>, Status> {
+async fn write(queue: &WorkQueue, operations: Vec<Operation>) -> Result<Option<pb::ResponseHeader>, Status> {
     let changes = operations.into_iter().filter_map(|operation| match operation {
         Operation::RequestPut(pb::PutRequest { key, value, lease, .. }) => {
             Some((EventType::Put, KeyValue { key, value, lease, ..Default::default() }))
@@ -178,12 +178,12 @@ async fn write(log: &Log, operations: Vec<Operation>) -> Result<Option<pb::Respo
     });
     let (caller, revision) = oneshot::channel();
     // If the log has ended, this drops the sender of the revision, and the next line reports that.
-    drop(log.send(Work::Write(changes.collect(), caller)).await);
-    revision.await.map(header).map_err(|ended| Status::internal(ended.to_string()))
+    drop(queue.send(Work::Write(changes.collect(), caller)).await);
+    revision.await.map(header).map_err(|error| Status::internal(error.to_string()))
 }
 
 async fn watch(
-    log: Log,
+    queue: WorkQueue,
     mut requests: Streaming<pb::WatchRequest>,
 ) -> Result<ReceiverStream<Result<pb::WatchResponse, Status>>, Status> {
     let (stream, responses) = mpsc::channel(QUEUED);
@@ -191,7 +191,7 @@ async fn watch(
         while let Some(Ok(request)) = requests.next().await {
             let mut response = pb::WatchResponse { header: header(1), ..Default::default() };
             if let Some(RequestUnion::CreateRequest(create)) = request.request_union {
-                response.created = log.send(Work::Watch(create, stream.clone())).await.is_ok();
+                response.created = queue.send(Work::Watch(create, stream.clone())).await.is_ok();
             }
             drop(stream.send(Ok(response)).await);
         }

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use crate::options::Options;
 use crate::report::Case;
-use crate::servers::{Cluster, Programs};
+use crate::servers::{Binaries, Cluster};
 use crate::threads::Threads;
 use crate::three_members::FLAGS;
 use crate::usage;
@@ -21,14 +21,14 @@ const MEASURED_TIME: Duration = Duration::from_secs(20);
 ///
 /// # Errors
 /// A server fails.
-pub async fn measure(programs: &Programs, options: &Options, cases: &mut Vec<Case>) -> Result<(), String> {
+pub async fn measure(binaries: &Binaries, options: &Options, cases: &mut Vec<Case>) -> Result<(), String> {
     if !options.wants(CPU) && !options.wants(MEMORY) {
         return Ok(());
     }
     for round in 0..options.rounds {
         eprintln!("round {} of {}: idle members", round + 1, options.rounds);
-        for kind in programs.round_order(round) {
-            let cluster = Cluster::start(programs.of(kind), 3, FLAGS).await?;
+        for kind in binaries.round_order(round) {
+            let cluster = Cluster::start(binaries.of(kind), 3, FLAGS).await?;
             let pids = cluster.pids();
             tokio::time::sleep(SETTLING_TIME).await;
             let before = Threads::of(&pids)?;

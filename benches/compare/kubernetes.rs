@@ -6,7 +6,7 @@ use crate::load::Load;
 use crate::options::Options;
 use crate::overwrites::wait_for_last_write;
 use crate::report::Case;
-use crate::servers::{AUTO_TLS, Kind, PEER_AUTO_TLS, Programs};
+use crate::servers::{AUTO_TLS, Binaries, Kind, PEER_AUTO_TLS};
 use crate::store::QUOTA;
 use crate::{device, usage};
 
@@ -122,10 +122,10 @@ const RUNS: [Run; 7] = [
 
 /// # Errors
 /// A server or the load tool fails, or one server falls behind the other.
-pub async fn measure(programs: &Programs, options: &Options, cases: &mut Vec<Case>) -> Result<(), String> {
+pub async fn measure(binaries: &Binaries, options: &Options, cases: &mut Vec<Case>) -> Result<(), String> {
     for Run { args, figures } in RUNS {
-        let found: Vec<_> = figures.iter().filter(|(name, ..)| options.wants(name)).collect();
-        if found.is_empty() {
+        let selected: Vec<_> = figures.iter().filter(|(name, ..)| options.wants(name)).collect();
+        if selected.is_empty() {
             continue;
         }
         let has_floor =
@@ -134,21 +134,21 @@ pub async fn measure(programs: &Programs, options: &Options, cases: &mut Vec<Cas
         for round in 0..options.rounds {
             eprintln!("round {} of {}: {}", round + 1, options.rounds, args.join(" "));
             let mut rates = Vec::new();
-            for kind in programs.round_order_with(has_floor, round) {
+            for kind in binaries.round_order_with(has_floor, round) {
                 if counts_writes {
                     device::check_quiet().await?;
                 }
                 let cluster = match args.contains(&SECURE) {
-                    true => programs.start(kind, 3, &[QUOTA, AUTO_TLS, PEER_AUTO_TLS]).await?,
-                    false => programs.start(kind, 1, &[QUOTA]).await?,
+                    true => binaries.start(kind, 3, &[QUOTA, AUTO_TLS, PEER_AUTO_TLS]).await?,
+                    false => binaries.start(kind, 1, &[QUOTA]).await?,
                 };
-                let load = Load::new(&cluster, &programs.decklog, args);
+                let load = Load::new(&cluster, &binaries.decklog, args);
                 let result = match counts_writes {
-                    true => run_counting_writes(load, cluster.first()?.running()?).await?,
+                    true => run_counting_writes(load, cluster.first()?.running_pid()?).await?,
                     false => load.run()?,
                 };
                 rates.extend(result["steady"]["operations_per_second"].as_f64().map(|rate| (kind, rate)));
-                for (name, unit, pointer, factor) in &found {
+                for (name, unit, pointer, factor) in &selected {
                     if kind == Kind::Floor && *pointer != STEADY_CPU {
                         continue;
                     }

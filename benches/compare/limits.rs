@@ -4,13 +4,13 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::activity::{Activity, compute};
+use crate::activity::{Activity, run_busy_loops};
 use crate::client;
 use crate::disk::{self, DiskProbe};
 use crate::load::{Load, cpu_per_operation};
 use crate::options::Options;
 use crate::report::{Case, Mode, Spread};
-use crate::servers::{Cluster, Kind, Machine, Programs};
+use crate::servers::{Binaries, Cluster, Kind, Machine};
 use crate::stopped_watchers::StoppedWatchers;
 use crate::store::{self, QUOTA};
 use crate::usage::MIB;
@@ -35,13 +35,13 @@ const MORE_KEYS: f64 = 2_097_152.0;
 const MORE_KEY_BYTES: f64 = 25.0;
 const STOPPED_WATCHERS: usize = 100;
 /// A new member keeps this number of cores busy, on a machine with two.
-const COMPUTING: usize = 2;
+const BUSY_LOOPS: usize = 2;
 const ALONE: &str = "of three members alone";
 /// In a shorter time, single stalls of the machine would decide the p99.
 const MIN_STOPPED_TIME: Duration = Duration::from_secs(10);
-const READ_TURNS: usize = 7;
-const SAMPLE: Duration = Duration::from_millis(50);
-const LOG_AND_STORE: [&str; 2] =
+const READ_SAMPLES: usize = 7;
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
+const FSYNC_METRICS: [&str; 2] =
     ["etcd_disk_wal_fsync_duration_seconds_count", "etcd_disk_backend_commit_duration_seconds_count"];
 
 /// The largest valid CPU steal. Above it, the result would show the other load of the host.
@@ -79,8 +79,8 @@ struct Limits<'a> {
 
 /// # Errors
 /// A server or the load tool fails.
-pub async fn measure(programs: &Programs, options: &Options, cases: &mut Vec<Case>) -> Result<(), String> {
-    let mut limits = Limits { tool: &programs.decklog, options, cases };
+pub async fn measure(binaries: &Binaries, options: &Options, cases: &mut Vec<Case>) -> Result<(), String> {
+    let mut limits = Limits { tool: &binaries.decklog, options, cases };
     let is_wanted = |group: &str| {
         let is_of_mode = options.mode == Mode::Limits || [BUSY, STOPPED, JOINING].contains(&group);
         is_of_mode && options.wants(group)
@@ -114,7 +114,7 @@ pub async fn measure(programs: &Programs, options: &Options, cases: &mut Vec<Cas
         limits.joining().await?;
     }
     if wants(BACKUP) {
-        backup::measure(&programs.decklog, options, &mut |name, unit, value| limits.add(name, unit, value))
+        backup::measure(&binaries.decklog, options, &mut |name, unit, value| limits.add(name, unit, value))
             .await?;
     }
     if options.large && wants(LARGE) {
@@ -143,7 +143,7 @@ impl Limits<'_> {
     /// Puts every key, and waits until the member is idle.
     async fn fill(&self, cluster: &Cluster, keys: u64) -> Result<(), String> {
         Load::new(cluster, self.tool, &["fill", "--clients", "100", "--keys", &keys.to_string()]).run()?;
-        usage::wait_until_idle(cluster.first()?.running()?).await
+        usage::wait_until_idle(cluster.first()?.running_pid()?).await
     }
 
     async fn start_full_member(&self) -> Result<Cluster, String> {
@@ -168,10 +168,10 @@ impl Limits<'_> {
     async fn repeat_while_disturbed(
         mut measure: impl AsyncFnMut() -> Result<Comparison, String>,
     ) -> Result<Comparison, String> {
-        let began = Instant::now();
+        let started = Instant::now();
         let mut best = measure().await?;
         let mut steal = best.steal();
-        while steal > MAX_STEAL && began.elapsed() < RETRY_TIME {
+        while steal > MAX_STEAL && started.elapsed() < RETRY_TIME {
             eprintln!("    again: the CPU steal was {:.1} %", steal * 100.0);
             let retry = measure().await?;
             steal = retry.steal();
@@ -182,16 +182,16 @@ impl Limits<'_> {
 
     /// Measures puts alone for `took`, but at least for one measurement.
     async fn alone(&self, cluster: &Cluster, took: Duration) -> Result<Puts, String> {
-        let while_nothing = async {
+        let idle = async {
             tokio::time::sleep(took.max(Duration::from_secs_f64(self.options.seconds))).await;
             Ok(())
         };
-        Ok(self.during(cluster, while_nothing).await?.0)
+        Ok(self.during(cluster, idle).await?.0)
     }
 
     /// Adds the rows of puts during an activity, and of the same puts alone. `alone_name` is the name of the latter.
-    fn add_comparison(&mut self, (activity, alone_name): (&str, &str), found: &Comparison) {
-        let Comparison { alone, during, took } = found;
+    fn add_comparison(&mut self, (activity, alone_name): (&str, &str), comparison: &Comparison) {
+        let Comparison { alone, during, took } = comparison;
         let longest = |puts: &Puts| puts.result["latency_us"]["max"].as_f64().unwrap_or(f64::NAN) / 1e3;
         self.add(&format!("duration of {activity}, with puts"), "ms", took.as_secs_f64() * 1e3);
         let ratio = p99(&during.result) / p99(&alone.result);
@@ -203,7 +203,7 @@ impl Limits<'_> {
         let beyond = (longest(during) - during.longest_flush).max(0.0);
         self.add(&format!("longest put minus that fsync, during {activity}"), "ms", beyond);
         let name = format!("CPU steal during {activity}");
-        self.add(&name, "%", found.steal() * 100.0);
+        self.add(&name, "%", comparison.steal() * 100.0);
         self.add(&format!("put p99 {alone_name}"), "ms", p99(&alone.result) / 1e3);
         self.add(&format!("longest put {alone_name}"), "ms", longest(alone));
         self.add(&format!("{flush} during puts {alone_name}"), "ms", alone.longest_flush);
@@ -215,17 +215,17 @@ impl Limits<'_> {
             for activity in Activity::ALL {
                 let name = activity.name(keys);
                 eprintln!("  {name}");
-                let found = Self::repeat_while_disturbed(async || {
+                let comparison = Self::repeat_while_disturbed(async || {
                     if activity == Activity::Compaction {
                         self.fill(cluster, keys).await?;
                     }
                     let (during, took) =
                         self.during(cluster, activity.run(cluster, self.tool, self.options)).await?;
-                    usage::wait_until_idle(cluster.first()?.running()?).await?;
+                    usage::wait_until_idle(cluster.first()?.running_pid()?).await?;
                     Ok(Comparison { alone: self.alone(cluster, took).await?, during, took })
                 });
-                let found = found.await?;
-                self.add_comparison((&name, "alone"), &found);
+                let comparison = comparison.await?;
+                self.add_comparison((&name, "alone"), &comparison);
             }
         }
         Ok(())
@@ -256,17 +256,17 @@ impl Limits<'_> {
         for _ in 0..self.options.rounds {
             // The reads take short turns, and each turn is compared with its neighbour. The speed of the machine
             // changes within seconds by more than the differences between the reads.
-            let mut found = [const { Vec::new() }; 6];
-            for _ in 0..READ_TURNS {
-                for ((cluster, args), found) in reads.iter().zip(&mut found) {
-                    found.push(cpu(self.tool, cluster, args, self.options.seconds / 3.0)?);
+            let mut samples_by_read = [const { Vec::new() }; 6];
+            for _ in 0..READ_SAMPLES {
+                for ((cluster, args), samples_by_read) in reads.iter().zip(&mut samples_by_read) {
+                    samples_by_read.push(cpu(self.tool, cluster, args, self.options.seconds / 3.0)?);
                 }
             }
-            let median = |turns: &[f64]| Spread::of(turns.iter().copied()).median;
-            let ratio = |turns: &[f64], others: &[f64]| {
-                Spread::of(turns.iter().zip(others).map(|(turn, other)| turn / other)).median
+            let median = |samples: &[f64]| Spread::of(samples.iter().copied()).median;
+            let ratio = |samples: &[f64], others: &[f64]| {
+                Spread::of(samples.iter().zip(others).map(|(sample, other)| sample / other)).median
             };
-            let [count, of_small, page, of_few, older, cached] = &found;
+            let [count, of_small, page, of_few, older, cached] = &samples_by_read;
             self.add(&format!("count of {keys} keys, CPU"), "us", median(count));
             self.add("page of 500 out of a store of 1000 keys, CPU", "us", median(of_small));
             let name =
@@ -290,7 +290,7 @@ impl Limits<'_> {
         let time = MIN_STOPPED_TIME.max(Duration::from_secs_f64(self.options.seconds));
         for _ in 0..self.options.rounds {
             let cluster = self.start_member().await?;
-            let (member, endpoint) = (cluster.first()?.running()?, cluster.first()?.endpoint());
+            let (member, endpoint) = (cluster.first()?.running_pid()?, cluster.first()?.endpoint());
             let channel = client::channel(&endpoint)?;
             // The puts themselves need memory, so a first run allocates it.
             self.alone(&cluster, Duration::ZERO).await?;
@@ -303,9 +303,9 @@ impl Limits<'_> {
             self.alone(&cluster, Duration::ZERO).await?;
             let (during, highest) = self.puts(&cluster).during(highest_memory(member, time)).await?;
             let last = client::known_revision(&channel).await?;
-            let began = Instant::now();
+            let started = Instant::now();
             let read = stopped.resume(last);
-            let took = began.elapsed().as_secs_f64() * 1e3;
+            let took = started.elapsed().as_secs_f64() * 1e3;
             if let Err(error) = &read {
                 eprintln!("compare: {error}");
             }
@@ -331,14 +331,14 @@ impl Limits<'_> {
             let name = format!("longest fsync of the disk probe, in {DISK_TIME:?}");
             self.add(&name, "ms", longest.as_secs_f64() * 1e3);
 
-            let name = format!("CPU steal from {COMPUTING} CPU-bound processes");
+            let name = format!("CPU steal from {BUSY_LOOPS} CPU-bound processes");
             let before = usage::cpu_times()?;
-            compute(COMPUTING, seconds).await?;
+            run_busy_loops(BUSY_LOOPS, seconds).await?;
             self.add(&name, "%", usage::steal_since(before)? * 100.0);
             let before = usage::cpu_times()?;
             let flushes =
                 std::thread::spawn(move || disk::longest_flush_in(Duration::from_secs_f64(seconds)));
-            compute(COMPUTING, seconds).await?;
+            run_busy_loops(BUSY_LOOPS, seconds).await?;
             let steal = usage::steal_since(before)?;
             flushes.join().map_err(|_panic| "the disk probe has panicked")?.map_err(describe)?;
             self.add(&format!("{name} and the disk probe"), "%", steal * 100.0);
@@ -359,7 +359,7 @@ impl Limits<'_> {
                     result = load.seconds(self.options.seconds).run()?;
                 }
                 let revision = client::known_revision(&channel).await?;
-                at.push((member.metrics(&LOG_AND_STORE)?, revision as f64));
+                at.push((member.metrics(&FSYNC_METRICS)?, revision as f64));
             }
             let syncs = (at[1].0 - at[0].0) / (at[1].1 - at[0].1);
             let switches = result["server_context_switches_per_operation"].as_f64().unwrap_or(f64::NAN);
@@ -379,13 +379,13 @@ impl Limits<'_> {
         }
         for _ in 0..self.options.rounds {
             // This part is not repeated. With all cores busy, the writes of the members alone can cause CPU steal.
-            let computing = compute(COMPUTING, self.options.seconds);
-            let (during, ()) = self.during(&cluster, computing).await?;
+            let busy_loops = run_busy_loops(BUSY_LOOPS, self.options.seconds);
+            let (during, ()) = self.during(&cluster, busy_loops).await?;
             let took = Duration::from_secs_f64(self.options.seconds);
-            let found = Comparison { alone: self.alone(&cluster, took).await?, during, took };
-            let name = format!("{COMPUTING} CPU-bound processes");
-            self.add_comparison((&name, ALONE), &found);
-            let found = Self::repeat_while_disturbed(async || {
+            let comparison = Comparison { alone: self.alone(&cluster, took).await?, during, took };
+            let name = format!("{BUSY_LOOPS} CPU-bound processes");
+            self.add_comparison((&name, ALONE), &comparison);
+            let comparison = Self::repeat_while_disturbed(async || {
                 // The new member runs on a separate machine, because only the work of the others counts.
                 let joining =
                     three_members::join_once((&cluster, &leader), self.options.keys, Machine::Separate);
@@ -393,7 +393,7 @@ impl Limits<'_> {
                 drop(new_member);
                 Ok(Comparison { alone: self.alone(&cluster, took).await?, during, took })
             });
-            self.add_comparison(("a snapshot to a new member", ALONE), &found.await?);
+            self.add_comparison(("a snapshot to a new member", ALONE), &comparison.await?);
         }
         Ok(())
     }
@@ -406,7 +406,7 @@ impl Limits<'_> {
         self.add("4 Mi keys x 1 KiB: peak resident memory", "MiB", highest);
         self.add("4 Mi keys x 1 KiB: restart, CPU", "ms", cpu);
         Load::new(&cluster, self.tool, &[&["fill", "--clients", "100"], &MORE_FILL[..]].concat()).run()?;
-        let member = cluster.first()?.running()?;
+        let member = cluster.first()?.running_pid()?;
         usage::wait_until_idle(member).await?;
         let (with_more, highest) = usage::memory_mib(member)?;
         self.add("2 Mi keys x 1 KiB more: peak resident memory", "MiB", highest);
@@ -422,9 +422,9 @@ fn p99(result: &Value) -> f64 {
 
 /// The highest resident memory during `time`, in MiB.
 async fn highest_memory(pid: u32, time: Duration) -> Result<f64, String> {
-    let (mut most, began) = (0.0_f64, Instant::now());
-    while began.elapsed() < time {
-        tokio::time::sleep(SAMPLE).await;
+    let (mut most, started) = (0.0_f64, Instant::now());
+    while started.elapsed() < time {
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
         most = most.max(usage::memory_mib(pid)?.0);
     }
     Ok(most)

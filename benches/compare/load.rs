@@ -121,11 +121,11 @@ impl Load {
     ) -> Result<(Value, T), String> {
         self.command.arg("--steered").stdin(Stdio::piped());
         let mut child = self.start()?;
-        let mut steering = child.stdin.take().ok_or("the load tool has no input")?;
+        let mut stdin = child.stdin.take().ok_or("the load tool has no input")?;
         tokio::time::sleep(WARM_UP).await;
-        steering.write_all(b"\n").map_err(|error| format!("the load tool: {error}"))?;
+        stdin.write_all(b"\n").map_err(|error| format!("the load tool: {error}"))?;
         let done = action.await;
-        drop(steering);
+        drop(stdin);
         let result = self.result_of(child);
         Ok((result?, done?))
     }
@@ -150,6 +150,7 @@ impl Load {
 
 /// The first list of failed requests. `bench kube` has one for each phase and kind of request.
 pub fn find_errors(result: &Value) -> Option<&Value> {
-    let own = result.get("errors").filter(|errors| errors.as_object().is_some_and(|all| !all.is_empty()));
-    own.or_else(|| result.as_object()?.values().find_map(find_errors))
+    let top_level =
+        result.get("errors").filter(|errors| errors.as_object().is_some_and(|all| !all.is_empty()));
+    top_level.or_else(|| result.as_object()?.values().find_map(find_errors))
 }

@@ -17,7 +17,7 @@ use crate::certificates::Certificates;
 use crate::idle::SETTLING_TIME;
 use crate::options::Options;
 use crate::report::Case;
-use crate::servers::{Cluster, Machine, Member, PEER_AUTO_TLS, Programs};
+use crate::servers::{Binaries, Cluster, Machine, Member, PEER_AUTO_TLS};
 use crate::threads::{Rates, Threads};
 use crate::three_members::FLAGS;
 use connection::{Connection, KEEPALIVE_TIME};
@@ -53,13 +53,13 @@ struct Clients {
 
 /// # Errors
 /// A server fails or falls behind, or a connection or watch ends.
-pub async fn measure(programs: &Programs, options: &Options, cases: &mut Vec<Case>) -> Result<(), String> {
+pub async fn measure(binaries: &Binaries, options: &Options, cases: &mut Vec<Case>) -> Result<(), String> {
     let time = Duration::from_secs_f64(options.seconds);
     for round in 0..options.rounds {
         for (case, members) in CLUSTERS.into_iter().filter(|(name, _)| options.wants(name)) {
-            for kind in programs.round_order(round) {
+            for kind in binaries.round_order(round) {
                 eprintln!("round {} of {}: {kind:?}, {case}", round + 1, options.rounds);
-                let found = run(programs.of(kind), members, time).await;
+                let found = run(binaries.of(kind), members, time).await;
                 for (name, unit, found) in found.map_err(|error| format!("{kind:?}, {case}: {error}"))? {
                     eprintln!("    {name}: {found:.2} {unit}");
                     Case::named(cases, &format!("{case}, {name}"), unit).add(kind, json!({"once": found}));
@@ -71,11 +71,11 @@ pub async fn measure(programs: &Programs, options: &Options, cases: &mut Vec<Cas
 }
 
 /// Measures a fresh cluster for `time` without writes, and then for as long with them.
-async fn run(program: &str, members: usize, time: Duration) -> Result<[Figure; 4], Box<dyn Error>> {
+async fn run(binary: &str, members: usize, time: Duration) -> Result<[Figure; 4], Box<dyn Error>> {
     let certificates = Certificates::create()?;
     let tls = certificates.server_flags();
     let flags = [FLAGS, &[PEER_AUTO_TLS], &tls.each_ref().map(String::as_str)].concat();
-    let mut cluster = Cluster::prepare(Machine::Shared, program, members, &flags)?;
+    let mut cluster = Cluster::prepare(Machine::Shared, binary, members, &flags)?;
     cluster.members.iter_mut().for_each(Member::separate_http_port);
     let cluster = cluster.launch().await?;
     let clients = timeout(SETUP_LIMIT, Clients::connect(&cluster, &certificates)).await;
@@ -132,9 +132,9 @@ impl Clients {
 
     /// Writes at random times, without waiting for earlier responses. Each member must deliver an event for each write.
     async fn write(&mut self, rate: f64, time: Duration) -> Result<(), Box<dyn Error>> {
-        let (began, writes) = (Instant::now(), FuturesUnordered::new());
+        let (started, writes) = (Instant::now(), FuturesUnordered::new());
         for _ in 0..(rate * time.as_secs_f64()).round() as usize {
-            let due = began + time.mul_f64(self.random.random());
+            let due = started + time.mul_f64(self.random.random());
             let connection = &self.connections[self.random.random_range(0..self.connections.len())];
             let write =
                 connection.write(self.random.random_range(0..KEYS_PER_PREFIX), value(&mut self.random));
@@ -147,7 +147,7 @@ impl Clients {
         let expected = self.writes * self.members;
         let deliver = async {
             writes.try_collect::<()>().await?;
-            sleep_until(began + time).await;
+            sleep_until(started + time).await;
             while self.sum(Connection::events) != expected {
                 sleep(POLL_INTERVAL).await;
             }

@@ -64,7 +64,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use options::Options;
 use report::{Case, Mode, Report};
-use servers::Programs;
+use servers::Binaries;
 
 const INCOMPLETE: &str = "This run failed, so some cases or rounds are missing.";
 
@@ -102,10 +102,10 @@ async fn run() -> Result<(), String> {
     let etcd = options.etcd()?;
     let etcd_version = servers::etcd_version(&etcd)?;
     let floor = std::env::current_exe().map_err(|error| error.to_string())?.display().to_string();
-    let programs =
-        Programs { etcd, decklog: options.decklog.clone(), baseline: options.baseline.clone(), floor };
+    let binaries =
+        Binaries { etcd, decklog: options.decklog.clone(), baseline: options.baseline.clone(), floor };
     let mut cases = Vec::new();
-    let result = supervise(measure(&programs, &options, &mut cases)).await;
+    let result = supervise(measure(&binaries, &options, &mut cases)).await;
     if cases.is_empty() {
         return result.and(Err("no case matches --only".to_owned()));
     }
@@ -115,7 +115,7 @@ async fn run() -> Result<(), String> {
         seconds: options.seconds,
         rate: options.rate,
         measured,
-        note: result.as_ref().map_or(INCOMPLETE, |()| "").to_owned(),
+        caveat: result.as_ref().map_or(INCOMPLETE, |()| "").to_owned(),
         etcd_version,
         cases,
     };
@@ -131,18 +131,18 @@ async fn run() -> Result<(), String> {
 }
 
 /// Adds each result to `cases` at once, so that a later failure does not lose it.
-async fn measure(programs: &Programs, options: &Options, cases: &mut Vec<Case>) -> Result<(), String> {
+async fn measure(binaries: &Binaries, options: &Options, cases: &mut Vec<Case>) -> Result<(), String> {
     match options.mode {
-        Mode::OneMember => one_member::measure(programs, options, cases).await?,
-        Mode::ThreeMembers => three_members::measure(programs, options, cases).await?,
-        Mode::Kubernetes => kubernetes::measure(programs, options, cases).await?,
-        Mode::ControlPlane => control_plane::measure(programs, options, cases).await?,
-        Mode::BusyHost => busy_host::measure(programs, options, cases).await?,
-        Mode::Floods => floods::measure(programs, options, cases).await?,
-        Mode::Store => store::measure(programs, options, cases).await?,
-        Mode::Overwrites => overwrites::measure(programs, options, cases).await?,
-        Mode::LowRate => low_rate::measure(programs, options, cases).await?,
-        Mode::Limits | Mode::LimitsInMemory => limits::measure(programs, options, cases).await?,
+        Mode::OneMember => one_member::measure(binaries, options, cases).await?,
+        Mode::ThreeMembers => three_members::measure(binaries, options, cases).await?,
+        Mode::Kubernetes => kubernetes::measure(binaries, options, cases).await?,
+        Mode::ControlPlane => control_plane::measure(binaries, options, cases).await?,
+        Mode::BusyHost => busy_host::measure(binaries, options, cases).await?,
+        Mode::Floods => floods::measure(binaries, options, cases).await?,
+        Mode::Store => store::measure(binaries, options, cases).await?,
+        Mode::Overwrites => overwrites::measure(binaries, options, cases).await?,
+        Mode::LowRate => low_rate::measure(binaries, options, cases).await?,
+        Mode::Limits | Mode::LimitsInMemory => limits::measure(binaries, options, cases).await?,
     }
     match cases.iter().find(|case| case.lacks_figure()) {
         Some(case) => Err(format!("{}: a measurement produced no figure", case.name)),

@@ -3,7 +3,7 @@
 use crate::load::Load;
 use crate::options::Options;
 use crate::report::Case;
-use crate::servers::{AUTO_TLS, Programs};
+use crate::servers::{AUTO_TLS, Binaries};
 
 /// A burst runs to its end. In a fixed time, the reading of buffered responses would hide what the server sends later.
 const BURST: &str = "--total=5000000";
@@ -58,18 +58,18 @@ const CASES: &[(&str, &[&str])] = &[
 
 /// # Errors
 /// A server does not start, or the load tool fails.
-pub async fn measure(programs: &Programs, options: &Options, cases: &mut Vec<Case>) -> Result<(), String> {
+pub async fn measure(binaries: &Binaries, options: &Options, cases: &mut Vec<Case>) -> Result<(), String> {
     let wanted: Vec<_> = CASES.iter().filter(|(name, _)| options.wants(name)).collect();
     *cases = wanted.iter().map(|(name, args)| Case::new(name, args)).collect();
     for round in 0..options.rounds {
         for (case, (name, args)) in cases.iter_mut().zip(&wanted) {
             eprintln!("round {} of {}: {name}", round + 1, options.rounds);
             let is_secure = args.contains(&"--insecure-skip-tls-verify");
-            for kind in programs.round_order_with(args[0] == "put" && !is_secure, round) {
+            for kind in binaries.round_order_with(args[0] == "put" && !is_secure, round) {
                 let flags: &[&str] = if is_secure { &[AUTO_TLS] } else { &[] };
-                let cluster = programs.start(kind, 1, flags).await?;
+                let cluster = binaries.start(kind, 1, flags).await?;
                 let seconds = if args.contains(&BURST) { MAX_BURST_SECONDS } else { options.seconds };
-                let load = Load::new(&cluster, &programs.decklog, args).seconds(seconds);
+                let load = Load::new(&cluster, &binaries.decklog, args).seconds(seconds);
                 case.add(kind, load.run()?);
             }
         }

@@ -138,7 +138,7 @@ impl Options {
     /// # Errors
     /// No etcd is chosen or installed.
     pub fn etcd(&self) -> Result<String, String> {
-        self.etcd.clone().map_or_else(|| servers::find_program("etcd", "etcd"), Ok)
+        self.etcd.clone().map_or_else(|| servers::find_binary("etcd", "etcd"), Ok)
     }
 
     /// Whether to measure the case with this name.

@@ -51,13 +51,13 @@ impl Other {
 }
 
 /// Runs `decklog bench` with these words, until it has put its keys.
-fn put_keys(cluster: &Cluster, options: &Options, words: &str) -> Result<(), String> {
-    let load = Load::new(cluster, &options.decklog, &Vec::from_iter(words.split(' ')));
+fn put_keys(cluster: &Cluster, options: &Options, args: &str) -> Result<(), String> {
+    let load = Load::new(cluster, &options.decklog, &Vec::from_iter(args.split(' ')));
     load.seconds(3600.0).run().map(drop)
 }
 
-fn milliseconds_since(began: Instant) -> f64 {
-    began.elapsed().as_secs_f64() * 1e3
+fn milliseconds_since(started: Instant) -> f64 {
+    started.elapsed().as_secs_f64() * 1e3
 }
 
 fn median(values: Vec<f64>) -> f64 {

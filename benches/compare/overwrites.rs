@@ -9,7 +9,7 @@ use crate::figures::figure;
 use crate::load::Load;
 use crate::options::Options;
 use crate::report::{Case, Report, number};
-use crate::servers::{Cluster, Programs};
+use crate::servers::{Binaries, Cluster};
 use crate::store::QUOTA;
 use crate::{client, device, usage};
 
@@ -29,13 +29,13 @@ const WRITING_LIMIT: Duration = Duration::from_secs(600);
 
 /// # Errors
 /// A server or the load tool fails, or other processes write to the disk.
-pub async fn measure(programs: &Programs, options: &Options, cases: &mut Vec<Case>) -> Result<(), String> {
+pub async fn measure(binaries: &Binaries, options: &Options, cases: &mut Vec<Case>) -> Result<(), String> {
     for round in 0..options.rounds {
         for (case, is_physical) in CASES.into_iter().filter(|(name, _)| options.wants(name)) {
-            for kind in programs.round_order(round) {
+            for kind in binaries.round_order(round) {
                 eprintln!("round {} of {}: {kind:?}, {case}", round + 1, options.rounds);
                 device::check_quiet().await?;
-                let found = run(programs.of(kind), options, is_physical).await?;
+                let found = run(binaries.of(kind), options, is_physical).await?;
                 for ((name, unit), found) in FIGURES.into_iter().zip(found) {
                     eprintln!("    {name}: {found:.2} {unit}");
                     let result =
@@ -60,10 +60,10 @@ pub fn method(report: &Report) -> String {
 }
 
 /// Fills a fresh member, then overwrites and compacts repeatedly. Returns the [`FIGURES`] in that order.
-async fn run(program: &str, options: &Options, is_physical: bool) -> Result<[f64; 3], String> {
-    let cluster = Cluster::start(program, 1, &[QUOTA]).await?;
+async fn run(binary: &str, options: &Options, is_physical: bool) -> Result<[f64; 3], String> {
+    let cluster = Cluster::start(binary, 1, &[QUOTA]).await?;
     let member = cluster.first()?;
-    let (pid, channel) = (member.running()?, client::channel(&member.endpoint())?);
+    let (pid, channel) = (member.running_pid()?, client::channel(&member.endpoint())?);
     let load = |words: &str| {
         let args = format!("{words} --clients 100 --warm-up 0 --keys {}", options.keys);
         Load::new(&cluster, &options.decklog, &Vec::from_iter(args.split(' ')))
@@ -93,8 +93,8 @@ async fn run(program: &str, options: &Options, is_physical: bool) -> Result<[f64
 /// Waits until the server has stopped writing. Idle cores do not prove that: Decklog frees space after it has answered a
 /// compaction, and may take little CPU for it.
 pub async fn wait_for_last_write(pid: u32) -> Result<(), String> {
-    let began = Instant::now();
-    while began.elapsed() < WRITING_LIMIT {
+    let started = Instant::now();
+    while started.elapsed() < WRITING_LIMIT {
         let before = usage::dirtied_bytes(pid)?;
         usage::wait_until_idle(pid).await?;
         if usage::dirtied_bytes(pid)? - before < IDLE_BYTES {

@@ -117,11 +117,11 @@ impl Case {
 
     /// The case with this name. It is added as one that happens once, if it is missing.
     pub fn named<'a>(cases: &'a mut Vec<Self>, name: &str, unit: &str) -> &'a mut Self {
-        let place = cases.iter().position(|case| case.name == name).unwrap_or_else(|| {
+        let index = cases.iter().position(|case| case.name == name).unwrap_or_else(|| {
             cases.push(Self::once(name, unit));
             cases.len() - 1
         });
-        &mut cases[place]
+        &mut cases[index]
     }
 
     pub fn add(&mut self, kind: Kind, result: Value) {
@@ -190,7 +190,7 @@ impl Spread {
     pub fn of(values: impl Iterator<Item = f64>) -> Self {
         let mut values: Vec<f64> = values.collect();
         values.sort_by(f64::total_cmp);
-        let at = |place: usize| values.get(place).copied().unwrap_or(f64::NAN);
+        let at = |index: usize| values.get(index).copied().unwrap_or(f64::NAN);
         let last = values.len().saturating_sub(1);
         // An even number of values has two middle ones. Their mean is the median.
         let median = f64::midpoint(at(last / 2), at(last.div_ceil(2)));
@@ -222,7 +222,7 @@ pub struct Report {
     /// The date and the machine.
     pub measured: String,
     /// A caveat that applies only to this run, or nothing.
-    pub note: String,
+    pub caveat: String,
     pub etcd_version: String,
     pub cases: Vec<Case>,
 }
@@ -255,7 +255,7 @@ impl Report {
             seconds: field("seconds")?,
             rate: field("rate")?,
             measured: word(&whole["measured"]),
-            note: word(&whole["note"]),
+            caveat: word(&whole["note"]),
             etcd_version: word(&whole["etcd_version"]),
             cases: cases.collect(),
         })
@@ -293,7 +293,7 @@ impl Report {
         let cases: Vec<Value> = cases.collect();
         let whole = json!({
             "measured": self.measured, "rounds": self.rounds, "seconds": self.seconds, "rate": self.rate,
-            "etcd_version": self.etcd_version, "note": self.note, "cases": cases,
+            "etcd_version": self.etcd_version, "note": self.caveat, "cases": cases,
         });
         format!("{whole:#}\n")
     }
@@ -340,10 +340,10 @@ fn last_reports() -> Result<Vec<Report>, String> {
 }
 
 /// Replaces the text between the two comments that mark the place.
-fn write_into((document, place): (&str, &str), table: &str) -> Result<(), String> {
+fn write_into((document, marker): (&str, &str), table: &str) -> Result<(), String> {
     let path = format!("{ROOT}/{document}");
     let text = std::fs::read_to_string(&path).map_err(|error| format!("{path}: {error}"))?;
-    let (begin, end) = (format!("<!-- measured: {place} -->\n"), "<!-- measured: end -->");
+    let (begin, end) = (format!("<!-- measured: {marker} -->\n"), "<!-- measured: end -->");
     let (before, rest) = text.split_once(&begin).ok_or_else(|| format!("{path} has no {begin}"))?;
     let (_, after) = rest.split_once(end).ok_or_else(|| format!("{path} has no {end}"))?;
     write(&path, &format!("{before}{begin}\n{table}\n{end}{after}"))

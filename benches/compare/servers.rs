@@ -13,7 +13,7 @@ use crate::ports::free_port;
 use crate::{floor, usage};
 
 /// The time limit for the start of a member.
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// With either of these flags, clients use TLS. Health and metrics stay available without TLS for the bench itself.
 pub const AUTO_TLS: &str = "--auto-tls";
@@ -34,14 +34,14 @@ pub enum Kind {
 }
 
 /// The paths of the programs.
-pub struct Programs {
+pub struct Binaries {
     pub etcd: String,
     pub decklog: String,
     pub baseline: Option<String>,
     pub floor: String,
 }
 
-impl Programs {
+impl Binaries {
     /// The program of this kind.
     pub fn of(&self, kind: Kind) -> &str {
         match kind {
@@ -98,18 +98,18 @@ impl Machine {
         }
     }
 
-    pub fn command(self, program: impl AsRef<OsStr>) -> Command {
+    pub fn command(self, binary: impl AsRef<OsStr>) -> Command {
         match self {
-            Self::Shared => Command::new(program),
+            Self::Shared => Command::new(binary),
             Self::Separate => {
                 let mut command = Command::new("chrt");
-                command.args(["--idle", "0"]).arg(program);
+                command.args(["--idle", "0"]).arg(binary);
                 command
             }
             Self::Limited(mib) => {
                 let mut command =
                     Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/limited.sh"));
-                command.env("LIMITED_MIB", mib.to_string()).env("LIMITED_PROGRAM", program);
+                command.env("LIMITED_MIB", mib.to_string()).env("LIMITED_PROGRAM", binary);
                 command
             }
         }
@@ -135,14 +135,13 @@ pub struct Cluster {
 
 /// # Errors
 /// The program is not installed. The message says how to fetch `package`, which has it.
-pub fn find_program(name: &str, package: &str) -> Result<String, String> {
+pub fn find_binary(name: &str, package: &str) -> Result<String, String> {
     let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
     let cache = variable("XDG_CACHE_HOME").or_else(|| Some(variable("HOME")? + "/.cache"));
     let peers = variable("DECKLOG_PEERS").or_else(|| Some(cache? + "/decklog/peers")).unwrap_or_default();
     let path = variable("PATH").unwrap_or_default();
-    let folders = peers.split(':').flat_map(|folder| [folder.to_owned(), format!("{folder}/bin")]);
-    let mut candidates =
-        folders.chain(path.split(':').map(str::to_owned)).map(|folder| format!("{folder}/{name}"));
+    let dirs = peers.split(':').flat_map(|dir| [dir.to_owned(), format!("{dir}/bin")]);
+    let mut candidates = dirs.chain(path.split(':').map(str::to_owned)).map(|dir| format!("{dir}/{name}"));
     absolute(candidates.find(|candidate| Path::new(candidate).is_file()).ok_or_else(|| {
         format!(
             "{name} is neither in $DECKLOG_PEERS nor in PATH; `tests/support/fetch.sh {package}` fetches it"
@@ -154,38 +153,37 @@ pub fn find_program(name: &str, package: &str) -> Result<String, String> {
 ///
 /// # Errors
 /// There is no working directory.
-pub fn absolute(program: String) -> Result<String, String> {
-    if !program.contains('/') {
-        return Ok(program);
+pub fn absolute(binary: String) -> Result<String, String> {
+    if !binary.contains('/') {
+        return Ok(binary);
     }
-    Ok(std::path::absolute(program).map_err(|error| error.to_string())?.display().to_string())
+    Ok(std::path::absolute(binary).map_err(|error| error.to_string())?.display().to_string())
 }
 
 /// The version of an etcd program, such as "3.7.1".
 ///
 /// # Errors
 /// The program does not run, or tells no version.
-pub fn etcd_version(program: &str) -> Result<String, String> {
-    version(program, "etcd Version: ")
+pub fn etcd_version(binary: &str) -> Result<String, String> {
+    version(binary, "etcd Version: ")
 }
 
 /// The text after `label` in the output of `--version`.
-pub fn version(program: &str, label: &str) -> Result<String, String> {
-    let output = std::process::Command::new(program).arg("--version").output();
-    let output = output.map_err(|error| format!("{program}: {error}"))?;
+pub fn version(binary: &str, label: &str) -> Result<String, String> {
+    let output = std::process::Command::new(binary).arg("--version").output();
+    let output = output.map_err(|error| format!("{binary}: {error}"))?;
     let text = String::from_utf8_lossy(&output.stdout);
     let version = text.lines().find_map(|line| line.strip_prefix(label));
     version
         .map(str::to_owned)
-        .ok_or_else(|| format!("{program} --version prints no line that starts with {label:?}"))
+        .ok_or_else(|| format!("{binary} --version prints no line that starts with {label:?}"))
 }
 
 impl Member {
     /// Prepares a member without starting it, because its cluster is not known yet.
-    fn new(program: &Path, extra_flags: &[String], machine: Machine) -> Result<Self, String> {
-        let folder = tempfile::tempdir_in(machine.directory()).map_err(|error| error.to_string())?;
-        let mut settings =
-            Launch { folder: Arc::new(folder), ..Launch::new(program, &["--log-level=error"]) };
+    fn new(binary: &Path, extra_flags: &[String], machine: Machine) -> Result<Self, String> {
+        let dir = tempfile::tempdir_in(machine.directory()).map_err(|error| error.to_string())?;
+        let mut settings = Launch { folder: Arc::new(dir), ..Launch::new(binary, &["--log-level=error"]) };
         settings.more_flags.extend_from_slice(extra_flags);
         let mut endpoint = settings.client_url();
         if extra_flags.iter().any(|flag| flag == AUTO_TLS || flag.starts_with(CERT_FILE)) {
@@ -220,9 +218,9 @@ impl Member {
     pub async fn terminate(&mut self) -> Result<(), String> {
         let mut process = self.process.take().ok_or("the member was not started")?;
         process.signal("TERM");
-        let began = Instant::now();
+        let started = Instant::now();
         while process.status().is_none() {
-            if began.elapsed() > LIMIT {
+            if started.elapsed() > TIMEOUT {
                 return Err(format!("{} does not end in time", self.settings.program.display()));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -290,17 +288,17 @@ impl Member {
     ///
     /// # Errors
     /// The member does not run.
-    pub fn running(&self) -> Result<u32, String> {
+    pub fn running_pid(&self) -> Result<u32, String> {
         self.pid().ok_or_else(|| format!("{} does not run", self.settings.program.display()))
     }
 
     /// # Errors
     /// The process ends, or does not serve in time.
     pub async fn wait_until_healthy(&mut self) -> Result<(), String> {
-        let began = Instant::now();
+        let started = Instant::now();
         while !self.is_healthy() {
-            self.check_runs()?;
-            if began.elapsed() > LIMIT {
+            self.check_running()?;
+            if started.elapsed() > TIMEOUT {
                 return Err(format!("{} does not serve in time", self.settings.program.display()));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -313,19 +311,19 @@ impl Member {
         if self.settings.more_flags.iter().any(|arg| arg == floor::FLAG) {
             return TcpStream::connect(("127.0.0.1", self.settings.client_port)).is_ok();
         }
-        get(self.http_port, "/health").is_ok_and(|answer| answer.contains("\"health\":\"true\""))
+        get(self.http_port, "/health").is_ok_and(|response| response.contains("\"health\":\"true\""))
     }
 
     /// # Errors
     /// The process has ended.
-    pub fn check_runs(&mut self) -> Result<(), String> {
+    pub fn check_running(&mut self) -> Result<(), String> {
         let process = self.process.as_mut().ok_or("the member was not started")?;
         let Some(status) = process.status() else { return Ok(()) };
-        let (program, args) = (self.settings.program.display(), self.settings.args().join(" "));
-        Err(format!("{program} ended: {status}; {args}\n{}", self.end_of_log()))
+        let (binary, args) = (self.settings.program.display(), self.settings.args().join(" "));
+        Err(format!("{binary} ended: {status}; {args}\n{}", self.log_tail()))
     }
 
-    pub fn end_of_log(&self) -> String {
+    pub fn log_tail(&self) -> String {
         let log = self.settings.log();
         let lines: Vec<_> = log.lines().collect();
         lines[lines.len().saturating_sub(LAST_LINES)..].join("\n")
@@ -337,8 +335,8 @@ impl Cluster {
     ///
     /// # Errors
     /// A member does not serve in time.
-    pub async fn start(program: &str, size: usize, extra_flags: &[&str]) -> Result<Self, String> {
-        Self::start_on(Machine::Shared, program, size, extra_flags).await
+    pub async fn start(binary: &str, size: usize, extra_flags: &[&str]) -> Result<Self, String> {
+        Self::start_on(Machine::Shared, binary, size, extra_flags).await
     }
 
     /// Like `start`, with each member on such a machine.
@@ -347,11 +345,11 @@ impl Cluster {
     /// A member does not serve in time.
     pub async fn start_on(
         machine: Machine,
-        program: &str,
+        binary: &str,
         size: usize,
         extra_flags: &[&str],
     ) -> Result<Self, String> {
-        Self::prepare(machine, program, size, extra_flags)?.launch().await
+        Self::prepare(machine, binary, size, extra_flags)?.launch().await
     }
 
     /// Like `start_on`, but the members are still stopped.
@@ -360,12 +358,12 @@ impl Cluster {
     /// A directory cannot be created.
     pub fn prepare(
         machine: Machine,
-        program: &str,
+        binary: &str,
         size: usize,
         extra_flags: &[&str],
     ) -> Result<Self, String> {
         let extra_flags: Vec<String> = extra_flags.iter().map(ToString::to_string).collect();
-        let members = (0..size).map(|_| Member::new(Path::new(program), &extra_flags, machine));
+        let members = (0..size).map(|_| Member::new(Path::new(binary), &extra_flags, machine));
         let mut members = members.collect::<Result<Vec<_>, _>>()?;
         Launch::form_cluster(
             members.iter_mut().map(|member| &mut member.settings),
@@ -379,12 +377,12 @@ impl Cluster {
     /// # Errors
     /// A member does not serve in time.
     pub async fn launch(mut self) -> Result<Self, String> {
-        let began = Instant::now();
+        let started = Instant::now();
         self.members.iter_mut().for_each(Member::launch);
         for member in &mut self.members {
             member.wait_until_healthy().await?;
         }
-        self.started_in = began.elapsed();
+        self.started_in = started.elapsed();
         Ok(self)
     }
 
@@ -424,7 +422,7 @@ pub fn get(port: u16, path: &str) -> std::io::Result<String> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
     stream.set_read_timeout(Some(Duration::from_secs(2)))?;
     write!(stream, "GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n")?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    Ok(answer)
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    Ok(response)
 }

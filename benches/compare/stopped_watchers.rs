@@ -38,7 +38,7 @@ impl StoppedWatchers {
         if is_open.await.is_ok() {
             return Ok(Self { last_revision_sender, thread });
         }
-        joined(thread)?;
+        join_thread(thread)?;
         Err("the watchers have stopped".to_owned())
     }
 
@@ -48,11 +48,11 @@ impl StoppedWatchers {
     /// A watcher misses a revision, or receives one twice or out of order.
     pub fn resume(self, revision: i64) -> Result<(), String> {
         self.last_revision_sender.send(revision).map_err(|error| error.to_string())?;
-        joined(self.thread)
+        join_thread(self.thread)
     }
 }
 
-fn joined(thread: JoinHandle<Result<(), String>>) -> Result<(), String> {
+fn join_thread(thread: JoinHandle<Result<(), String>>) -> Result<(), String> {
     thread.join().unwrap_or_else(|_panic| Err("the thread of the watchers has panicked".to_owned()))
 }
 
@@ -69,8 +69,8 @@ async fn read_all(
     for stream in streams {
         tasks.spawn(read(stream, from, to));
     }
-    while let Some(ended) = tasks.join_next().await {
-        ended.map_err(|error| error.to_string())??;
+    while let Some(result) = tasks.join_next().await {
+        result.map_err(|error| error.to_string())??;
     }
     Ok(())
 }

@@ -11,7 +11,7 @@ use crate::client;
 use crate::load::{Load, cpu_per_operation};
 use crate::options::Options;
 use crate::report::Case;
-use crate::servers::{Cluster, Member, Programs};
+use crate::servers::{Binaries, Cluster, Member};
 use crate::usage;
 
 /// More than the bench ever writes.
@@ -52,20 +52,20 @@ async fn list_all_keys(member: &Member, keys: u64) -> Result<(), String> {
 
 /// # Errors
 /// A server or the load tool fails.
-pub async fn measure(programs: &Programs, options: &Options, cases: &mut Vec<Case>) -> Result<(), String> {
+pub async fn measure(binaries: &Binaries, options: &Options, cases: &mut Vec<Case>) -> Result<(), String> {
     *cases = CASES.map(|(name, unit)| Case::once(name, unit)).into();
     for round in 0..options.rounds {
-        for kind in programs.round_order(round) {
+        for kind in binaries.round_order(round) {
             eprintln!("round {} of {}: {kind:?} with {} keys", round + 1, options.rounds, options.keys);
-            let mut cluster = Cluster::start(programs.of(kind), 1, &[QUOTA]).await?;
+            let mut cluster = Cluster::start(binaries.of(kind), 1, &[QUOTA]).await?;
             let last = options.keys.to_string();
             let keys = ["--keys", &last];
-            let found = measure_full(&mut cluster, &programs.decklog, &keys).await?;
-            let pid = cluster.first()?.running()?;
+            let found = measure_full(&mut cluster, &binaries.decklog, &keys).await?;
+            let pid = cluster.first()?.running_pid()?;
             usage::wait_until_idle(pid).await?;
             let page = |args: &[&str]| {
                 let args = [&PAGES, &keys[..], args].concat();
-                let load = Load::new(&cluster, &programs.decklog, &args).seconds(options.seconds);
+                let load = Load::new(&cluster, &binaries.decklog, &args).seconds(options.seconds);
                 load.run().and_then(|result| cpu_per_operation(&result))
             };
             // Each key has its own revision, so the number of keys is a revision near the end of the load.
@@ -89,20 +89,20 @@ pub async fn measure_full(cluster: &mut Cluster, tool: &str, fill: &[&str]) -> R
     let load = Load::new(cluster, tool, &args).run()?;
     let per_put = cpu_per_operation(&load)?;
     let member = cluster.members.first_mut().ok_or("no member")?;
-    let pid = member.running()?;
+    let pid = member.running_pid()?;
     usage::wait_until_idle(pid).await?;
     let (resident, highest) = usage::memory_mib(pid)?;
-    let folder = usage::directory_mib(&member.settings.data_dir())?;
+    let dir_mib = usage::directory_mib(&member.settings.data_dir())?;
     let (cpu, time) = restart(member).await?;
-    Ok([resident, highest, folder, per_put, cpu * 1e3, time.as_secs_f64() * 1e3])
+    Ok([resident, highest, dir_mib, per_put, cpu * 1e3, time.as_secs_f64() * 1e3])
 }
 
 /// Restarts a member. Returns the CPU seconds and the time until its first linearizable read.
 async fn restart(member: &mut Member) -> Result<(f64, Duration), String> {
     member.terminate().await?;
-    let began = Instant::now();
+    let started = Instant::now();
     member.launch();
-    client::first_read(member).await?;
-    let took = began.elapsed();
-    Ok((usage::cpu_seconds(member.running()?)?, took))
+    client::wait_for_first_read(member).await?;
+    let took = started.elapsed();
+    Ok((usage::cpu_seconds(member.running_pid()?)?, took))
 }

@@ -43,10 +43,11 @@ pub fn of(report: &Report) -> String {
         Mode::ControlPlane => {
             format!("{}.\n{}", rounds(report, ""), control_plane::table(report, &comparison(report, ONCE)))
         }
-        Mode::OneMember | Mode::ThreeMembers => loads(report) + &starts(report),
+        Mode::OneMember | Mode::ThreeMembers => loads(report) + &bootstrap_times(report),
     };
-    let note = if report.note.is_empty() { String::new() } else { format!("**Note:** {}\n\n", report.note) };
-    format!("{note}Measured: {}. {tables}{}{}", report.measured, floor(report), baseline(report))
+    let caveat =
+        if report.caveat.is_empty() { String::new() } else { format!("**Note:** {}\n\n", report.caveat) };
+    format!("{caveat}Measured: {}. {tables}{}{}", report.measured, floor(report), baseline(report))
 }
 
 /// Says what the figures of a table are. `length` describes a round.
@@ -64,13 +65,13 @@ fn loads(report: &Report) -> String {
         text += &format!("\n{TLS_METHOD}\n");
     }
     for (heading, pointer) in SECTIONS {
-        text += &headed(&format!("\n## {heading}\n"), &comparison(report, pointer));
+        text += &with_heading(&format!("\n## {heading}\n"), &comparison(report, pointer));
     }
     text
 }
 
 /// Nothing if the body is empty.
-fn headed(head: &str, body: &str) -> String {
+fn with_heading(head: &str, body: &str) -> String {
     if body.is_empty() { String::new() } else { format!("{head}{body}") }
 }
 
@@ -81,7 +82,7 @@ fn comparison(report: &Report, pointer: &str) -> String {
         let (etcd, decklog) = (unit.with_range(etcd), unit.with_range(decklog));
         format!("| {} | {decklog} | {etcd} | **{}** |\n", case.name, difference(case, pointer))
     });
-    headed(
+    with_heading(
         "\n| | Decklog | etcd | Decklog vs. etcd |\n| --- | --- | --- | --- |\n",
         &rows.collect::<String>(),
     )
@@ -102,7 +103,7 @@ fn baseline(report: &Report) -> String {
     }
     let head = "\n## Compared with the baseline\n\nRatios compare costs, so lower is better. The cost for throughput is time per operation.\n\n\
                 | | baseline | baseline / etcd | Decklog / etcd | Decklog / baseline |\n| --- | --- | --- | --- | --- |\n";
-    headed(head, &rows)
+    with_heading(head, &rows)
 }
 
 /// The CPU of the cases that the floor has carried, too.
@@ -117,7 +118,7 @@ fn floor(report: &Report) -> String {
     let head = "\n## CPU compared with a minimal server\n\n\
                 [The minimal server](README.md#the-minimal-server) ran in the same rounds.\n\n\
                 | | minimal server | Decklog | etcd |\n| --- | --- | --- | --- |\n";
-    headed(head, &rows.collect::<String>())
+    with_heading(head, &rows.collect::<String>())
 }
 
 /// The table of Decklog's own limits.
@@ -137,7 +138,7 @@ fn limits(report: &Report) -> String {
     text
 }
 
-fn starts(report: &Report) -> String {
+fn bootstrap_times(report: &Report) -> String {
     let start = |pick: fn(&Case) -> &Vec<serde_json::Value>| {
         let values = report.cases.iter().flat_map(|case| pick(case).iter());
         Spread::of(values.filter_map(|value| value["start_ms"].as_f64())).median

@@ -11,59 +11,71 @@ use crate::figures::figure;
 use crate::load::Load;
 use crate::options::Options;
 use crate::report::Case;
-use crate::servers::{Cluster, Machine, Member, Programs};
+use crate::servers::{Binaries, Cluster, Machine, Member};
 
 /// Flags of both servers. kubeadm sets this snapshot count, too. With etcd's default of 100 000, a new member would
 /// receive the log instead of a snapshot.
 pub const FLAGS: &[&str] = &["--heartbeat-interval=100", "--election-timeout=1000", "--snapshot-count=10000"];
 
 #[derive(Clone, Copy)]
-enum To {
+enum LoadTarget {
     Leader,
     Follower,
     All,
 }
 
 /// The name, the arguments of `decklog bench`, and the target of the load.
-const CASES: &[(&str, &[&str], To)] = &[
-    ("put, 1 client, to the leader", &["put", "--clients", "1", "--connections", "1"], To::Leader),
-    ("put, 1 client, to a follower", &["put", "--clients", "1", "--connections", "1"], To::Follower),
-    ("put, 100 clients, to the leader", &["put", "--clients", "100", "--connections", "12"], To::Leader),
-    ("put, 100 clients, to all members", &["put", "--clients", "100", "--connections", "12"], To::All),
-    ("put, 1000 clients, to all members", &["put", "--clients", "1000", "--connections", "99"], To::All),
+const CASES: &[(&str, &[&str], LoadTarget)] = &[
+    ("put, 1 client, to the leader", &["put", "--clients", "1", "--connections", "1"], LoadTarget::Leader),
+    ("put, 1 client, to a follower", &["put", "--clients", "1", "--connections", "1"], LoadTarget::Follower),
+    (
+        "put, 100 clients, to the leader",
+        &["put", "--clients", "100", "--connections", "12"],
+        LoadTarget::Leader,
+    ),
+    (
+        "put, 100 clients, to all members",
+        &["put", "--clients", "100", "--connections", "12"],
+        LoadTarget::All,
+    ),
+    (
+        "put, 1000 clients, to all members",
+        &["put", "--clients", "1000", "--connections", "99"],
+        LoadTarget::All,
+    ),
     (
         "range, linearizable, 100 clients, to all members",
         &["range", "--fill", "--clients", "100", "--connections", "12"],
-        To::All,
+        LoadTarget::All,
     ),
     (
         "80% reads and 20% writes, 100 clients, to all members",
         &["mixed", "--fill", "--clients", "100", "--connections", "12"],
-        To::All,
+        LoadTarget::All,
     ),
 ];
 
 const FAILOVER: &str = "failover time, leader killed";
 /// SIGSTOP freezes the leader, and closes no connection. As after a failure of its network, the others only miss its
 /// heartbeats.
-const SILENCE: &str = "failover time, leader unresponsive";
+const UNRESPONSIVE: &str = "failover time, leader unresponsive";
 /// The time limit for one join.
-const LIMIT: Duration = Duration::from_secs(300);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// # Errors
 /// A server or the load tool fails.
-pub async fn measure(programs: &Programs, options: &Options, cases: &mut Vec<Case>) -> Result<(), String> {
+pub async fn measure(binaries: &Binaries, options: &Options, cases: &mut Vec<Case>) -> Result<(), String> {
     let wanted: Vec<_> = CASES.iter().filter(|(name, _, _)| options.wants(name)).collect();
     *cases = wanted.iter().map(|(name, args, _)| Case::new(name, args)).collect();
     for round in 0..options.rounds {
-        for (case, (name, args, to)) in cases.iter_mut().zip(&wanted) {
+        for (case, (name, args, target)) in cases.iter_mut().zip(&wanted) {
             eprintln!("round {} of {}: {name}", round + 1, options.rounds);
-            for kind in programs.round_order(round) {
-                let cluster = Cluster::start(programs.of(kind), 3, FLAGS).await?;
-                let endpoints = targets(&cluster, *to).await?;
-                let load = Load::on(&cluster, &programs.decklog, args, &endpoints).seconds(options.seconds);
+            for kind in binaries.round_order(round) {
+                let cluster = Cluster::start(binaries.of(kind), 3, FLAGS).await?;
+                let endpoints = targets(&cluster, *target).await?;
+                let load = Load::on(&cluster, &binaries.decklog, args, &endpoints).seconds(options.seconds);
                 case.add(kind, load.run()?);
             }
         }
@@ -72,14 +84,14 @@ pub async fn measure(programs: &Programs, options: &Options, cases: &mut Vec<Cas
     // There are two parts, so that each kind is first in one of them.
     for part in 0..2 {
         let of_part = |all: usize| (all + 1 - part) / 2;
-        for kind in programs.round_order(part) {
-            for name in [FAILOVER, SILENCE, &joining].into_iter().filter(|name| options.wants(name)) {
+        for kind in binaries.round_order(part) {
+            for name in [FAILOVER, UNRESPONSIVE, &joining].into_iter().filter(|name| options.wants(name)) {
                 eprintln!("part {} of 2, {kind:?}: {name}", part + 1);
-                let program = programs.of(kind);
+                let binary = binaries.of(kind);
                 let times = match name {
-                    FAILOVER => failover(program, "KILL", of_part(options.kills)).await?,
-                    SILENCE => failover(program, "STOP", of_part(options.kills)).await?,
-                    _ => join(program, options.keys, of_part(options.rounds)).await?,
+                    FAILOVER => failover(binary, "KILL", of_part(options.kills)).await?,
+                    UNRESPONSIVE => failover(binary, "STOP", of_part(options.kills)).await?,
+                    _ => join(binary, options.keys, of_part(options.rounds)).await?,
                 };
                 for took in times {
                     Case::named(cases, name, "ms").add(kind, milliseconds(took));
@@ -87,16 +99,16 @@ pub async fn measure(programs: &Programs, options: &Options, cases: &mut Vec<Cas
             }
         }
     }
-    crate::idle::measure(programs, options, cases).await
+    crate::idle::measure(binaries, options, cases).await
 }
 
-async fn targets(cluster: &Cluster, to: To) -> Result<Vec<String>, String> {
+async fn targets(cluster: &Cluster, target: LoadTarget) -> Result<Vec<String>, String> {
     let endpoints = cluster.endpoints();
     let leader = client::leader(&endpoints).await?;
-    Ok(match to {
-        To::Leader => vec![endpoints[leader].clone()],
-        To::Follower => vec![endpoints[(leader + 1) % endpoints.len()].clone()],
-        To::All => endpoints,
+    Ok(match target {
+        LoadTarget::Leader => vec![endpoints[leader].clone()],
+        LoadTarget::Follower => vec![endpoints[(leader + 1) % endpoints.len()].clone()],
+        LoadTarget::All => endpoints,
     })
 }
 
@@ -105,23 +117,23 @@ fn milliseconds(took: Duration) -> Value {
 }
 
 /// Sends a signal to the leader, and measures the pause. Then it kills and restarts that member, and repeats all this.
-async fn failover(program: &str, signal: &str, kills: usize) -> Result<Vec<Duration>, String> {
-    let mut cluster = Cluster::start(program, 3, FLAGS).await?;
+async fn failover(binary: &str, signal: &str, kills: usize) -> Result<Vec<Duration>, String> {
+    let mut cluster = Cluster::start(binary, 3, FLAGS).await?;
     let mut results = Vec::new();
     for _ in 0..kills {
         let endpoints = cluster.endpoints();
         let leader = client::leader(&endpoints).await?;
-        let survivors: Vec<_> = (0..3).filter(|place| *place != leader).collect();
-        let channels = survivors.iter().map(|place| client::channel(&endpoints[*place]));
+        let survivors: Vec<_> = (0..3).filter(|index| *index != leader).collect();
+        let channels = survivors.iter().map(|index| client::channel(&endpoints[*index]));
         let channels = channels.collect::<Result<Vec<_>, _>>()?;
         for channel in &channels {
             // This connects, and checks that the member serves.
             client::put(channel.clone(), "before").await.map_err(|status| status.to_string())?;
         }
-        let began = Instant::now();
+        let started = Instant::now();
         cluster.members[leader].signal(signal)?;
         client::wait_for_write(&channels).await?;
-        results.push(began.elapsed());
+        results.push(started.elapsed());
         cluster.members[leader].kill();
         cluster.members[leader].launch();
         cluster.members[leader].wait_until_healthy().await?;
@@ -129,11 +141,11 @@ async fn failover(program: &str, signal: &str, kills: usize) -> Result<Vec<Durat
     Ok(results)
 }
 
-async fn join(program: &str, keys: u64, times: usize) -> Result<Vec<Duration>, String> {
+async fn join(binary: &str, keys: u64, times: usize) -> Result<Vec<Duration>, String> {
     if times == 0 {
         return Ok(Vec::new());
     }
-    let cluster = Cluster::start(program, 3, FLAGS).await?;
+    let cluster = Cluster::start(binary, 3, FLAGS).await?;
     let leader = leader_of(&cluster).await?;
     client::fill(&leader, keys).await?;
     let mut results = Vec::new();
@@ -175,17 +187,17 @@ pub async fn join_once(
     let id = client::add_learner(leader, &new_member.peer_url()).await?;
     client::wait_until_known(&cluster.endpoints(), id).await?;
     let channel = client::channel(&new_member.endpoint())?;
-    let began = Instant::now();
+    let started = Instant::now();
     new_member.launch();
     while client::revision(&channel).await < Some(revision) {
-        new_member.check_runs()?;
-        if began.elapsed() > LIMIT {
-            let logs = Vec::from_iter(cluster.members.iter().chain([&new_member]).map(Member::end_of_log));
+        new_member.check_running()?;
+        if started.elapsed() > JOIN_TIMEOUT {
+            let logs = Vec::from_iter(cluster.members.iter().chain([&new_member]).map(Member::log_tail));
             return Err(format!("the new member is not in sync in time\n{}", logs.join("\n")));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let took = began.elapsed();
+    let took = started.elapsed();
     let count = client::count(&channel).await?;
     if count != keys {
         return Err(format!("the new member has {count} of {keys} keys"));

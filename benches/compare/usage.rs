@@ -17,7 +17,7 @@ fn read(path: &str) -> Result<String, String> {
 }
 
 /// The date, the build, the machine, and its load in the last minute.
-pub fn environment(program: &str) -> Result<String, String> {
+pub fn environment(binary: &str) -> Result<String, String> {
     let day = std::process::Command::new("date").args(["--utc", "+%F"]).output();
     let day = day.map_err(|error| format!("date: {error}"))?.stdout;
     let cpus = read("/proc/cpuinfo")?;
@@ -25,8 +25,8 @@ pub fn environment(program: &str) -> Result<String, String> {
     let models: Vec<&str> = models.map(|(_, model)| model).collect();
     let load = read("/proc/loadavg")?;
     // deploy/optimize.sh has this folder.
-    let build = if program.contains("/optimized/") { "shipped build" } else { "plain build" };
-    let version = crate::servers::version(program, "Git SHA: decklog ")?;
+    let build = if binary.contains("/optimized/") { "shipped build" } else { "plain build" };
+    let version = crate::servers::version(binary, "Git SHA: decklog ")?;
     Ok(format!(
         "{}, {build} of {version}, {} x {}; initial load average {}",
         String::from_utf8_lossy(&day).trim(),
@@ -105,10 +105,10 @@ pub fn reset_peak_memory(pid: u32) -> Result<(), String> {
 }
 
 /// The disk space of all files below a directory.
-pub fn directory_mib(folder: &Path) -> Result<f64, String> {
-    let describe = |error: std::io::Error| format!("{}: {error}", folder.display());
+pub fn directory_mib(dir: &Path) -> Result<f64, String> {
+    let describe = |error: std::io::Error| format!("{}: {error}", dir.display());
     let mut total = 0.0;
-    for entry in std::fs::read_dir(folder).map_err(describe)? {
+    for entry in std::fs::read_dir(dir).map_err(describe)? {
         let entry = entry.map_err(describe)?;
         let metadata = entry.metadata().map_err(describe)?;
         total += match metadata.is_dir() {
@@ -131,10 +131,10 @@ pub fn drop_cached(path: &Path) -> std::io::Result<()> {
 
 /// Waits until the process is nearly idle and all written data is on the disk.
 pub async fn wait_until_idle(pid: u32) -> Result<(), String> {
-    let began = std::time::Instant::now();
+    let started = std::time::Instant::now();
     let mut idle_samples = 0;
     while idle_samples < 2 {
-        if began.elapsed() > IDLE_LIMIT {
+        if started.elapsed() > IDLE_LIMIT {
             return Err(format!("the server is still busy after {IDLE_LIMIT:?} without clients"));
         }
         let before = cpu_seconds(pid)?;

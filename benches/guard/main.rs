@@ -48,8 +48,8 @@ fn main() -> ExitCode {
         [] => compare(),
         ["--write"] => write(),
         ["--profile", case] => profile(case),
-        ["--whole-put", program] => whole_call::count(Path::new(program)).map(|counts| print(&counts)),
-        ["--counts", program] => counts_with(Path::new(program)).map(|counts| print(&counts)),
+        ["--whole-put", binary] => whole_call::count(Path::new(binary)).map(|counts| print(&counts)),
+        ["--counts", binary] => counts_with(Path::new(binary)).map(|counts| print(&counts)),
         _ => Err(format!(
             "unknown arguments {args:?}: use --write, --profile CASE, --whole-put PROGRAM or --counts PROGRAM"
         )),

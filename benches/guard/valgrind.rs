@@ -51,11 +51,11 @@ pub fn command(out: &Path) -> Command {
 }
 
 fn run(options: &[&str], out: &Path, arguments: &[&str], directory: &Path) -> Result<String, String> {
-    let program = std::env::current_exe().map_err(|error| format!("cannot find this program: {error}"))?;
+    let binary = std::env::current_exe().map_err(|error| format!("cannot find this program: {error}"))?;
     let output = command(out)
         .arg("--toggle-collect=*guard_counted*")
         .args(options)
-        .arg(program)
+        .arg(binary)
         .args(arguments)
         .arg(directory.join("data"))
         .output()

@@ -15,7 +15,7 @@ use crate::launch::Launch;
 use crate::{cases, valgrind};
 
 /// The calls of the first run. Each other run adds `COUNTED` of one kind.
-const BASE: Calls = Calls { puts: 200, gets: 200 };
+const REFERENCE: Calls = Calls { puts: 200, gets: 200 };
 const COUNTED: u32 = 1000;
 /// Long intervals keep timers out of the count. The store is written at the stop. The advertised URL is fixed,
 /// because the ids in each response are derived from it, and their encoded length varies.
@@ -45,19 +45,22 @@ struct Calls {
 
 /// # Errors
 /// The server fails under valgrind.
-pub fn count(program: &Path) -> Result<Vec<Count>, String> {
-    let program = std::path::absolute(program).map_err(|error| error.to_string())?;
+pub fn count(binary: &Path) -> Result<Vec<Count>, String> {
+    let binary = std::path::absolute(binary).map_err(|error| error.to_string())?;
     let total = |name, calls| {
-        let launch = Launch::new(&program, &FLAGS);
+        let launch = Launch::new(&binary, &FLAGS);
         total(&launch, calls).map_err(|error| format!("{name}: {error}\n{}", launch.log()))
     };
-    let base = total("whole-call", BASE)?;
+    let reference = total("whole-call", REFERENCE)?;
     let runs = [
-        ("whole-put", Calls { puts: BASE.puts + COUNTED, ..BASE }),
-        ("whole-get", Calls { gets: BASE.gets + COUNTED, ..BASE }),
+        ("whole-put", Calls { puts: REFERENCE.puts + COUNTED, ..REFERENCE }),
+        ("whole-get", Calls { gets: REFERENCE.gets + COUNTED, ..REFERENCE }),
     ];
     let count = |(case, calls): (&'static str, Calls)| {
-        Ok(Count { case: case.to_owned(), instructions: (total(case, calls)? - base) / u64::from(COUNTED) })
+        Ok(Count {
+            case: case.to_owned(),
+            instructions: (total(case, calls)? - reference) / u64::from(COUNTED),
+        })
     };
     runs.into_iter().map(count).collect()
 }
@@ -70,11 +73,11 @@ fn total(launch: &Launch, calls: Calls) -> Result<u64, Box<dyn Error>> {
     command.args(["--toggle-collect=*sled::lazy*", "--collect-atstart=yes", "--fair-sched=yes"]);
     command.arg(&launch.program);
     let mut server = launch.spawn_with(command);
-    let began = Instant::now();
+    let started = Instant::now();
     let mut socket = loop {
         match TcpStream::connect(("127.0.0.1", launch.client_port)) {
             Ok(socket) => break socket,
-            Err(error) if began.elapsed() > START_LIMIT || server.status().is_some() => {
+            Err(error) if started.elapsed() > START_LIMIT || server.status().is_some() => {
                 return Err(error.into());
             }
             Err(_) => std::thread::park_timeout(Duration::from_millis(100)),
@@ -88,8 +91,10 @@ fn total(launch: &Launch, calls: Calls) -> Result<u64, Box<dyn Error>> {
         call(&mut socket, "Put", number == 0, number, &cases::put(number as usize))?;
     }
     for number in 0..calls.gets {
-        let get =
-            RangeRequest { key: cases::put((number % BASE.puts) as usize).key, ..RangeRequest::default() };
+        let get = RangeRequest {
+            key: cases::put((number % REFERENCE.puts) as usize).key,
+            ..RangeRequest::default()
+        };
         call(&mut socket, "Range", number == 0, calls.puts + number, &get)?;
     }
     drop(socket);

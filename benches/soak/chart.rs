@@ -33,7 +33,7 @@ pub struct Curves {
 }
 
 impl Curves {
-    pub fn begin(&mut self, phase: &str) {
+    pub fn start_phase(&mut self, phase: &str) {
         self.phases.push((self.steps.len(), phase.to_owned()));
     }
 
@@ -54,12 +54,12 @@ impl Curves {
                 x + 4.0
             );
         }
-        for (place, (title, measure)) in MEASURES.into_iter().enumerate() {
-            svg += &self.panel(title, measure, TOP + (TITLE + PLOT) * (place + 1) as f64);
+        for (index, (title, measure)) in MEASURES.into_iter().enumerate() {
+            svg += &self.panel(title, measure, TOP + (TITLE + PLOT) * (index + 1) as f64);
         }
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/soak");
-        let written = fs::create_dir_all(&folder)
-            .and_then(|()| fs::write(folder.join(name).with_extension("svg"), svg + "\n</svg>\n"));
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/soak");
+        let written = fs::create_dir_all(&dir)
+            .and_then(|()| fs::write(dir.join(name).with_extension("svg"), svg + "\n</svg>\n"));
         written.expect("the chart is written");
     }
 

@@ -14,7 +14,7 @@ use crate::chart::Curves;
 use crate::level::{Level, MIB};
 use crate::members::Members;
 use crate::operations::{Client, Kind, watch_rare_keys};
-use crate::{POLL_INTERVAL, repeat, setting};
+use crate::{POLL_INTERVAL, retry, setting};
 
 const STEPS: u64 = 20;
 /// The steps of each kind before the first level is taken. They fill the caches and the backup's window.
@@ -28,14 +28,14 @@ const COMPARED_STEPS: usize = 5;
 
 struct Churn {
     members: Members,
-    lasting: Vec<Client>,
+    long_lived: Vec<Client>,
     operations: u64,
     /// No number is used twice, so no key is.
     next_number: u64,
 }
 
 #[tokio::test]
-async fn members_keep_nothing_of_what_has_ended() {
+async fn members_leak_nothing_under_churn() {
     let members = Members::start(3, &["--backup-keep=1h", "--election-timeout=3000"]).await;
     let (events, mut watchers) = (Arc::new(AtomicU64::new(0)), JoinSet::new());
     for channel in members.all().map(|member| members.connect(member)) {
@@ -48,20 +48,20 @@ async fn members_keep_nothing_of_what_has_ended() {
         });
     }
     let mut churn = Churn::new(members);
-    let (mut curves, mut faults) = (Curves::default(), Vec::new());
+    let (mut curves, mut leaks) = (Curves::default(), Vec::new());
     let wanted = std::env::var("DECKLOG_SOAK_KIND").ok();
     let kinds: Vec<_> =
         Kind::ALL.into_iter().filter(|kind| wanted.iter().all(|name| *name == kind.name())).collect();
     assert!(!kinds.is_empty(), "there is no kind {wanted:?}");
-    curves.begin("warm-up");
+    curves.start_phase("warm-up");
     curves.add(churn.levels());
     for kind in kinds.repeat(WARM_UP_STEPS as usize) {
         curves.add(churn.step(kind).await);
     }
     let first = churn.levels();
     for kind in kinds {
-        let (name, count, began) = (kind.name(), kind.share_of(churn.operations), Instant::now());
-        curves.begin(&name);
+        let (name, count, start) = (kind.name(), kind.count_for(churn.operations), Instant::now());
+        curves.start_phase(&name);
         let mut levels = Vec::new();
         for _ in 0..STEPS {
             levels.push(churn.step(kind).await);
@@ -71,27 +71,27 @@ async fn members_keep_nothing_of_what_has_ended() {
         let each: Vec<_> =
             kept.iter().map(|bytes| format!("{:.1}", *bytes as f64 / between as f64)).collect();
         let line = format!("{count} {name}: the members keep {} bytes for each", each.join(", "));
-        println!("{line}; {} s", began.elapsed().as_secs());
+        println!("{line}; {} s", start.elapsed().as_secs());
         for member in churn.members.all() {
             println!(
                 "  MiB of member {member}: {:?}",
-                Vec::from_iter(levels.iter().map(|it| it[member].memory / MIB))
+                Vec::from_iter(levels.iter().map(|step| step[member].memory / MIB))
             );
         }
         levels.into_iter().for_each(|levels| curves.add(levels));
         curves.draw("churn");
-        faults.extend(kept.iter().any(|bytes| *bytes > max_growth(kind).cast_signed()).then_some(line));
+        leaks.extend(kept.iter().any(|bytes| *bytes > max_growth(kind).cast_signed()).then_some(line));
     }
-    assert!(faults.is_empty(), "{faults:#?}");
+    assert!(leaks.is_empty(), "{leaks:#?}");
     assert!(
         wanted.is_some() || events.load(Ordering::Relaxed) > churn.operations / 4,
         "the watchers got only {events:?} events"
     );
     watchers.shutdown().await;
-    churn.lasting.clear();
+    churn.long_lived.clear();
     let members = &churn.members;
     for member in members.all() {
-        repeat(|| async { members.level(member).check_near(first[member]) }).await;
+        retry(|| async { members.level(member).check_near(first[member]) }).await;
         println!(
             "member {member}, first: {}\nmember {member}, last:  {}",
             first[member],
@@ -110,24 +110,29 @@ async fn members_keep_nothing_of_what_has_ended() {
 impl Churn {
     /// Half of the clients keep their connections and streams through all steps, as an API server does.
     fn new(members: Members) -> Self {
-        let lasting = clients(&members, Client::lasting);
-        Self { members, lasting, operations: setting("DECKLOG_SOAK_OPERATIONS", 1_000_000), next_number: 0 }
+        let long_lived = clients(&members, Client::long_lived);
+        Self {
+            members,
+            long_lived,
+            operations: setting("DECKLOG_SOAK_OPERATIONS", 1_000_000),
+            next_number: 0,
+        }
     }
 
     async fn step(&mut self, kind: Kind) -> Vec<Level> {
-        let (members, count) = (&self.members, kind.share_of(self.operations) / STEPS);
-        let mut passing = clients(members, Client::passing);
-        let all = self.lasting.iter_mut().chain(&mut passing).zip(0..);
-        let runs = all.map(|(client, place): (&mut Client, u64)| {
-            let [from, to] = [place, place + 1].map(|place| self.next_number + count * place / (2 * CLIENTS));
+        let (members, count) = (&self.members, kind.count_for(self.operations) / STEPS);
+        let mut short_lived = clients(members, Client::short_lived);
+        let all = self.long_lived.iter_mut().chain(&mut short_lived).zip(0..);
+        let runs = all.map(|(client, index): (&mut Client, u64)| {
+            let [from, to] = [index, index + 1].map(|index| self.next_number + count * index / (2 * CLIENTS));
             client.run(kind, from..to)
         });
         join_all(runs).await;
-        drop(passing);
+        drop(short_lived);
         self.next_number += count;
-        members.pass(PAUSE_SECONDS).await;
+        members.pass_time(PAUSE_SECONDS).await;
         members.compact().await;
-        members.pass(PAUSE_SECONDS).await;
+        members.pass_time(PAUSE_SECONDS).await;
         self.levels()
     }
 

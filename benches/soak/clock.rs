@@ -7,31 +7,31 @@ use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 pub struct FastClock {
-    folder: PathBuf,
+    dir: PathBuf,
     file: File,
     seconds_ahead: AtomicU64,
 }
 
 impl FastClock {
-    pub fn new(folder: &Path) -> Self {
+    pub fn new(dir: &Path) -> Self {
         let compiled = Command::new("cc")
             .args(["-Wall", "-O2", "-shared", "-fPIC", "-o"])
-            .arg(folder.join("clock.so"))
+            .arg(dir.join("clock.so"))
             .args([concat!(env!("CARGO_MANIFEST_DIR"), "/benches/soak/clock.c"), "-ldl"])
             .status();
         assert!(compiled.expect("cc starts").success(), "cc cannot compile clock.c");
-        let file = File::create(folder.join("clock")).expect("the file is created");
-        let clock = Self { folder: folder.to_owned(), file, seconds_ahead: AtomicU64::new(0) };
+        let file = File::create(dir.join("clock")).expect("the file is created");
+        let clock = Self { dir: dir.to_owned(), file, seconds_ahead: AtomicU64::new(0) };
         clock.advance(0);
         clock
     }
 
     /// A command whose process has this clock.
-    pub fn command(&self, program: &Path) -> Command {
-        let mut command = Command::new(program);
+    pub fn command(&self, binary: &Path) -> Command {
+        let mut command = Command::new(binary);
         command
-            .env("LD_PRELOAD", self.folder.join("clock.so"))
-            .env("DECKLOG_SOAK_CLOCK", self.folder.join("clock"));
+            .env("LD_PRELOAD", self.dir.join("clock.so"))
+            .env("DECKLOG_SOAK_CLOCK", self.dir.join("clock"));
         command
     }
 

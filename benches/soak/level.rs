@@ -20,20 +20,21 @@ pub struct Level {
 }
 
 impl Level {
-    pub fn of(pid: u32, own: &Path, backup: &Path) -> Self {
+    pub fn of(pid: u32, member_dir: &Path, backup: &Path) -> Self {
         let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("the member runs");
         let number = |name: &str| -> u64 {
             let text = status.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next());
             text.expect("the member runs").parse().expect("a number")
         };
-        let [(own_files, own_bytes), (backup_files, backup_bytes)] = [own, backup].map(files_below);
+        let [(member_files, member_bytes), (backup_files, backup_bytes)] =
+            [member_dir, backup].map(files_below);
         Self {
             memory: number("RssAnon:") << 10,
             peak_memory: number("VmHWM:") << 10,
             threads: number("Threads:"),
             descriptors: fs::read_dir(format!("/proc/{pid}/fd")).expect("the member runs").count() as u64,
-            files: own_files + backup_files,
-            disk_bytes: own_bytes + backup_bytes,
+            files: member_files + backup_files,
+            disk_bytes: member_bytes + backup_bytes,
         }
     }
 
@@ -62,10 +63,10 @@ impl std::fmt::Display for Level {
 }
 
 /// Their number and their bytes on the disk. Folders count, too, because they also take inodes. Files may vanish meanwhile.
-fn files_below(folder: &Path) -> (u64, u64) {
-    fs::read_dir(folder).into_iter().flatten().flatten().fold((0, 0), |(files, bytes), entry| {
+fn files_below(dir: &Path) -> (u64, u64) {
+    fs::read_dir(dir).into_iter().flatten().flatten().fold((0, 0), |(files, bytes), entry| {
         let (inner_files, inner_bytes) = files_below(&entry.path());
-        let own_bytes = entry.metadata().map_or(0, |found| found.blocks() * 512);
-        (files + 1 + inner_files, bytes + own_bytes + inner_bytes)
+        let entry_bytes = entry.metadata().map_or(0, |found| found.blocks() * 512);
+        (files + 1 + inner_files, bytes + entry_bytes + inner_bytes)
     })
 }

@@ -7,7 +7,7 @@ use tokio::task::JoinSet;
 
 use crate::level::MIB;
 use crate::members::Members;
-use crate::repeat;
+use crate::retry;
 
 const LEASES: u64 = 100_000;
 const CLIENTS: u64 = 100;
@@ -27,21 +27,21 @@ async fn long_leases_fit_into_little_memory() {
         clients.spawn(async move {
             let (grant, mut id) = (LeaseGrantRequest { ttl: TTL, id: 0 }, 0);
             for _ in 0..LEASES / CLIENTS {
-                id = repeat(|| async { leases.clone().lease_grant(grant).await }).await.into_inner().id;
+                id = retry(|| async { leases.clone().lease_grant(grant).await }).await.into_inner().id;
             }
             id
         });
     }
     let id = clients.join_all().await[0];
     for _ in 0..ROUNDS {
-        save_round(&members, leader(&members).await).await;
+        run_checkpoint_round(&members, leader(&members).await).await;
     }
     // A member that catches up gets several rounds at once.
-    let saving = leader(&members).await;
-    let paused = (saving + 1) % members.all().len();
+    let checkpointing = leader(&members).await;
+    let paused = (checkpointing + 1) % members.all().len();
     members.signal(paused, "STOP");
     for _ in 0..3 {
-        save_round(&members, saving).await;
+        run_checkpoint_round(&members, checkpointing).await;
     }
     members.signal(paused, "CONT");
     members.write("caught up").await;
@@ -61,15 +61,15 @@ async fn long_leases_fit_into_little_memory() {
 }
 
 async fn seconds_left(members: &Members, id: i64) -> i64 {
-    let ask = LeaseTimeToLiveRequest { id, keys: false };
-    repeat(|| async { LeaseClient::new(members.connect(0)).lease_time_to_live(ask).await })
+    let request = LeaseTimeToLiveRequest { id, keys: false };
+    retry(|| async { LeaseClient::new(members.connect(0)).lease_time_to_live(request).await })
         .await
         .into_inner()
         .ttl
 }
 
 async fn leader(members: &Members) -> usize {
-    repeat(|| async {
+    retry(|| async {
         for member in members.all() {
             let status = members.status(member).await;
             if status.header.is_some_and(|header| header.member_id == status.leader) {
@@ -82,10 +82,10 @@ async fn leader(members: &Members) -> usize {
 }
 
 /// Returns when `member` has applied the entries of the next round.
-async fn save_round(members: &Members, member: usize) {
+async fn run_checkpoint_round(members: &Members, member: usize) {
     let before = members.status(member).await.raft_applied_index;
     members.clock.advance(ROUND_SECONDS);
-    repeat(|| async {
+    retry(|| async {
         let entries = members.status(member).await.raft_applied_index - before;
         if entries >= LEASES / LEASES_PER_ENTRY {
             Ok(())

@@ -34,14 +34,12 @@ fn setting(name: &str, default: u64) -> u64 {
 }
 
 /// Repeats an attempt until it succeeds, because an election may fail a call. Panics with the last error after `LIMIT`.
-async fn repeat<T, E: std::fmt::Debug, F: Future<Output = Result<T, E>>>(
-    mut attempt: impl FnMut() -> F,
-) -> T {
-    let began = Instant::now();
+async fn retry<T, E: std::fmt::Debug, F: Future<Output = Result<T, E>>>(mut attempt: impl FnMut() -> F) -> T {
+    let started = Instant::now();
     loop {
         match tokio::time::timeout(LIMIT, attempt()).await.expect("an attempt ends") {
             Ok(done) => return done,
-            Err(error) => assert!(began.elapsed() < LIMIT, "{error:#?}"),
+            Err(error) => assert!(started.elapsed() < LIMIT, "{error:#?}"),
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

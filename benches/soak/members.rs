@@ -19,7 +19,7 @@ use tonic::transport::{Channel, Endpoint};
 use crate::clock::FastClock;
 use crate::launch::{Launch, Process, decklog_program};
 use crate::level::Level;
-use crate::repeat;
+use crate::retry;
 
 pub const PASSWORD: &str = "secret";
 /// The CA ends a little after the year, so the members must have warned by then.
@@ -48,19 +48,18 @@ pub struct Members {
     tls: Tls,
     pub clock: FastClock,
     /// The working directory of all members.
-    folder: Arc<TempDir>,
+    dir: Arc<TempDir>,
 }
 
 impl Members {
     pub async fn start(size: usize, flags: &[&str]) -> Self {
-        let folder = Arc::new(tempfile::tempdir().expect("a temporary folder"));
-        write_certificates(folder.path());
-        let [cacert, cert, key] =
-            ["ca.crt", "root.crt", "root.key"].map(|name| Some(folder.path().join(name)));
+        let dir = Arc::new(tempfile::tempdir().expect("a temporary folder"));
+        write_certificates(dir.path());
+        let [cacert, cert, key] = ["ca.crt", "root.crt", "root.key"].map(|name| Some(dir.path().join(name)));
         let tls = TlsArguments { cacert, cert, key, ..TlsArguments::default() }.load().expect("valid files");
         let prepare = |member| {
             let mut launch = Launch::new(decklog_program(), &[&FLAGS, flags].concat());
-            launch.folder = folder.clone();
+            launch.folder = dir.clone();
             let client = format!("https://127.0.0.1:{}", launch.client_port);
             launch.more_flags.extend([
                 format!("--listen-client-urls={client}"),
@@ -72,14 +71,14 @@ impl Members {
         };
         let mut launches: Vec<_> = (0..size).map(prepare).collect();
         Launch::form_cluster(&mut launches, "https");
-        let clock = FastClock::new(folder.path());
-        let mut members = Self { processes: Vec::new(), launches, tls, clock, folder };
+        let clock = FastClock::new(dir.path());
+        let mut members = Self { processes: Vec::new(), launches, tls, clock, dir };
         members.processes = members.all().map(|member| members.spawn(member)).collect();
         members.write("first").await;
         let ctl =
             format!("ctl --endpoints={} --cacert=ca.crt --cert=root.crt --key=root.key", members.url(0));
-        for words in [&format!("user add root:{PASSWORD}"), "user grant-role root root", "auth enable"] {
-            members.run(&format!("{ctl} {words}"));
+        for args in [&format!("user add root:{PASSWORD}"), "user grant-role root root", "auth enable"] {
+            members.run(&format!("{ctl} {args}"));
         }
         members
     }
@@ -93,16 +92,16 @@ impl Members {
     }
 
     /// Runs a command of Decklog in the members' folder, and returns its output.
-    pub fn run(&self, words: &str) -> String {
-        let output = self.command().args(words.split(' ')).output().expect("the program starts");
-        assert!(output.status.success(), "{words}: {output:?}");
+    pub fn run(&self, args: &str) -> String {
+        let output = self.command().args(args.split(' ')).output().expect("the program starts");
+        assert!(output.status.success(), "{args}: {output:?}");
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
     fn command(&self) -> Command {
         let mut command = self.clock.command(&std::path::absolute(decklog_program()).expect("a valid path"));
         // The allocator would keep freed pages until its next use after a second, which an idle member may never make.
-        command.current_dir(self.folder.path()).env("MIMALLOC_PURGE_DELAY", "0");
+        command.current_dir(self.dir.path()).env("MIMALLOC_PURGE_DELAY", "0");
         command
     }
 
@@ -113,7 +112,7 @@ impl Members {
     }
 
     fn spawn(&self, member: usize) -> Process {
-        fs::create_dir_all(self.folder_of(member)).expect("the folder is created");
+        fs::create_dir_all(self.member_dir(member)).expect("the folder is created");
         let log = File::options().create(true).append(true).open(self.log_path(member));
         let mut command = self.command();
         command.args(self.launches[member].args());
@@ -134,12 +133,12 @@ impl Members {
     }
 
     /// Its data and its audit log.
-    pub fn folder_of(&self, member: usize) -> PathBuf {
-        self.folder.path().join(format!("m{member}"))
+    pub fn member_dir(&self, member: usize) -> PathBuf {
+        self.dir.path().join(format!("m{member}"))
     }
 
     fn log_path(&self, member: usize) -> PathBuf {
-        self.folder_of(member).with_extension("log")
+        self.member_dir(member).with_extension("log")
     }
 
     /// The output of all its starts.
@@ -148,7 +147,7 @@ impl Members {
     }
 
     pub fn level(&self, member: usize) -> Level {
-        Level::of(self.processes[member].id(), &self.folder_of(member), &self.folder.path().join("backup"))
+        Level::of(self.processes[member].id(), &self.member_dir(member), &self.dir.path().join("backup"))
     }
 
     pub fn dialer(&self, member: usize) -> Dialer {
@@ -160,35 +159,35 @@ impl Members {
     }
 
     pub async fn status(&self, member: usize) -> pb::StatusResponse {
-        let ask =
+        let request =
             || async { MaintenanceClient::new(self.connect(member)).status(pb::StatusRequest {}).await };
-        repeat(ask).await.into_inner()
+        retry(request).await.into_inner()
     }
 
     /// Writes the key `last`, and returns the revision when all members have applied that.
     pub async fn write(&self, value: &str) -> i64 {
         let put = pb::PutRequest { key: "last".into(), value: value.to_owned().into(), ..Default::default() };
-        let answer = repeat(|| async { KvClient::new(self.connect(0)).put(put.clone()).await }).await;
+        let response = retry(|| async { KvClient::new(self.connect(0)).put(put.clone()).await }).await;
         for member in self.all().skip(1) {
             self.read(member).await;
         }
-        answer.into_inner().header.expect("a header").revision
+        response.into_inner().header.expect("a header").revision
     }
 
     /// The value of the key `last`, by a linearizable read.
     pub async fn read(&self, member: usize) -> String {
         let range = pb::RangeRequest { key: "last".into(), ..Default::default() };
-        let answer =
-            repeat(|| async { KvClient::new(self.connect(member)).range(range.clone()).await }).await;
-        String::from_utf8_lossy(&answer.get_ref().kvs[0].decode().expect("a valid pair").value).into_owned()
+        let response =
+            retry(|| async { KvClient::new(self.connect(member)).range(range.clone()).await }).await;
+        String::from_utf8_lossy(&response.get_ref().kvs[0].decode().expect("a valid pair").value).into_owned()
     }
 
     /// Moves the clock ahead, and returns when the backup has a write from after that. The members' timers have fired
     /// by then, and the short leases have expired.
-    pub async fn pass(&self, seconds: u64) {
+    pub async fn pass_time(&self, seconds: u64) {
         self.clock.advance(seconds);
         let revision = self.write("passed").await;
-        repeat(|| async {
+        retry(|| async {
             let saved = self.backup_span()["to"]["revision"].as_i64();
             if saved >= Some(revision) {
                 return Ok(());
@@ -210,7 +209,7 @@ impl Members {
 
     /// Removes all history.
     pub async fn compact(&self) {
-        repeat(|| async {
+        retry(|| async {
             let request = pb::CompactionRequest { revision: self.write("compacted").await, physical: true };
             KvClient::new(self.connect(0)).compact(request).await
         })
@@ -221,8 +220,8 @@ impl Members {
 impl Drop for Members {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            std::mem::forget(self.folder.clone());
-            println!("the logs and the data of the members stay in {}", self.folder.path().display());
+            std::mem::forget(self.dir.clone());
+            println!("the logs and the data of the members stay in {}", self.dir.path().display());
         }
     }
 }
@@ -232,7 +231,7 @@ pub fn connect(dialer: Dialer) -> Channel {
     Endpoint::from_static("http://localhost").connect_with_connector_lazy(dialer)
 }
 
-fn write_certificates(folder: &Path) {
+fn write_certificates(dir: &Path) {
     let params = |name: &str, days: u32| {
         let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).expect("a valid address");
         params.distinguished_name.push(DnType::CommonName, name);
@@ -245,6 +244,6 @@ fn write_certificates(folder: &Path) {
     let ca_pem = ca.self_signed(&ca_key).expect("signed").pem();
     let pem = params("root", 2 * CA_DAYS).signed_by(&key, &Issuer::new(ca, ca_key)).expect("signed").pem();
     for (name, text) in [("ca.crt", ca_pem), ("root.crt", pem), ("root.key", key.serialize_pem())] {
-        fs::write(folder.join(name), text).expect("the file is written");
+        fs::write(dir.join(name), text).expect("the file is written");
     }
 }

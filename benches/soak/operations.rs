@@ -43,7 +43,7 @@ impl Kind {
     }
 
     /// A hash of a password, or a TLS handshake, costs so much that a million would take hours.
-    pub fn share_of(self, operations: u64) -> u64 {
+    pub fn count_for(self, operations: u64) -> u64 {
         if matches!(self, Self::Logins | Self::Connections) { operations / 40 } else { operations }
     }
 }
@@ -55,16 +55,16 @@ pub struct Client {
     watches: Option<(mpsc::Sender<pb::WatchRequest>, Streaming<pb::WatchResponse>)>,
     renewals: Option<(mpsc::Sender<pb::LeaseKeepAliveRequest>, Streaming<pb::LeaseKeepAliveResponse>)>,
     /// Its watchers are all cancelled. Those of other clients may end with their stream.
-    is_lasting: bool,
+    is_long_lived: bool,
 }
 
 impl Client {
-    pub fn lasting(channel: Channel, dialer: Dialer) -> Self {
-        Self { channel, dialer, watches: None, renewals: None, is_lasting: true }
+    pub fn long_lived(channel: Channel, dialer: Dialer) -> Self {
+        Self { channel, dialer, watches: None, renewals: None, is_long_lived: true }
     }
 
-    pub fn passing(channel: Channel, dialer: Dialer) -> Self {
-        Self { is_lasting: false, ..Self::lasting(channel, dialer) }
+    pub fn short_lived(channel: Channel, dialer: Dialer) -> Self {
+        Self { is_long_lived: false, ..Self::long_lived(channel, dialer) }
     }
 
     /// Runs one operation for each number. An operation that fails, as in an election, is repeated on new streams.
@@ -76,13 +76,13 @@ impl Client {
         };
         let end = numbers.end;
         for number in numbers.step_by(step as usize) {
-            let began = Instant::now();
+            let started = Instant::now();
             while let Err(status) =
                 tokio::time::timeout(LIMIT, self.attempt(kind, number..end.min(number + step), end))
                     .await
                     .expect("it ends")
             {
-                assert!(began.elapsed() < LIMIT, "{kind:?}: {status:?}");
+                assert!(started.elapsed() < LIMIT, "{kind:?}: {status:?}");
                 (self.watches, self.renewals) = (None, None);
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
@@ -103,14 +103,14 @@ impl Client {
     async fn use_lease(&mut self, number: u64) -> Result<(), Status> {
         let mut leases = LeaseClient::new(self.channel.clone());
         let id = leases.lease_grant(pb::LeaseGrantRequest { ttl: 5, id: 0 }).await?.into_inner().id;
-        let ended = if number.is_multiple_of(RARE) {
+        let result = if number.is_multiple_of(RARE) {
             self.renew(id).await?;
             KvClient::new(self.channel.clone()).put(put(number, id)).await.map(drop)
         } else {
             leases.lease_revoke(pb::LeaseRevokeRequest { id }).await.map(drop)
         };
         // On a busy machine, the lease may have expired already.
-        ended.or_else(|status| if status.code() == Code::NotFound { Ok(()) } else { Err(status) })
+        result.or_else(|status| if status.code() == Code::NotFound { Ok(()) } else { Err(status) })
     }
 
     async fn renew(&mut self, id: i64) -> Result<(), Status> {
@@ -121,8 +121,8 @@ impl Client {
             self.renewals = Some((requests, opened.into_inner()));
         }
         let (requests, responses) = self.renewals.as_mut().expect("the stream is open");
-        requests.send(pb::LeaseKeepAliveRequest { id }).await.map_err(ended)?;
-        responses.message().await?.map(drop).ok_or_else(|| ended("no response"))
+        requests.send(pb::LeaseKeepAliveRequest { id }).await.map_err(stream_closed)?;
+        responses.message().await?.map(drop).ok_or_else(|| stream_closed("no response"))
     }
 
     /// Watches keys and ranges, and cancels the watchers again.
@@ -140,14 +140,17 @@ impl Client {
             let create =
                 pb::WatchCreateRequest { key: key(number), range_end, watch_id, ..Default::default() };
             let cancel = RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id });
-            let cancel = Some(cancel).filter(|_| self.is_lasting || !number.is_multiple_of(RARE));
+            let cancel = Some(cancel).filter(|_| self.is_long_lived || !number.is_multiple_of(RARE));
             for request in std::iter::once(RequestUnion::CreateRequest(create)).chain(cancel) {
-                requests.send(pb::WatchRequest { request_union: Some(request) }).await.map_err(ended)?;
+                requests
+                    .send(pb::WatchRequest { request_union: Some(request) })
+                    .await
+                    .map_err(stream_closed)?;
                 expected += 1;
             }
         }
         for _ in 0..expected {
-            let response = responses.message().await?.ok_or_else(|| ended("no response"))?;
+            let response = responses.message().await?.ok_or_else(|| stream_closed("no response"))?;
             assert!(response.created != response.canceled, "{response:?}");
         }
         Ok(())
@@ -166,7 +169,7 @@ pub async fn watch_rare_keys(channel: Channel, events: &AtomicU64) -> Result<(),
     Ok(())
 }
 
-fn ended(cause: impl std::fmt::Display) -> Status {
+fn stream_closed(cause: impl std::fmt::Display) -> Status {
     Status::aborted(format!("the stream has ended: {cause}"))
 }
 
@@ -190,7 +193,7 @@ async fn replace_keys(channel: Channel, numbers: Range<u64>, end: u64) -> Result
 }
 
 async fn transact(channel: Channel, operations: impl Iterator<Item = Operation>) -> Result<(), Status> {
-    let success = operations.map(|it| pb::RequestOp { request: Some(it) }).collect();
+    let success = operations.map(|operation| pb::RequestOp { request: Some(operation) }).collect();
     KvClient::new(channel).txn(pb::TxnRequest { success, ..Default::default() }).await.map(drop)
 }
 

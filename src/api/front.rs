@@ -1,7 +1,6 @@
 //! The way of a request from a socket to its service: accepting, protocols, limits, dispatch, and the HTTP endpoints.
 //! `server` opens the sockets and starts the threads.
 
-pub(crate) mod absence;
 mod admission;
 pub(crate) mod blocked_thread;
 mod body;
@@ -15,6 +14,7 @@ mod hang_up;
 pub mod http;
 pub mod in_flight;
 pub mod listener;
+pub(crate) mod not_serving;
 pub mod peer_http;
 mod protocol_detection;
 pub mod startup_probes;

@@ -30,8 +30,8 @@ mod leader_client;
 mod lease;
 mod lock;
 mod maintenance;
+mod migration;
 mod move_leader;
-mod moving;
 mod prefix_quota;
 mod queue;
 mod quota;
@@ -56,7 +56,7 @@ pub use leader_client::LeaderClient;
 pub use lease::LeaseService;
 pub use lock::LockService;
 pub use maintenance::MaintenanceService;
-pub(crate) use prefix_quota::V2_DELETION_NOTE;
+pub(crate) use prefix_quota::V2_DELETION_MARKER;
 pub use queue::WaitQueues;
 pub use quota::Quota;
 pub use snapshot::MAX_SNAPSHOTS;
@@ -67,7 +67,7 @@ use tonic::Code;
 use crate::telemetry::metrics::Metrics;
 
 /// Counts a client stream that ended with an unreadable message. A plain disconnect is not counted.
-fn count_failure(metrics: &Metrics, api: &str, status: &tonic::Status) {
+fn count_stream_failure(metrics: &Metrics, api: &str, status: &tonic::Status) {
     if matches!(status.code(), Code::Internal | Code::ResourceExhausted | Code::Unimplemented) {
         metrics.stream_failures.with_label_values(&["receive", api]).inc();
     }

@@ -43,7 +43,7 @@ const FILES: &[(&str, &str, &str)] = files! {
 };
 
 /// The answer of a member with the console. `None` if the request is for another handler.
-pub(crate) fn answer<B>(request: &Request<B>) -> Option<Response<Full<Bytes>>> {
+pub(crate) fn respond<B>(request: &Request<B>) -> Option<Response<Full<Bytes>>> {
     if request.uri().path() == SESSION {
         return Some(response(StatusCode::OK, JSON, "{}"));
     }
@@ -60,13 +60,17 @@ pub(crate) fn file<B>(request: &Request<B>) -> Option<Response<Full<Bytes>>> {
     let (_, kind, content) = FILES.iter().find(|(known, ..)| *known == name)?;
     Some(match *request.method() {
         Method::GET | Method::HEAD => response(StatusCode::OK, kind, *content),
-        _ => with(response(StatusCode::METHOD_NOT_ALLOWED, TEXT, "Method Not Allowed\n"), ALLOW, "GET, HEAD"),
+        _ => with_header(
+            response(StatusCode::METHOD_NOT_ALLOWED, TEXT, "Method Not Allowed\n"),
+            ALLOW,
+            "GET, HEAD",
+        ),
     })
 }
 
 /// Leads from `/` or `/ui` to the page. A relative location also works behind a proxy that adds a prefix.
 pub(crate) fn redirect() -> Response<Full<Bytes>> {
-    with(response(StatusCode::FOUND, TEXT, ""), LOCATION, "ui/")
+    with_header(response(StatusCode::FOUND, TEXT, ""), LOCATION, "ui/")
 }
 
 /// A response with the headers that protect the page.
@@ -85,10 +89,10 @@ pub(crate) fn response(
         // After an upgrade, old and new files must not mix.
         (CACHE_CONTROL, "no-store"),
     ];
-    headers.into_iter().fold(response, |response, (name, value)| with(response, name, value))
+    headers.into_iter().fold(response, |response, (name, value)| with_header(response, name, value))
 }
 
-fn with<B>(mut response: Response<B>, name: HeaderName, value: &'static str) -> Response<B> {
+fn with_header<B>(mut response: Response<B>, name: HeaderName, value: &'static str) -> Response<B> {
     response.headers_mut().insert(name, HeaderValue::from_static(value));
     response
 }

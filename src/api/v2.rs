@@ -57,7 +57,7 @@ pub(crate) enum V2Body {
 
 impl V2Api {
     /// Answers a request. `path` is decoded, and has no dots as segments.
-    pub async fn answer(
+    pub async fn respond(
         self: Arc<Self>,
         path: &str,
         request: Request<Incoming>,
@@ -94,7 +94,7 @@ impl V2Api {
     }
 
     async fn read_body(&self, account: &Account, body: Incoming) -> Result<Bytes, V2Error> {
-        let body = Limited::new(account.receiving(body), self.max_body_bytes()).collect().await;
+        let body = Limited::new(account.track_request_body(body), self.max_body_bytes()).collect().await;
         body.map(|body| body.to_bytes()).map_err(|error| V2Fault::InvalidForm.of(error))
     }
 
@@ -110,7 +110,7 @@ impl V2Api {
             return Err(V2Fault::InvalidField.of("a key must be UTF-8"));
         }
         let (path, request) = (NodePath::parse(key)?, KeyRequest::parse(head, body)?);
-        let mut permit = Account::of(&head.extensions).permit(Lane::Answers);
+        let mut permit = Account::of(&head.extensions).permit(Lane::Responses);
         loop {
             let user = self.log_in(head, caller).await?;
             let event = match &request {
@@ -146,7 +146,7 @@ impl V2Api {
             // A listing may be long.
             tokio::task::spawn_blocking(move || event.line())
                 .await
-                .map_err(|ended| V2Fault::Internal.of(ended))?
+                .map_err(|error| V2Fault::Internal.of(error))?
         } else {
             event.line()
         };

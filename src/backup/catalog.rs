@@ -1,8 +1,8 @@
 //! The moments that a backup can restore, as far as names and heads show it. Needs no key, and reads few segments.
 
-use super::log::MAX_HOLE;
-use super::records::Moment;
-use super::{Archive, Base, Error, ObjectFlaw, Segment, names};
+use super::change_log::MAX_HOLE;
+use super::records::RestorePoint;
+use super::{Archive, Error, FullBackup, ObjectDefect, Segment, names};
 
 const MAX_LISTINGS: usize = 4;
 /// The search for the head ends after this many unreadable segments, because a whole timeline may be archived.
@@ -17,11 +17,11 @@ pub(crate) struct Timeline {
     /// The newest segment that can be read.
     pub head: Option<Segment>,
     /// The number of the oldest segment. It is 1 until the timeline is pruned.
-    pub first: u64,
+    pub first_segment: u64,
     /// The number of the newest segment.
-    pub last: u64,
+    pub last_segment: u64,
     /// Flaws of the objects that were read. There may be more.
-    pub flaws: Vec<Error>,
+    pub defects: Vec<Error>,
     /// The missing manifests of bases that are being written, or were interrupted.
     pub unfinished: Vec<String>,
 }
@@ -29,17 +29,17 @@ pub(crate) struct Timeline {
 /// Moments without a gap: a base, and the segments that follow it.
 pub(crate) struct Span {
     /// In order, and at least one.
-    pub bases: Vec<Base>,
+    pub full_backups: Vec<FullBackup>,
     /// The number of its last segment.
-    pub last: u64,
-    pub end: Moment,
+    pub last_segment: u64,
+    pub end: RestorePoint,
     /// The object that should continue it. `None` if the server wrote none.
     pub broken_by: Option<Error>,
 }
 
 impl Timeline {
     /// The first and the last moment. `None` if none of its objects can be read.
-    pub fn extent(&self) -> Option<(Moment, Moment)> {
+    pub fn extent(&self) -> Option<(RestorePoint, RestorePoint)> {
         let head = self.head.as_ref().map(|head| head.header.end);
         let end =
             self.spans.last().map(|span| span.end).into_iter().chain(head).max_by_key(|end| end.index)?;
@@ -47,14 +47,14 @@ impl Timeline {
     }
 
     /// Whether its newest segments follow a gap, and no base yet.
-    pub fn lacks_base(&self) -> bool {
-        self.spans.last().is_none_or(|span| span.last < self.last && span.broken_by.is_none())
+    pub fn lacks_full_backup(&self) -> bool {
+        self.spans.last().is_none_or(|span| span.last_segment < self.last_segment && span.broken_by.is_none())
     }
 }
 
 impl Span {
-    pub fn start(&self) -> Moment {
-        self.bases[0].header.end
+    pub fn start(&self) -> RestorePoint {
+        self.full_backups[0].header.end
     }
 }
 
@@ -67,11 +67,11 @@ impl Archive {
         let mut timelines = Vec::new();
         for number in self.timelines()? {
             match self.timeline(number) {
-                Ok(timeline) if timeline.last == 0 && timeline.flaws.is_empty() => {}
+                Ok(timeline) if timeline.last_segment == 0 && timeline.defects.is_empty() => {}
                 Ok(timeline) => timelines.push(timeline),
                 Err(error) => timelines.push(Timeline {
                     number,
-                    flaws: vec![error.into_flaw()?],
+                    defects: vec![error.into_defect()?],
                     ..Timeline::default()
                 }),
             }
@@ -82,13 +82,16 @@ impl Archive {
     /// # Errors
     /// Those of the target.
     pub fn timeline(&self, number: u64) -> Result<Timeline, Error> {
-        let mut oldest = self.bases(number)?.first().copied();
+        let mut oldest = self.full_backup_numbers(number)?.first().copied();
         for _ in 1..MAX_LISTINGS {
             let timeline = self.list_timeline(number)?;
-            let is_whole =
-                timeline.flaws.is_empty() && timeline.spans.iter().all(|span| span.broken_by.is_none());
+            let is_intact =
+                timeline.defects.is_empty() && timeline.spans.iter().all(|span| span.broken_by.is_none());
             // Objects that a running server has pruned during the listing are no fault.
-            if is_whole || std::mem::replace(&mut oldest, self.bases(number)?.first().copied()) == oldest {
+            if is_intact
+                || std::mem::replace(&mut oldest, self.full_backup_numbers(number)?.first().copied())
+                    == oldest
+            {
                 return Ok(timeline);
             }
         }
@@ -96,27 +99,31 @@ impl Archive {
     }
 
     fn list_timeline(&self, number: u64) -> Result<Timeline, Error> {
-        let (mut bases, mut flaws, mut unfinished) = (Vec::new(), Vec::new(), Vec::new());
-        for base in self.bases(number)? {
-            match self.base(number, base) {
-                Ok(Some(base)) => bases.push(base),
-                Ok(None) => unfinished.push(names::manifest(number, base)),
-                Err(error) => flaws.push(error.into_flaw()?),
+        let (mut full_backups, mut defects, mut unfinished) = (Vec::new(), Vec::new(), Vec::new());
+        for full_backup in self.full_backup_numbers(number)? {
+            match self.full_backup(number, full_backup) {
+                Ok(Some(full_backup)) => full_backups.push(full_backup),
+                Ok(None) => unfinished.push(names::manifest(number, full_backup)),
+                Err(error) => defects.push(error.into_defect()?),
             }
         }
         // Listed after the bases, so that a running server adds no base beyond them.
         let segments = self.segments_from(number, 0)?;
-        let last = segments.last().copied().max(bases.last().map(|base| base.number)).unwrap_or_default();
+        let last = segments
+            .last()
+            .copied()
+            .max(full_backups.last().map(|full_backup| full_backup.number))
+            .unwrap_or_default();
         let mut spans: Vec<Span> = Vec::new();
-        for base in bases {
-            match spans.last_mut().filter(|span| base.number <= span.last) {
-                Some(span) => span.bases.push(base),
-                None => spans.push(self.span(base, &segments, last)?),
+        for full_backup in full_backups {
+            match spans.last_mut().filter(|span| full_backup.number <= span.last_segment) {
+                Some(span) => span.full_backups.push(full_backup),
+                None => spans.push(self.span(full_backup, &segments, last)?),
             }
         }
         let head = self.head(number, &segments)?;
         let first = segments.first().copied().unwrap_or(last);
-        Ok(Timeline { number, spans, head, first, last, flaws, unfinished })
+        Ok(Timeline { number, spans, head, first_segment: first, last_segment: last, defects, unfinished })
     }
 
     fn head(&self, timeline: u64, segments: &[u64]) -> Result<Option<Segment>, Error> {
@@ -124,7 +131,7 @@ impl Archive {
         for number in segments.iter().rev() {
             match self.segment(timeline, *number) {
                 Ok(head) => return Ok(Some(head)),
-                Err(error) => unreadable += usize::from(error.into_flaw()?.is_unreadable()),
+                Err(error) => unreadable += usize::from(error.into_defect()?.is_unreadable()),
             }
             if unreadable == MAX_UNREADABLE {
                 break;
@@ -134,49 +141,50 @@ impl Archive {
     }
 
     /// Whether the missing segments between two others of a base's run provably had no entries.
-    fn is_empty_hole(&self, base: &Base, before: u64, after: u64) -> Result<bool, Error> {
-        let log_bytes = match before == base.number {
-            true => Ok(base.header.log_bytes),
-            false => self.segment(base.timeline, before).map(|segment| segment.header.log_bytes),
+    fn is_empty_hole(&self, full_backup: &FullBackup, before: u64, after: u64) -> Result<bool, Error> {
+        let log_bytes = match before == full_backup.number {
+            true => Ok(full_backup.header.log_bytes),
+            false => self.segment(full_backup.timeline, before).map(|segment| segment.header.log_bytes),
         };
-        match log_bytes.and_then(|log_bytes| Ok((log_bytes, self.segment(base.timeline, after)?))) {
+        match log_bytes.and_then(|log_bytes| Ok((log_bytes, self.segment(full_backup.timeline, after)?))) {
             Ok((log_bytes, next)) => {
-                Ok(after - before <= MAX_HOLE && next.has_next_entries(base.header.run, log_bytes))
+                Ok(after - before <= MAX_HOLE && next.follows_without_gap(full_backup.header.run, log_bytes))
             }
-            Err(error) => error.into_flaw().map(|_| false),
+            Err(error) => error.into_defect().map(|_| false),
         }
     }
 
     /// The span that begins with a base. `newest` is the number that the timeline has reached.
-    fn span(&self, base: Base, segments: &[u64], newest: u64) -> Result<Span, Error> {
-        let later = &segments[segments.partition_point(|number| *number <= base.number)..];
-        let mut last = base.number;
+    fn span(&self, full_backup: FullBackup, segments: &[u64], newest: u64) -> Result<Span, Error> {
+        let later = &segments[segments.partition_point(|number| *number <= full_backup.number)..];
+        let mut last = full_backup.number;
         for next in later {
-            if *next > last + 1 && !self.is_empty_hole(&base, last, *next)? {
+            if *next > last + 1 && !self.is_empty_hole(&full_backup, last, *next)? {
                 break;
             }
             last = *next;
         }
-        let missing = || ObjectFlaw::Missing.at(&names::segment(base.timeline, last + 1));
-        let (mut end, mut broken_by) = (base.header.end, (last < newest).then(missing));
+        let missing = || ObjectDefect::Missing.at(&names::segment(full_backup.timeline, last + 1));
+        let (mut end, mut broken_by) = (full_backup.header.end, (last < newest).then(missing));
         // A base is written after its segment. If that one is gone with all later ones, the log was lost.
-        if segments.last().is_none_or(|newest| *newest < base.number) {
-            broken_by = Some(ObjectFlaw::Missing.at(&names::segment(base.timeline, base.number)));
+        if segments.last().is_none_or(|newest| *newest < full_backup.number) {
+            broken_by =
+                Some(ObjectDefect::Missing.at(&names::segment(full_backup.timeline, full_backup.number)));
         }
-        while last > base.number {
-            match self.segment(base.timeline, last) {
-                Ok(segment) if segment.header.run == base.header.run => {
+        while last > full_backup.number {
+            match self.segment(full_backup.timeline, last) {
+                Ok(segment) if segment.header.run == full_backup.header.run => {
                     end = segment.header.end;
                     break;
                 }
                 // It belongs to a later run. The segment before that run is the next candidate.
                 Ok(segment) => {
-                    (last, broken_by) = (segment.header.run.clamp(base.number + 1, last) - 1, None)
+                    (last, broken_by) = (segment.header.run.clamp(full_backup.number + 1, last) - 1, None)
                 }
-                Err(flaw) if flaw.is_flaw() => (last, broken_by) = (last - 1, Some(flaw)),
+                Err(defect) if defect.is_defect() => (last, broken_by) = (last - 1, Some(defect)),
                 Err(error) => return Err(error),
             }
         }
-        Ok(Span { bases: vec![base], last, end, broken_by })
+        Ok(Span { full_backups: vec![full_backup], last_segment: last, end, broken_by })
     }
 }

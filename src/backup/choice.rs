@@ -6,11 +6,11 @@
 use aws_lc_rs::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
-use super::{MAX_KNOWN_REVISION, Moment, REVISION_STEP, RestorePoint, described};
+use super::{MAX_KNOWN_REVISION, REVISION_STEP, RestorePoint, RestoreTarget, describe_point};
 use crate::base::hex::hex;
 
 /// A candidate is raised by this much more if a timeline has unknown revisions. That is above 500 restores.
-const BLIND_BUMP: i64 = 1000 * REVISION_STEP;
+const UNKNOWN_REVISION_BUMP: i64 = 1000 * REVISION_STEP;
 
 /// All that the choice knows of a backup.
 #[derive(Clone, Debug, Default)]
@@ -18,7 +18,7 @@ pub(crate) struct BackupSummary {
     /// From the oldest.
     pub timelines: Vec<TimelineSummary>,
     /// The highest revision at which founders have begun, or 0. They note it before they serve.
-    pub restored: i64,
+    pub restored_revision: i64,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -30,11 +30,11 @@ pub(crate) struct TimelineSummary {
     /// The number of segments at its end that cannot be read.
     pub unread_segments: u64,
     /// The first and the last moment. `None` if nothing can be read.
-    pub extent: Option<(Moment, Moment)>,
+    pub extent: Option<(RestorePoint, RestorePoint)>,
     /// The newest moment that can be restored.
-    pub restorable: Option<Moment>,
+    pub restorable: Option<RestorePoint>,
     /// Why that moment is not its end.
-    pub flaw: Option<String>,
+    pub defect: Option<String>,
     /// `None` if an earlier release has written to it.
     pub origin: Option<TimelineOrigin>,
 }
@@ -44,11 +44,13 @@ pub(crate) struct TimelineSummary {
 #[serde(default)]
 pub(crate) struct TimelineOrigin {
     /// The hash of the token and the peer URLs in the flags. A drill has another one than production.
-    pub founders: u64,
+    #[serde(rename = "founders")]
+    pub initial_cluster_hash: u64,
     /// The timelines whose place it took, by a restore or a forced start. A cluster that began empty has none.
     pub replaces: Vec<TimelineEnd>,
     /// Whether a copied data directory began it.
-    pub is_of_copy: bool,
+    #[serde(rename = "is_of_copy")]
+    pub is_from_copy: bool,
 }
 
 /// How far a timeline had come when another one replaced it.
@@ -62,67 +64,73 @@ pub(crate) struct TimelineEnd {
 #[derive(Clone, Debug)]
 pub(crate) enum RestoreChoice {
     Nothing,
-    Point(RestorePoint),
+    Target(RestoreTarget),
     Doubt { reasons: Vec<String>, candidates: Vec<RestoreCandidate> },
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct RestoreCandidate {
-    pub point: RestorePoint,
+    pub target: RestoreTarget,
     /// The value of `--accept-restore`.
     pub code: String,
 }
 
 impl BackupSummary {
     /// `founders` is that of the cluster to be made, as in `TimelineOrigin`. `code` is the operator's word.
-    pub fn choose(&self, founders: u64, code: Option<&str>) -> RestoreChoice {
-        if let Some(point) = self.accepted(code) {
-            return RestoreChoice::Point(point);
+    pub fn choose(&self, initial_cluster_hash: u64, code: Option<&str>) -> RestoreChoice {
+        if let Some(target) = self.accepted_target(code) {
+            return RestoreChoice::Target(target);
         }
-        let (mut reasons, mut candidates) = (self.doubts(founders), self.candidates());
+        let (mut reasons, mut candidates) = (self.doubts(initial_cluster_hash), self.candidates());
         // The code no longer fits the backup. If a timeline has reached its raised revision, it was used, and is just
         // left in the flags. Otherwise the operator still wants that point, and must not get the newest one instead.
-        let saved = self.timelines.iter().filter_map(|it| Some(it.extent?.1.revision)).max().unwrap_or(0);
-        if let Some(wanted) = code.and_then(point_in).filter(|point| point.raised > saved) {
+        let max_saved_revision =
+            self.timelines.iter().filter_map(|it| Some(it.extent?.1.revision)).max().unwrap_or(0);
+        if let Some(wanted) =
+            code.and_then(target_in_code).filter(|target| target.start_revision > max_saved_revision)
+        {
             reasons.push(
                 "the code in --accept-restore does not match the current state of the backup".to_owned(),
             );
             let is_earlier = |it: &RestoreCandidate| {
-                it.point.timeline == wanted.timeline
-                    && (wanted.index, wanted.revision) < (it.point.index, it.point.revision)
+                it.target.timeline == wanted.timeline
+                    && (wanted.index, wanted.revision) < (it.target.index, it.target.revision)
             };
             if let Some(later) = candidates.iter().find(|it| is_earlier(it)) {
-                let raised = later.point.raised.max(wanted.raised);
-                candidates.insert(0, self.candidate(RestorePoint { raised, ..wanted }));
+                let start_revision = later.target.start_revision.max(wanted.start_revision);
+                candidates.insert(0, self.candidate(RestoreTarget { start_revision, ..wanted }));
             }
         }
         match candidates.last() {
             _ if !reasons.is_empty() => RestoreChoice::Doubt { reasons, candidates },
-            Some(newest) => RestoreChoice::Point(newest.point),
+            Some(newest) => RestoreChoice::Target(newest.target),
             None => RestoreChoice::Nothing,
         }
     }
 
     /// The point of a code, if the backup has not changed since the code was shown.
-    pub fn accepted(&self, code: Option<&str>) -> Option<RestorePoint> {
-        point_in(code?).filter(|point| Some(self.candidate(*point).code.as_str()) == code)
+    pub fn accepted_target(&self, code: Option<&str>) -> Option<RestoreTarget> {
+        target_in_code(code?).filter(|target| Some(self.candidate(*target).code.as_str()) == code)
     }
 
     /// The newest point of each timeline that has one.
     fn candidates(&self) -> Vec<RestoreCandidate> {
-        let points = self.timelines.iter().filter_map(|it| Some(self.point(it.number, &it.restorable?)));
-        points.map(|point| self.candidate(point.bumped(self.blind_bump()))).collect()
+        let targets = self
+            .timelines
+            .iter()
+            .filter_map(|timeline| Some(self.restore_target(timeline.number, &timeline.restorable?)));
+        targets.map(|target| self.candidate(target.bumped(self.unknown_revision_bump()))).collect()
     }
 
-    pub fn candidate(&self, point: RestorePoint) -> RestoreCandidate {
-        RestoreCandidate { point, code: format!("{point}:{}", self.seal(&point.to_string())) }
+    pub fn candidate(&self, target: RestoreTarget) -> RestoreCandidate {
+        RestoreCandidate { target, code: format!("{target}:{}", self.fingerprint(&target.to_string())) }
     }
 
     /// Eight digits that tie a text to the content of the backup. An idle cluster does not change them.
-    pub fn seal(&self, subject: &str) -> String {
-        let mut text = format!("{subject} {}", self.restored);
+    pub fn fingerprint(&self, subject: &str) -> String {
+        let mut text = format!("{subject} {}", self.restored_revision);
         for timeline in &self.timelines {
-            let Moment { index, term, revision, .. } = timeline.extent.unwrap_or_default().1;
+            let RestorePoint { index, term, revision, .. } = timeline.extent.unwrap_or_default().1;
             let (cluster, unread) = (timeline.cluster.unwrap_or(0), timeline.unread_segments);
             text += &format!(" {} {cluster} {index} {term} {revision} {unread}", timeline.number);
         }
@@ -130,14 +138,14 @@ impl BackupSummary {
     }
 
     /// The point of a new cluster that begins with this moment.
-    pub fn point(&self, timeline: u64, moment: &Moment) -> RestorePoint {
-        let Moment { index, revision, .. } = *moment;
-        RestorePoint { timeline, index, revision, raised: self.raised_above(revision) }
+    pub fn restore_target(&self, timeline: u64, point: &RestorePoint) -> RestoreTarget {
+        let RestorePoint { index, revision, .. } = *point;
+        RestoreTarget { timeline, index, revision, start_revision: self.start_revision_above(revision) }
     }
 
     /// A revision far above this one and all known ones. The rounding gives all members the same number, even if the
     /// old cluster still writes.
-    pub fn raised_above(&self, revision: i64) -> i64 {
+    pub fn start_revision_above(&self, revision: i64) -> i64 {
         (self.highest_revision().max(revision).min(MAX_KNOWN_REVISION) / REVISION_STEP + 2) * REVISION_STEP
     }
 
@@ -146,41 +154,46 @@ impl BackupSummary {
         let is_replaced = |old: &TimelineSummary| {
             self.timelines.iter().any(|new| new.replaced_end(old) == Some(old.last_segment))
         };
-        self.timelines.iter().find(|it| it.extent.is_none() && !is_replaced(it)).map(|it| it.number)
+        self.timelines
+            .iter()
+            .find(|timeline| timeline.extent.is_none() && !is_replaced(timeline))
+            .map(|timeline| timeline.number)
     }
 
     /// The addition to a raised revision where no operator can name one.
-    pub fn blind_bump(&self) -> i64 {
-        self.unknown_timeline().map_or(0, |_| BLIND_BUMP)
+    pub fn unknown_revision_bump(&self) -> i64 {
+        self.unknown_timeline().map_or(0, |_| UNKNOWN_REVISION_BUMP)
     }
 
     /// The timelines that a restore replaces.
-    pub fn ends(&self) -> Vec<TimelineEnd> {
-        let end = |it: &TimelineSummary| TimelineEnd {
-            timeline: it.number,
-            cluster: it.cluster,
-            segment: it.last_segment,
+    pub fn timeline_ends(&self) -> Vec<TimelineEnd> {
+        let end = |timeline: &TimelineSummary| TimelineEnd {
+            timeline: timeline.number,
+            cluster: timeline.cluster,
+            segment: timeline.last_segment,
         };
         self.timelines.iter().map(end).collect()
     }
 
     /// Describes the writes in the backup that a point lacks. Without a point, these are all.
-    pub fn losses(&self, point: Option<RestorePoint>) -> String {
-        let own = self.timelines.iter().find(|it| point.is_some_and(|point| point.timeline == it.number));
+    pub fn describe_losses(&self, target: Option<RestoreTarget>) -> String {
+        let restored =
+            self.timelines.iter().find(|it| target.is_some_and(|target| target.timeline == it.number));
         let losses = self.timelines.iter().filter_map(|timeline| {
             let number = timeline.number;
             let end = match (timeline.extent, timeline.unread_segments) {
                 (None, _) => "its unknown end".to_owned(),
-                (Some((_, end)), 0) => described(&end),
-                (Some((_, end)), _) => format!("its unknown end, beyond {}", described(&end)),
+                (Some((_, end)), 0) => describe_point(&end),
+                (Some((_, end)), _) => format!("its unknown end, beyond {}", describe_point(&end)),
             };
-            let Some(point) = point.filter(|point| point.timeline == number) else {
-                let is_replaced = own.is_some_and(|own| own.doubt_about(timeline).is_none());
+            let Some(target) = target.filter(|target| target.timeline == number) else {
+                let is_replaced = restored.is_some_and(|restored| restored.doubt_about(timeline).is_none());
                 return (!is_replaced)
                     .then(|| format!("the writes that only timeline {number} has, up to {end}"));
             };
-            let is_end = |(_, end): (_, Moment)| (end.index, end.revision) == (point.index, point.revision);
-            (timeline.flaw.is_some() || !timeline.extent.is_some_and(is_end))
+            let is_end =
+                |(_, end): (_, RestorePoint)| (end.index, end.revision) == (target.index, target.revision);
+            (timeline.defect.is_some() || !timeline.extent.is_some_and(is_end))
                 .then(|| format!("the later writes of timeline {number}, up to {end}"))
         });
         let losses: Vec<String> = losses.collect();
@@ -188,34 +201,40 @@ impl BackupSummary {
     }
 
     /// The reasons against taking the newest timeline for the last state of the cluster of these founders.
-    fn rivalries(&self, founders: u64) -> Vec<String> {
+    fn timeline_conflicts(&self, initial_cluster_hash: u64) -> Vec<String> {
         let Some((newest, earlier)) = self.timelines.split_last() else { return Vec::new() };
-        let founders_of = |it: &TimelineSummary| it.origin.as_ref().map(|origin| origin.founders);
+        let hash_of = |it: &TimelineSummary| it.origin.as_ref().map(|origin| origin.initial_cluster_hash);
         let reasons = earlier.iter().filter_map(|old| {
             // A drill restores from production, and so claims to replace it. Normally production's next segment
             // disproves that. If production was lost before it wrote one, only the founders tell the two apart.
-            let is_stranger =
-                founders_of(newest).is_some_and(|it| it != founders && Some(it) != founders_of(old));
+            let is_other_cluster =
+                hash_of(newest).is_some_and(|it| it != initial_cluster_hash && Some(it) != hash_of(old));
             let why = newest
                 .doubt_about(old)
-                .or(is_stranger.then_some("may have different initial members than"))?;
+                .or(is_other_cluster.then_some("may have different initial members than"))?;
             Some(format!("timeline {} {why} timeline {}", newest.number, old.number))
         });
         reasons.collect()
     }
 
-    fn doubts(&self, founders: u64) -> Vec<String> {
-        let mut reasons = self.rivalries(founders);
-        if let Some(newest) = self.timelines.last().filter(|it| it.flaw.is_some() || it.restorable.is_none())
+    fn doubts(&self, initial_cluster_hash: u64) -> Vec<String> {
+        let mut reasons = self.timeline_conflicts(initial_cluster_hash);
+        if let Some(newest) = self
+            .timelines
+            .last()
+            .filter(|timeline| timeline.defect.is_some() || timeline.restorable.is_none())
         {
-            let why = newest.flaw.as_deref().unwrap_or("it has no full backup");
+            let why = newest.defect.as_deref().unwrap_or("it has no full backup");
             reasons.push(format!("timeline {} cannot be restored up to its end: {why}", newest.number));
         }
         reasons
     }
 
     fn highest_revision(&self) -> i64 {
-        self.timelines.iter().filter_map(|it| Some(it.extent?.1.revision)).fold(self.restored, i64::max)
+        self.timelines
+            .iter()
+            .filter_map(|timeline| Some(timeline.extent?.1.revision))
+            .fold(self.restored_revision, i64::max)
     }
 }
 
@@ -238,13 +257,13 @@ impl TimelineSummary {
     }
 
     fn replaced_end(&self, old: &Self) -> Option<u64> {
-        let is_meant = |end: &&TimelineEnd| {
+        let refers_to_old = |end: &&TimelineEnd| {
             end.timeline == old.number && end.cluster.zip(old.cluster).is_none_or(|(one, other)| one == other)
         };
-        self.origin.as_ref()?.replaces.iter().find(is_meant).map(|end| end.segment)
+        self.origin.as_ref()?.replaces.iter().find(refers_to_old).map(|end| end.segment)
     }
 }
 
-fn point_in(code: &str) -> Option<RestorePoint> {
+fn target_in_code(code: &str) -> Option<RestoreTarget> {
     code.split_once(':')?.0.parse().ok()
 }

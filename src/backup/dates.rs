@@ -2,20 +2,20 @@
 
 use chrono::{DateTime, Local};
 
-use super::Moment;
+use super::RestorePoint;
 
 /// The time from `earlier` to `later`, rounded up to a second.
-pub(crate) fn distance(earlier: i64, later: i64) -> String {
+pub(crate) fn format_interval(earlier: i64, later: i64) -> String {
     let seconds = later.saturating_sub(earlier).max(0).cast_unsigned().div_ceil(1_000_000);
     humantime::format_duration(std::time::Duration::from_secs(seconds)).to_string()
 }
 
 /// In the zone of this machine. `--time` reads it back without a loss.
-pub(crate) fn shown_time(time: i64) -> String {
+pub(crate) fn format_time(time: i64) -> String {
     let local = DateTime::from_timestamp_micros(time).map(|time| time.with_timezone(&Local));
     local.map_or_else(|| time.to_string(), |time| time.format("%Y-%m-%d %H:%M:%S%.6f %:z").to_string())
 }
 
-pub(crate) fn described(moment: &Moment) -> String {
-    format!("revision {} at {}", moment.revision, shown_time(moment.time))
+pub(crate) fn describe_point(point: &RestorePoint) -> String {
+    format!("revision {} at {}", point.revision, format_time(point.time))
 }

@@ -1,6 +1,6 @@
 //! The place of a backup: a store of whole objects, which a folder and S3 both provide.
 
-mod folder;
+mod directory;
 mod mounts;
 mod s3;
 
@@ -10,16 +10,16 @@ use bytes::Bytes;
 
 use super::Error;
 use crate::config::{AwsVariables, BackupLocation};
-use folder::BackupFolder;
+use directory::BackupDirectory;
 use s3::BackupBucket;
 
 /// A reader fetches objects of about this total size at once, and at most `MAX_AT_ONCE` of them.
-const BYTES_AT_ONCE: usize = 16 << 20;
-const MAX_AT_ONCE: usize = 32;
+const FETCH_BATCH_BYTES: usize = 16 << 20;
+const MAX_CONCURRENT_FETCHES: usize = 32;
 
 /// Names are paths below the top of the backup.
 pub(super) enum ArchiveTarget {
-    Folder(BackupFolder),
+    Directory(BackupDirectory),
     S3(Box<BackupBucket>),
 }
 
@@ -34,7 +34,7 @@ impl ArchiveTarget {
 
     pub fn open(location: &BackupLocation, variables: &AwsVariables) -> Result<Self, Error> {
         Ok(match location {
-            BackupLocation::Folder(path) => Self::Folder(BackupFolder(path.clone())),
+            BackupLocation::Directory(path) => Self::Directory(BackupDirectory(path.clone())),
             BackupLocation::S3 { bucket, prefix } => {
                 Self::S3(Box::new(BackupBucket::open(bucket, prefix, variables)?))
             }
@@ -47,14 +47,14 @@ impl ArchiveTarget {
     /// `Exists` if the name is taken.
     pub fn create(&self, name: &str, content: Bytes) -> Result<(), Error> {
         match self {
-            Self::Folder(folder) => folder.create(name, &content),
+            Self::Directory(directory) => directory.create(name, &content),
             Self::S3(bucket) => bucket.run(bucket.create(name, content)),
         }
     }
 
     pub fn get(&self, name: &str) -> Result<Bytes, Error> {
         match self {
-            Self::Folder(folder) => folder.get(name),
+            Self::Directory(directory) => directory.get(name),
             Self::S3(bucket) => bucket.run(bucket.get(name)),
         }
     }
@@ -64,14 +64,15 @@ impl ArchiveTarget {
         &self,
         mut names: impl Iterator<Item = String>,
     ) -> impl Iterator<Item = Result<Bytes, Error>> {
-        let mut at_once = 2;
+        let mut batch_size = 2;
         let fetch = move || {
             let Self::S3(bucket) = self else { return Some(vec![self.get(&names.next()?)]) };
-            let names: Vec<String> = names.by_ref().take(at_once).collect();
+            let names: Vec<String> = names.by_ref().take(batch_size).collect();
             let all = futures_util::future::join_all(names.iter().map(|name| bucket.get(name)));
             let objects = bucket.run(all);
             let largest = objects.iter().flatten().map(Bytes::len).max().unwrap_or_default();
-            at_once = (BYTES_AT_ONCE / largest.max(1)).clamp(2, MAX_AT_ONCE.min(2 * at_once));
+            batch_size =
+                (FETCH_BATCH_BYTES / largest.max(1)).clamp(2, MAX_CONCURRENT_FETCHES.min(2 * batch_size));
             Some(objects).filter(|_| !names.is_empty())
         };
         std::iter::from_fn(fetch).flatten()
@@ -79,7 +80,7 @@ impl ArchiveTarget {
 
     pub fn exists(&self, name: &str) -> Result<bool, Error> {
         match self {
-            Self::Folder(folder) => folder.exists(name),
+            Self::Directory(directory) => directory.exists(name),
             Self::S3(bucket) => bucket.run(bucket.exists(name)),
         }
     }
@@ -87,7 +88,7 @@ impl ArchiveTarget {
     /// The last parts of the names of all objects and folders in a folder. A missing folder is empty.
     pub fn children(&self, name: &str) -> Result<Vec<String>, Error> {
         match self {
-            Self::Folder(folder) => folder.children(name),
+            Self::Directory(directory) => directory.children(name),
             Self::S3(bucket) => bucket.run(bucket.children(name)),
         }
     }
@@ -95,7 +96,7 @@ impl ArchiveTarget {
     /// Removes these objects of a folder. The folder disappears with its last object.
     pub fn remove(&self, name: &str, children: &[String]) -> Result<(), Error> {
         match self {
-            Self::Folder(folder) => folder.remove(name, children),
+            Self::Directory(directory) => directory.remove(name, children),
             Self::S3(bucket) => bucket.run(bucket.remove(name, children)),
         }
     }

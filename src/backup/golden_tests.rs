@@ -1,18 +1,18 @@
 //! Pins the JSON header of a change log segment in the continuous backup.
 
 use super::choice::{TimelineEnd, TimelineOrigin};
-use super::{Moment, SegmentAuthor, SegmentHeader, SegmentTimes, Setback};
+use super::{ClockRegression, RestorePoint, SegmentAuthor, SegmentHeader, SegmentTimes};
 use crate::tests::golden::assert_round_trip;
 
 #[test]
 fn segment_header() {
     let times = SegmentTimes {
-        unsure: vec![(10, 11)],
-        is_end_unsure: true,
-        last_sure: Some(Moment { index: 12, term: 13, revision: 14, time: 15 }),
-        setbacks: vec![Setback {
-            before: Moment { index: 16, term: 17, revision: 18, time: 19 },
-            after: Moment { index: 20, term: 21, revision: 22, time: 23 },
+        unreliable: vec![(10, 11)],
+        is_end_unreliable: true,
+        last_reliable: Some(RestorePoint { index: 12, term: 13, revision: 14, time: 15 }),
+        clock_regressions: vec![ClockRegression {
+            before: RestorePoint { index: 16, term: 17, revision: 18, time: 19 },
+            after: RestorePoint { index: 20, term: 21, revision: 22, time: 23 },
             segment: 24,
             running_time: 25,
         }],
@@ -24,12 +24,12 @@ fn segment_header() {
         cluster: "c".into(),
         run: 1,
         previous: Some("p".into()),
-        end: Moment { index: 2, term: 3, revision: 4, time: 5 },
+        end: RestorePoint { index: 2, term: 3, revision: 4, time: 5 },
         log_bytes: 6,
         author: Some(SegmentAuthor { member: 7, incarnation: 8 }),
         entries_in: Some(9),
         times,
-        origin: Some(TimelineOrigin { founders: 28, replaces, is_of_copy: true }),
+        origin: Some(TimelineOrigin { initial_cluster_hash: 28, replaces, is_from_copy: true }),
     };
     assert_round_trip(
         &header,

@@ -31,22 +31,23 @@ pub(super) struct BackupKey {
 impl BackupKeys {
     /// A line has a key in base64 or hex, or a comment. Other texts are refused, because they might be guessed.
     pub fn read(path: &Path) -> Result<Self, Error> {
-        let wrong = |what: String| Error::KeyFile { path: path.display().to_string(), what };
+        let key_file_error = |reason: String| Error::KeyFile { path: path.display().to_string(), reason };
         let mut bytes = Vec::new();
         let read = File::open(path).and_then(|file| file.take(MAX_FILE_BYTES).read_to_end(&mut bytes));
-        read.map_err(|error| wrong(error.to_string()))?;
+        read.map_err(|error| key_file_error(error.to_string()))?;
         let bytes = as_utf8(bytes);
         let mut keys = Vec::new();
         for (number, line) in (1..).zip(String::from_utf8_lossy(&bytes).lines().map(str::trim)) {
             if !line.is_empty() && !line.starts_with('#') {
-                let invalid = || wrong(format!("line {number} is not 32 bytes in base64 or hex; {REMEDY}"));
+                let invalid =
+                    || key_file_error(format!("line {number} is not 32 bytes in base64 or hex; {REMEDY}"));
                 keys.push(BackupKey::new(decode(line).ok_or_else(invalid)?));
             }
         }
-        if keys.is_empty() { Err(wrong(format!("it has no key; {REMEDY}"))) } else { Ok(Self(keys)) }
+        if keys.is_empty() { Err(key_file_error(format!("it has no key; {REMEDY}"))) } else { Ok(Self(keys)) }
     }
 
-    pub fn newest(&self) -> Option<&BackupKey> {
+    pub fn active(&self) -> Option<&BackupKey> {
         self.0.first()
     }
 
@@ -77,15 +78,15 @@ impl BackupKey {
 
     /// Encrypts the object from `body_start` on, and appends a tag that covers all of it.
     pub fn encrypt(&self, salt: &str, object: &mut Vec<u8>, body_start: usize) {
-        let (head, body) = object.split_at_mut(body_start);
-        let tag = self.for_object(salt).seal_in_place_separate_tag(nonce(), Aad::from(&*head), body);
+        let (header, body) = object.split_at_mut(body_start);
+        let tag = self.for_object(salt).seal_in_place_separate_tag(nonce(), Aad::from(&*header), body);
         object.extend_from_slice(tag.expect("an object is far below the limit of the cipher").as_ref());
     }
 
     /// `None` if head or body have changed.
-    pub fn decrypt(&self, salt: &str, head: &[u8], body: &[u8]) -> Option<Vec<u8>> {
+    pub fn decrypt(&self, salt: &str, header: &[u8], body: &[u8]) -> Option<Vec<u8>> {
         let mut plain = body.to_vec();
-        let bytes = self.for_object(salt).open_in_place(nonce(), Aad::from(head), &mut plain).ok()?.len();
+        let bytes = self.for_object(salt).open_in_place(nonce(), Aad::from(header), &mut plain).ok()?.len();
         plain.truncate(bytes);
         Some(plain)
     }

@@ -28,16 +28,16 @@ pub(super) fn requested_after(name: &str) -> Option<u64> {
     number(name.strip_prefix(REQUEST)?)
 }
 
-pub(super) fn restored(revision: i64) -> String {
+pub(super) fn restore_marker(revision: i64) -> String {
     format!("{RESTORED}{revision}")
 }
 
 /// The revision in the name of the note of a restore.
-pub(super) fn restored_at(name: &str) -> Option<u64> {
+pub(super) fn restore_marker_revision(name: &str) -> Option<u64> {
     number(name.strip_prefix(RESTORED)?)
 }
 
-pub(super) fn log(timeline: u64) -> String {
+pub(super) fn change_log_dir(timeline: u64) -> String {
     format!("{TIMELINE}{timeline}/log")
 }
 
@@ -46,28 +46,28 @@ pub(super) fn group_of(segment: u64) -> u64 {
 }
 
 pub(super) fn group(timeline: u64, group: u64) -> String {
-    format!("{}/{group:07}", log(timeline))
+    format!("{}/{group:07}", change_log_dir(timeline))
 }
 
 pub(super) fn segment(timeline: u64, segment: u64) -> String {
     format!("{}/{segment:010}", group(timeline, group_of(segment)))
 }
 
-pub(super) fn bases(timeline: u64) -> String {
+pub(super) fn full_backups_dir(timeline: u64) -> String {
     format!("{TIMELINE}{timeline}/base")
 }
 
 /// A base has the number of the segment at whose end it was taken.
-pub(super) fn base(timeline: u64, segment: u64) -> String {
-    format!("{}/{segment:010}", bases(timeline))
+pub(super) fn full_backup_dir(timeline: u64, segment: u64) -> String {
+    format!("{}/{segment:010}", full_backups_dir(timeline))
 }
 
 pub(super) fn part(timeline: u64, segment: u64, part: u64) -> String {
-    format!("{}/{part:06}", base(timeline, segment))
+    format!("{}/{part:06}", full_backup_dir(timeline, segment))
 }
 
 pub(super) fn manifest(timeline: u64, segment: u64) -> String {
-    format!("{}/{MANIFEST}", base(timeline, segment))
+    format!("{}/{MANIFEST}", full_backup_dir(timeline, segment))
 }
 
 /// The numbers among these names, in ascending order. Other files do no harm.

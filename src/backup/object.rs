@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::key::BackupKeys;
-use super::{Error, ObjectFlaw};
+use super::{Error, ObjectDefect};
 use crate::base::hex::hex;
 
 /// Limits an object, and its content. That is above the largest command.
@@ -20,13 +20,14 @@ pub(crate) const MAX_OBJECT_BYTES: usize = 1 << 30;
 const MAGIC: &str = "decklog backup ";
 const FORMAT: u32 = 1;
 /// The fastest of the usual levels. The server compresses each write.
-const LEVEL: i32 = 1;
+const COMPRESSION_LEVEL: i32 = 1;
 /// Enough for the tag of the cipher and the digest.
 const TAIL_BYTES: usize = 64;
 
 /// `about` depends on the kind of the object.
 #[derive(Serialize, Deserialize)]
-struct Head<A> {
+#[serde(expecting = "struct Head")]
+struct ObjectHeader<A> {
     name: String,
     /// Of the content.
     bytes: usize,
@@ -42,7 +43,7 @@ struct Encryption {
 
 /// An object whose digest and name are right.
 pub(super) struct StoredObject<A> {
-    head: Head<A>,
+    header: ObjectHeader<A>,
     /// Without the digest.
     bytes: Bytes,
     body_start: usize,
@@ -53,29 +54,29 @@ pub(super) struct StoredObject<A> {
 pub(super) fn seal(
     name: &str,
     about: impl Serialize,
-    pieces: &[&[u8]],
+    chunks: &[&[u8]],
     keys: &BackupKeys,
 ) -> (Bytes, String) {
-    let bytes = pieces.iter().map(|piece| piece.len()).sum();
-    let (key, salt) = (keys.newest(), hex(&rand::random::<[u8; 32]>()));
+    let bytes = chunks.iter().map(|chunk| chunk.len()).sum();
+    let (key, salt) = (keys.active(), hex(&rand::random::<[u8; 32]>()));
     let encryption = key.map(|key| Encryption { key: key.id().to_owned(), salt: salt.clone() });
-    let head = serde_json::to_string(&Head { name: name.to_owned(), bytes, encryption, about });
-    let mut object = format!("{MAGIC}{FORMAT}\n{}\n", head.expect("a head is valid JSON")).into_bytes();
+    let header = serde_json::to_string(&ObjectHeader { name: name.to_owned(), bytes, encryption, about });
+    let mut object = format!("{MAGIC}{FORMAT}\n{}\n", header.expect("a head is valid JSON")).into_bytes();
     let body_start = object.len();
     object.reserve_exact(zstd::zstd_safe::compress_bound(bytes) + TAIL_BYTES);
-    compress(pieces, bytes, &mut object).expect("compressing into memory cannot fail");
+    compress(chunks, bytes, &mut object).expect("compressing into memory cannot fail");
     if let Some(key) = key {
         key.encrypt(&salt, &mut object, body_start);
     }
-    let sum = digest(&SHA256, &object);
-    object.extend_from_slice(sum.as_ref());
-    (object.into(), hex(sum.as_ref()))
+    let checksum = digest(&SHA256, &object);
+    object.extend_from_slice(checksum.as_ref());
+    (object.into(), hex(checksum.as_ref()))
 }
 
-fn compress(pieces: &[&[u8]], bytes: usize, out: &mut Vec<u8>) -> io::Result<()> {
-    let mut encoder = zstd::Encoder::new(out, LEVEL)?;
+fn compress(chunks: &[&[u8]], bytes: usize, out: &mut Vec<u8>) -> io::Result<()> {
+    let mut encoder = zstd::Encoder::new(out, COMPRESSION_LEVEL)?;
     encoder.set_pledged_src_size(Some(bytes as u64))?;
-    pieces.iter().try_for_each(|piece| encoder.write_all(piece))?;
+    chunks.iter().try_for_each(|chunk| encoder.write_all(chunk))?;
     encoder.finish().map(drop)
 }
 
@@ -83,8 +84,8 @@ impl<A: DeserializeOwned> StoredObject<A> {
     /// # Errors
     /// `Unusable`.
     pub fn parse(name: &str, mut bytes: Bytes) -> Result<Self, Error> {
-        let sum = bytes.split_off(bytes.len().saturating_sub(SHA256_OUTPUT_LEN));
-        if digest(&SHA256, &bytes).as_ref() != sum {
+        let checksum = bytes.split_off(bytes.len().saturating_sub(SHA256_OUTPUT_LEN));
+        if digest(&SHA256, &bytes).as_ref() != checksum {
             return Err(Error::damaged(name, "its checksum is wrong"));
         }
         let mut lines = bytes.split_inclusive(|byte| *byte == b'\n');
@@ -92,47 +93,47 @@ impl<A: DeserializeOwned> StoredObject<A> {
         match String::from_utf8_lossy(first).strip_prefix(MAGIC).and_then(|rest| rest.trim_end().parse().ok())
         {
             Some(FORMAT) => {}
-            Some(format) => return Err(ObjectFlaw::Newer(format).at(name)),
+            Some(format) => return Err(ObjectDefect::NewerFormat(format).at(name)),
             None => return Err(Error::damaged(name, "it is not a backup object")),
         }
         // The name comes first, because an object of another kind has other fields.
-        let named: Head<serde::de::IgnoredAny> = decode(name, second)?;
+        let named: ObjectHeader<serde::de::IgnoredAny> = decode(name, second)?;
         if named.name != name {
-            return Err(ObjectFlaw::Swapped(named.name).at(name));
+            return Err(ObjectDefect::Swapped(named.name).at(name));
         }
-        let (head, body_start) = (decode(name, second)?, first.len() + second.len());
-        Ok(Self { head, bytes, body_start, digest: hex(&sum) })
+        let (header, body_start) = (decode(name, second)?, first.len() + second.len());
+        Ok(Self { header, bytes, body_start, digest: hex(&checksum) })
     }
 
     /// Authentic only after `content` has succeeded.
     pub fn about(&self) -> &A {
-        &self.head.about
+        &self.header.about
     }
 
     pub fn content_bytes(&self) -> u64 {
-        self.head.bytes as u64
+        self.header.bytes as u64
     }
 
     /// The id of the key that it is encrypted with.
     pub fn key(&self) -> Option<&str> {
-        self.head.encryption.as_ref().map(|encryption| encryption.key.as_str())
+        self.header.encryption.as_ref().map(|encryption| encryption.key.as_str())
     }
 
     /// # Errors
     /// `Unusable`.
     pub fn content(&self, keys: &BackupKeys) -> Result<Bytes, Error> {
-        let (name, (head, body)) = (&self.head.name, self.bytes.split_at(self.body_start));
-        let decrypted = match (&self.head.encryption, keys.newest()) {
+        let (name, (header, body)) = (&self.header.name, self.bytes.split_at(self.body_start));
+        let decrypted = match (&self.header.encryption, keys.active()) {
             (None, None) => None,
-            (None, Some(_)) => return Err(ObjectFlaw::NotEncrypted.at(name)),
-            (Some(Encryption { key, .. }), None) => return Err(ObjectFlaw::NoKey(key.clone()).at(name)),
+            (None, Some(_)) => return Err(ObjectDefect::NotEncrypted.at(name)),
+            (Some(Encryption { key, .. }), None) => return Err(ObjectDefect::NoKey(key.clone()).at(name)),
             (Some(Encryption { key, salt }), Some(_)) => {
-                let key = keys.find(key).ok_or_else(|| ObjectFlaw::WrongKey(key.clone()).at(name))?;
+                let key = keys.find(key).ok_or_else(|| ObjectDefect::WrongKey(key.clone()).at(name))?;
                 let forged = || Error::damaged(name, "it was modified after encryption");
-                Some(key.decrypt(salt, head, body).ok_or_else(forged)?)
+                Some(key.decrypt(salt, header, body).ok_or_else(forged)?)
             }
         };
-        let limit = self.head.bytes.min(MAX_OBJECT_BYTES);
+        let limit = self.header.bytes.min(MAX_OBJECT_BYTES);
         let content = zstd::bulk::decompress(decrypted.as_deref().unwrap_or(body), limit);
         Ok(content.map_err(|error| Error::damaged(name, error))?.into())
     }

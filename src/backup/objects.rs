@@ -7,17 +7,17 @@ use bytes::Bytes;
 use super::Error;
 use super::destination::ArchiveTarget;
 
-pub(crate) type EachObject<'a> = Box<dyn Iterator<Item = Result<Bytes, Error>> + 'a>;
+pub(crate) type ObjectIter<'a> = Box<dyn Iterator<Item = Result<Bytes, Error>> + 'a>;
 
 /// `ArchiveTarget` describes the methods.
 pub(crate) trait ObjectTarget: Send + Sync {
     fn create(&self, name: &str, content: Bytes) -> Result<(), Error>;
     fn get(&self, name: &str) -> Result<Bytes, Error>;
-    fn get_each<'a>(&'a self, names: Box<dyn Iterator<Item = String> + 'a>) -> EachObject<'a>;
+    fn get_each<'a>(&'a self, names: Box<dyn Iterator<Item = String> + 'a>) -> ObjectIter<'a>;
     fn exists(&self, name: &str) -> Result<bool, Error>;
     fn children(&self, name: &str) -> Result<Vec<String>, Error>;
     fn remove(&self, name: &str, children: &[String]) -> Result<(), Error>;
-    fn is_folder(&self) -> bool;
+    fn is_directory(&self) -> bool;
     /// Waits before a request is repeated.
     fn pause(&self, time: Duration);
 }
@@ -31,7 +31,7 @@ impl ObjectTarget for ArchiveTarget {
         Self::get(self, name)
     }
 
-    fn get_each<'a>(&'a self, names: Box<dyn Iterator<Item = String> + 'a>) -> EachObject<'a> {
+    fn get_each<'a>(&'a self, names: Box<dyn Iterator<Item = String> + 'a>) -> ObjectIter<'a> {
         Box::new(Self::get_each(self, names))
     }
 
@@ -47,8 +47,8 @@ impl ObjectTarget for ArchiveTarget {
         Self::remove(self, name, children)
     }
 
-    fn is_folder(&self) -> bool {
-        matches!(self, Self::Folder(_))
+    fn is_directory(&self) -> bool {
+        matches!(self, Self::Directory(_))
     }
 
     fn pause(&self, time: Duration) {

@@ -38,11 +38,12 @@ pub(super) const TABLES: [Table; 2] = [Table::Lease, Table::Auth];
 pub(crate) const EFFECT_BYTES: usize = 17;
 /// An entry takes this, and its effects.
 pub(crate) const ENTRY_BYTES: usize = 36;
-const CUT_OFF: &str = "a record is truncated";
+const TRUNCATED: &str = "a record is truncated";
 
 /// The state after one entry of the raft log.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Moment {
+#[serde(expecting = "struct Moment")]
+pub(crate) struct RestorePoint {
     pub index: u64,
     pub term: u64,
     pub revision: i64,
@@ -50,7 +51,7 @@ pub(crate) struct Moment {
     pub time: i64,
 }
 
-impl Moment {
+impl RestorePoint {
     pub fn new(position: LogPosition, revision: Revision, time: i64) -> Self {
         Self { index: position.index.0, term: position.term.0, revision: revision.0, time }
     }
@@ -73,7 +74,7 @@ pub(crate) enum Effect {
 }
 
 /// Appends an entry. `effects` appends its effects, of less than 4 GiB.
-pub(crate) fn put_entry(out: &mut Vec<u8>, after: Moment, effects: impl FnOnce(&mut Vec<u8>)) {
+pub(crate) fn put_entry(out: &mut Vec<u8>, after: RestorePoint, effects: impl FnOnce(&mut Vec<u8>)) {
     out.put_u64_le(after.index);
     out.put_u64_le(after.term);
     out.put_i64_le(after.revision);
@@ -110,34 +111,38 @@ fn put_with_length(out: &mut Vec<u8>, body: impl FnOnce(&mut Vec<u8>)) {
 }
 
 /// Takes the first entry. Returns the moment after it, and its effects.
-pub(crate) fn take_entry(entries: &mut Bytes) -> Result<(Moment, Bytes), &'static str> {
-    let mut head = take(entries, 32)?;
-    let (index, term) = (head.get_u64_le(), head.get_u64_le());
-    let after = Moment { index, term, revision: head.get_i64_le(), time: head.get_i64_le() };
+pub(crate) fn take_entry(entries: &mut Bytes) -> Result<(RestorePoint, Bytes), &'static str> {
+    let mut header = take(entries, 32)?;
+    let (index, term) = (header.get_u64_le(), header.get_u64_le());
+    let after = RestorePoint { index, term, revision: header.get_i64_le(), time: header.get_i64_le() };
     Ok((after, take_with_length(entries)?))
 }
 
 /// The moment before an entry, with the term and the time of that entry.
-pub(crate) fn moment_before((after, effects): &(Moment, Bytes)) -> Moment {
+pub(crate) fn point_before((after, effects): &(RestorePoint, Bytes)) -> RestorePoint {
     let mut effects = effects.clone();
     let revision = std::iter::from_fn(|| take_effect(&mut effects).ok()).find_map(|effect| match effect {
         Effect::Change(change) => Some(change.at.main.0.saturating_sub(1)),
         Effect::Row(_) => None,
     });
-    Moment { index: after.index.saturating_sub(1), revision: revision.unwrap_or(after.revision), ..*after }
+    RestorePoint {
+        index: after.index.saturating_sub(1),
+        revision: revision.unwrap_or(after.revision),
+        ..*after
+    }
 }
 
 pub(crate) fn take_effect(effects: &mut Bytes) -> Result<Effect, &'static str> {
-    let kind = effects.try_get_u8().or(Err(CUT_OFF))?;
+    let kind = effects.try_get_u8().or(Err(TRUNCATED))?;
     let mut body = take_with_length(effects)?;
     match kind {
         PUT | DELETION => {
             let (main, sub) = (body.try_get_i64_le(), body.try_get_u32_le());
-            let at = FullRevision::new(main.or(Err(CUT_OFF))?, sub.or(Err(CUT_OFF))?);
+            let at = FullRevision::new(main.or(Err(TRUNCATED))?, sub.or(Err(TRUNCATED))?);
             Ok(Effect::Change(StoredChange { at, tombstone: kind == DELETION, pair: body }))
         }
         ROW | REMOVAL => {
-            let table = TABLES.get(usize::from(body.try_get_u8().or(Err(CUT_OFF))?));
+            let table = TABLES.get(usize::from(body.try_get_u8().or(Err(TRUNCATED))?));
             let table = *table.ok_or("a row belongs to an unknown table")?;
             let key = take_with_length(&mut body)?;
             Ok(Effect::Row(TableWrite { table, key, value: (kind == ROW).then_some(body) }))
@@ -147,12 +152,12 @@ pub(crate) fn take_effect(effects: &mut Bytes) -> Result<Effect, &'static str> {
 }
 
 fn take_with_length(bytes: &mut Bytes) -> Result<Bytes, &'static str> {
-    let length = bytes.try_get_u32_le().or(Err(CUT_OFF))?;
+    let length = bytes.try_get_u32_le().or(Err(TRUNCATED))?;
     take(bytes, length as usize)
 }
 
 fn take(bytes: &mut Bytes, length: usize) -> Result<Bytes, &'static str> {
-    if length <= bytes.len() { Ok(bytes.split_to(length)) } else { Err(CUT_OFF) }
+    if length <= bytes.len() { Ok(bytes.split_to(length)) } else { Err(TRUNCATED) }
 }
 
 #[cfg(test)]
@@ -177,16 +182,16 @@ mod tests {
         #![proptest_config(crate::tests::seeds::properties(256))]
 
         #[test]
-        fn damaged_records_never_cause_a_panic(place in 0_usize..70, byte: u8, length in 1_usize..70) {
+        fn damaged_records_never_cause_a_panic(index in 0_usize..70, byte: u8, length in 1_usize..70) {
             let mut entry = Vec::new();
-            put_entry(&mut entry, Moment::default(), |out| {
+            put_entry(&mut entry, RestorePoint::default(), |out| {
                 put_change(out, &StoredChange { at: FullRevision::new(2, 0), tombstone: false, pair: "pair".into() });
                 put_row(out, &TableWrite { table: Table::Lease, key: "key".into(), value: Some("value".into()) });
                 put_row(out, &TableWrite { table: Table::Alarm, key: "key".into(), value: None });
             });
             prop_assert_eq!(decode(entry.clone().into()), Ok(2));
-            prop_assert_eq!(decode(entry[..length].to_vec().into()), Err(CUT_OFF));
-            entry[place] = byte;
+            prop_assert_eq!(decode(entry[..length].to_vec().into()), Err(TRUNCATED));
+            entry[index] = byte;
             prop_assert!(decode(entry.into()).unwrap_or(0) <= 2);
         }
     }

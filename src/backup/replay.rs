@@ -9,16 +9,16 @@ use std::collections::{BTreeMap, HashMap};
 use bytes::Bytes;
 use prost::Message;
 
-use super::base::EffectHash;
-use super::log::MAX_HOLE;
-use super::records::{self, Effect, Moment};
-use super::{Archive, Base, Error, ObjectFlaw, Segment, names};
+use super::change_log::MAX_HOLE;
+use super::full_backup::EffectHash;
+use super::records::{self, Effect, RestorePoint};
+use super::{Archive, Error, FullBackup, ObjectDefect, Segment, names};
 use crate::base::ids::FullRevision;
 use crate::storage::{StoredChange, Table, TableWrite};
 use crate::wire::KeyValue;
 
 /// A segment with its entries.
-type ReadSegment = Result<(Segment, Vec<(Moment, Bytes)>), Error>;
+type ReadSegment = Result<(Segment, Vec<(RestorePoint, Bytes)>), Error>;
 
 /// Where a replay ends. It takes every command before the first one that is beyond a bound. An unsure time is never
 /// beyond a bound.
@@ -32,31 +32,31 @@ pub(crate) struct Bounds {
 impl Bounds {
     pub const NONE: Self = Self { index: u64::MAX, revision: i64::MAX, time: i64::MAX };
 
-    pub fn include(&self, moment: &Moment) -> bool {
-        moment.index <= self.index && moment.revision <= self.revision && moment.time <= self.time
+    pub fn contains(&self, point: &RestorePoint) -> bool {
+        point.index <= self.index && point.revision <= self.revision && point.time <= self.time
     }
 }
 
 /// The result of the first pass.
 pub(crate) struct Replay {
-    pub base: Base,
+    pub full_backup: FullBackup,
     /// The number of the last segment that was read.
-    pub last: u64,
+    pub last_segment: u64,
     /// May be within an entry. The revision is then below that of the entry.
-    pub moment: Moment,
+    pub point: RestorePoint,
     pub has_reached_bound: bool,
     /// The newest moment with a sure time. An empty segment is one, too.
-    pub last_sure: Option<Moment>,
+    pub last_reliable: Option<RestorePoint>,
     /// Whether the result has effects that follow `last_sure`.
-    pub has_unsure_effects: bool,
+    pub has_unreliable_effects: bool,
     /// The sure moment that was beyond the bound of time.
-    pub next_sure: Option<Moment>,
+    pub next_reliable: Option<RestorePoint>,
     /// The segment that ended the replay before its bounds did.
     pub broken_by: Option<Error>,
     /// The first segment of each hole that was passed, because it had no entries.
-    pub bridged: Vec<u64>,
+    pub skipped_holes: Vec<u64>,
     /// After a rescue: the segments that were applied.
-    rescued: Option<Vec<u64>>,
+    rescued_segments: Option<Vec<u64>>,
     rows: BTreeMap<(Table, Bytes), Bytes>,
     /// The newest change of each key that exists, and the size of its pair.
     live: HashMap<Box<[u8]>, (FullRevision, u64)>,
@@ -67,21 +67,30 @@ impl Archive {
     ///
     /// # Errors
     /// A flaw of the base, or an invalid record; errors of the target.
-    pub fn replay(&self, base: &Base, last: u64, bounds: Bounds, read: &dyn Fn()) -> Result<Replay, Error> {
-        self.check_segment_of(base)?;
-        let mut replay = Replay::before(base);
-        self.read_base(base, read, &mut |name, effect| {
-            replay.apply(effect).map_err(|what| Error::damaged(name, what))
+    pub fn replay(
+        &self,
+        full_backup: &FullBackup,
+        last: u64,
+        bounds: Bounds,
+        on_read: &dyn Fn(),
+    ) -> Result<Replay, Error> {
+        self.check_segment_of(full_backup)?;
+        let mut replay = Replay::starting_at(full_backup);
+        self.read_full_backup(full_backup, on_read, &mut |name, effect| {
+            replay.apply(effect).map_err(|reason| Error::damaged(name, reason))
         })?;
-        for segment in self.chain(base, last) {
+        for segment in self.chain(full_backup, last) {
             let (segment, entries) = match segment {
-                Err(flaw) if flaw.is_flaw() => return Ok(Replay { broken_by: Some(flaw), ..replay }),
+                Err(defect) if defect.is_defect() => return Ok(Replay { broken_by: Some(defect), ..replay }),
                 segment => segment?,
             };
-            read();
-            replay.bridged.extend(Some(replay.last + 1).filter(|next| *next < segment.number));
-            replay.last = segment.number;
-            if !replay.add(&segment, entries, bounds).map_err(|what| Error::damaged(&segment.name(), what))? {
+            on_read();
+            replay.skipped_holes.extend(Some(replay.last_segment + 1).filter(|next| *next < segment.number));
+            replay.last_segment = segment.number;
+            if !replay
+                .apply_segment(&segment, entries, bounds)
+                .map_err(|reason| Error::damaged(&segment.name(), reason))?
+            {
                 return Ok(Replay { has_reached_bound: true, ..replay });
             }
         }
@@ -92,53 +101,58 @@ impl Archive {
     ///
     /// # Errors
     /// Those of `take` and of the target; a flaw of an object that has changed since the first pass.
-    pub fn pairs(
+    pub fn read_pairs(
         &self,
         replay: &Replay,
         is_wanted: &dyn Fn(&[u8]) -> bool,
-        take: &mut dyn FnMut(StoredChange) -> Result<(), Error>,
+        on_change: &mut dyn FnMut(StoredChange) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let mut wanted: Vec<_> =
             replay.live.iter().filter(|(key, _)| is_wanted(key)).map(|(_, (at, _))| *at).collect();
         wanted.sort_unstable();
         let mut wanted = wanted.into_iter().peekable();
-        let mut offer = |_name: &str, effect: Effect| match effect {
-            Effect::Change(change) if wanted.next_if_eq(&change.at).is_some() => take(change),
+        let mut on_effect = |_name: &str, effect: Effect| match effect {
+            Effect::Change(change) if wanted.next_if_eq(&change.at).is_some() => on_change(change),
             _ => Ok(()),
         };
         // If a rescue needs a part that is lost only now, its pairs are missed below.
-        let mut pass = |flaw| if replay.rescued.is_some() { Ok(()) } else { Err(flaw) };
-        self.read_parts(&replay.base, &|| (), &mut pass, &mut offer)?;
+        let mut on_defect = |defect| if replay.rescued_segments.is_some() { Ok(()) } else { Err(defect) };
+        self.read_parts(&replay.full_backup, &|| (), &mut on_defect, &mut on_effect)?;
         for segment in self.applied_segments(replay) {
             let (segment, entries) = segment?;
             let name = segment.name();
             for (_, mut effects) in entries {
                 while !effects.is_empty() {
-                    offer(
+                    on_effect(
                         &name,
-                        records::take_effect(&mut effects).map_err(|what| Error::damaged(&name, what))?,
+                        records::take_effect(&mut effects).map_err(|reason| Error::damaged(&name, reason))?,
                     )?;
                 }
             }
         }
         match wanted.next() {
-            Some(at) => {
-                Err(Error::damaged(&replay.base.name(), format!("revision {} is out of order", at.main)))
-            }
+            Some(at) => Err(Error::damaged(
+                &replay.full_backup.name(),
+                format!("revision {} is out of order", at.main),
+            )),
             None => Ok(()),
         }
     }
 
     /// Passes each change between the base of a replay and its moment to `take`, in the order of revisions.
-    pub fn changes(&self, replay: &Replay, take: &mut dyn FnMut(StoredChange)) -> Result<(), Error> {
+    pub fn read_changes(
+        &self,
+        replay: &Replay,
+        on_change: &mut dyn FnMut(StoredChange),
+    ) -> Result<(), Error> {
         for segment in self.applied_segments(replay) {
             for (_, mut effects) in segment?.1 {
                 // The replay has checked these records, so only their end fails.
                 while let Ok(effect) = records::take_effect(&mut effects) {
                     if let Effect::Change(change) = effect
-                        && change.at.main.0 <= replay.moment.revision
+                        && change.at.main.0 <= replay.point.revision
                     {
-                        take(change);
+                        on_change(change);
                     }
                 }
             }
@@ -150,7 +164,7 @@ impl Archive {
     pub fn hash_of(&self, replay: &Replay) -> Result<String, Error> {
         let mut hash = EffectHash::default();
         replay.rows().for_each(|row| hash.add(&Effect::Row(row)));
-        self.pairs(replay, &|_| true, &mut |change| {
+        self.read_pairs(replay, &|_| true, &mut |change| {
             hash.add(&Effect::Change(change));
             Ok(())
         })?;
@@ -158,46 +172,48 @@ impl Archive {
     }
 
     /// Reads a whole base, and compares its hash with the recorded one.
-    pub fn check_base(&self, base: &Base) -> Result<(), Error> {
-        self.check_segment_of(base)?;
+    pub fn check_full_backup(&self, full_backup: &FullBackup) -> Result<(), Error> {
+        self.check_segment_of(full_backup)?;
         let mut hash = EffectHash::default();
-        self.read_base(base, &|| (), &mut |_name, effect| {
+        self.read_full_backup(full_backup, &|| (), &mut |_name, effect| {
             hash.add(&effect);
             Ok(())
         })?;
-        let is_same = hash.finish() == self.recorded_hash(base)?;
+        let is_same = hash.finish() == self.recorded_hash(full_backup)?;
         if is_same {
             Ok(())
         } else {
-            Err(Error::damaged(&base.name(), "its hash does not match the server's"))
+            Err(Error::damaged(&full_backup.name(), "its hash does not match the server's"))
         }
     }
 
     /// Reads the segments from a base to `last`, and checks that they continue it.
-    pub fn check_log(&self, base: &Base, last: u64) -> Result<(), Error> {
-        self.chain(base, last).try_for_each(|read| read.map(drop))
+    pub fn check_change_log(&self, full_backup: &FullBackup, last: u64) -> Result<(), Error> {
+        self.chain(full_backup, last).try_for_each(|read| read.map(drop))
     }
 
     /// The segments that the first pass has applied.
     fn applied_segments<'a>(&'a self, replay: &'a Replay) -> Box<dyn Iterator<Item = ReadSegment> + 'a> {
-        match &replay.rescued {
-            Some(numbers) => Box::new(self.read_segments(replay.base.timeline, numbers.iter().copied())),
-            None => Box::new(self.chain(&replay.base, replay.last)),
+        match &replay.rescued_segments {
+            Some(numbers) => {
+                Box::new(self.read_segments(replay.full_backup.timeline, numbers.iter().copied()))
+            }
+            None => Box::new(self.chain(&replay.full_backup, replay.last_segment)),
         }
     }
 
     /// The segments after a base. Each must continue the one before it, or follow a hole without entries.
-    fn chain(&self, base: &Base, last: u64) -> impl Iterator<Item = ReadSegment> {
+    fn chain(&self, full_backup: &FullBackup, last: u64) -> impl Iterator<Item = ReadSegment> {
         let (mut previous, run, mut log_bytes) =
-            (base.header.segment.clone(), base.header.run, base.header.log_bytes);
-        let mut reads = self.read_segments(base.timeline, base.number + 1..=last);
+            (full_backup.header.segment.clone(), full_backup.header.run, full_backup.header.log_bytes);
+        let mut reads = self.read_segments(full_backup.timeline, full_backup.number + 1..=last);
         std::iter::from_fn(move || {
             let mut hole = None;
             for (_, read) in (0..MAX_HOLE).zip(&mut reads) {
                 let (segment, entries) = match read {
                     Ok(read) => read,
-                    Err(flaw) if flaw.is_flaw() && !flaw.is_about_keys() => {
-                        hole.get_or_insert(flaw);
+                    Err(defect) if defect.is_defect() && !defect.is_key_mismatch() => {
+                        hole.get_or_insert(defect);
                         continue;
                     }
                     Err(error) => return Some(Err(error)),
@@ -207,8 +223,8 @@ impl Archive {
                 // After a hole, the digest of the previous segment is unknown. But `log_bytes` counts all entries so
                 // far, and so shows whether the lost segments had any.
                 match hole {
-                    Some(flaw) if !segment.has_next_entries(run, log_bytes) => return Some(Err(flaw)),
-                    None if !is_linked => return Some(Err(ObjectFlaw::OutOfChain.at(&segment.name()))),
+                    Some(defect) if !segment.follows_without_gap(run, log_bytes) => return Some(Err(defect)),
+                    None if !is_linked => return Some(Err(ObjectDefect::OutOfChain.at(&segment.name()))),
                     _ => (previous, log_bytes) = (segment.digest.clone(), segment.header.log_bytes),
                 }
                 return Some(Ok((segment, entries)));
@@ -219,12 +235,12 @@ impl Archive {
 
     /// Checks that a base was taken at its segment, because one from another backup could have the same name. A lost
     /// segment is no error, because the base has all its effects.
-    fn check_segment_of(&self, base: &Base) -> Result<(), Error> {
-        match self.segment(base.timeline, base.number) {
-            Ok(segment) if segment.digest != base.header.segment => {
-                Err(ObjectFlaw::OutOfChain.at(&names::manifest(base.timeline, base.number)))
+    fn check_segment_of(&self, full_backup: &FullBackup) -> Result<(), Error> {
+        match self.segment(full_backup.timeline, full_backup.number) {
+            Ok(segment) if segment.digest != full_backup.header.segment => {
+                Err(ObjectDefect::OutOfChain.at(&names::manifest(full_backup.timeline, full_backup.number)))
             }
-            Err(error) if !error.is_flaw() => Err(error),
+            Err(error) if !error.is_defect() => Err(error),
             _ => Ok(()),
         }
     }
@@ -252,37 +268,39 @@ impl Replay {
     }
 
     /// The moment of a base, without its content yet.
-    fn before(base: &Base) -> Self {
+    fn starting_at(full_backup: &FullBackup) -> Self {
         Self {
-            base: base.clone(),
-            last: base.number,
-            moment: base.header.end,
+            full_backup: full_backup.clone(),
+            last_segment: full_backup.number,
+            point: full_backup.header.end,
             has_reached_bound: false,
-            last_sure: Some(base.header.end).filter(|_| !base.header.is_end_unsure),
-            has_unsure_effects: base.header.is_end_unsure,
-            next_sure: None,
+            last_reliable: Some(full_backup.header.end).filter(|_| !full_backup.header.is_end_unreliable),
+            has_unreliable_effects: full_backup.header.is_end_unreliable,
+            next_reliable: None,
             broken_by: None,
-            bridged: Vec::new(),
-            rescued: None,
+            skipped_holes: Vec::new(),
+            rescued_segments: None,
             rows: BTreeMap::new(),
             live: HashMap::new(),
         }
     }
 
     /// Applies the entries of a segment. Returns `false` if a bound is reached.
-    fn add(
+    fn apply_segment(
         &mut self,
         segment: &Segment,
-        entries: Vec<(Moment, Bytes)>,
+        entries: Vec<(RestorePoint, Bytes)>,
         bounds: Bounds,
     ) -> Result<bool, &'static str> {
         let times = &segment.header.times;
         for (after, mut effects) in entries {
-            if after.index > bounds.index || (times.is_sure(after.index) && !self.pass(after, bounds)) {
+            if after.index > bounds.index
+                || (times.is_reliable(after.index) && !self.advance_time(after, bounds))
+            {
                 return Ok(false);
             }
-            self.has_unsure_effects |= !effects.is_empty() && !times.is_sure(after.index);
-            let mut revision = self.moment.revision;
+            self.has_unreliable_effects |= !effects.is_empty() && !times.is_reliable(after.index);
+            let mut revision = self.point.revision;
             while !effects.is_empty() {
                 let effect = records::take_effect(&mut effects)?;
                 if let Effect::Change(change) = &effect {
@@ -297,27 +315,27 @@ impl Replay {
                     }
                 }
                 self.apply(effect)?;
-                self.moment = Moment { revision, ..after };
+                self.point = RestorePoint { revision, ..after };
             }
             if after.revision != revision {
                 return Err("it lacks a revision");
             }
-            self.moment = after;
+            self.point = after;
         }
-        if !self.moment.is_same_entry(&segment.header.end) {
+        if !self.point.is_same_entry(&segment.header.end) {
             return Err("it lacks an entry");
         }
-        Ok(times.is_end_unsure || self.pass(segment.header.end, bounds))
+        Ok(times.is_end_unreliable || self.advance_time(segment.header.end, bounds))
     }
 
     /// Notes a moment with a sure time. Returns whether that is within the bounds.
-    fn pass(&mut self, sure: Moment, bounds: Bounds) -> bool {
-        if sure.time > bounds.time {
-            self.next_sure = Some(sure);
+    fn advance_time(&mut self, reliable: RestorePoint, bounds: Bounds) -> bool {
+        if reliable.time > bounds.time {
+            self.next_reliable = Some(reliable);
         } else {
-            (self.last_sure, self.has_unsure_effects) = (Some(sure), false);
+            (self.last_reliable, self.has_unreliable_effects) = (Some(reliable), false);
         }
-        self.next_sure.is_none()
+        self.next_reliable.is_none()
     }
 
     /// Keys and rows are copied, because a slice would keep its whole object in memory.

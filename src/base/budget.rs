@@ -43,7 +43,7 @@ enum PoolKind {
     Requests,
     /// Small writes, until they are applied.
     Writes,
-    Answers,
+    Responses,
     Events,
 }
 
@@ -56,12 +56,12 @@ pub(crate) enum Lane {
     Watchers,
     Requests,
     Writes,
-    Answers,
+    Responses,
     Events,
 }
 
 impl PoolKind {
-    const ALL: [Self; 5] = [Self::Calls, Self::Requests, Self::Writes, Self::Answers, Self::Events];
+    const ALL: [Self; 5] = [Self::Calls, Self::Requests, Self::Writes, Self::Responses, Self::Events];
 
     fn name(self) -> &'static str {
         ["calls", "requests", "writes", "answers", "events"][self as usize]
@@ -72,7 +72,7 @@ impl PoolKind {
             Self::Calls => limit / 4,
             Self::Requests => (limit / 16).min(MAX_REQUESTS_BYTES),
             Self::Writes => (limit / 32).min(MAX_WRITES_BYTES),
-            Self::Answers => limit / 8,
+            Self::Responses => limit / 8,
             Self::Events => limit / 32,
         }
     }
@@ -85,7 +85,7 @@ impl Lane {
         Self::Watchers,
         Self::Requests,
         Self::Writes,
-        Self::Answers,
+        Self::Responses,
         Self::Events,
     ];
 
@@ -94,7 +94,7 @@ impl Lane {
             Self::Calls | Self::Essentials | Self::Watchers => PoolKind::Calls,
             Self::Requests => PoolKind::Requests,
             Self::Writes => PoolKind::Writes,
-            Self::Answers => PoolKind::Answers,
+            Self::Responses => PoolKind::Responses,
             Self::Events => PoolKind::Events,
         }
     }
@@ -150,7 +150,7 @@ pub(crate) struct PoolUsage {
 pub(crate) struct Budget {
     limit: usize,
     pools: [Pool; PoolKind::ALL.len()],
-    accounts: Mutex<BTreeMap<u64, Weak<account::Ledger>>>,
+    accounts: Mutex<BTreeMap<u64, Weak<account::AccountState>>>,
     next_account: AtomicU64,
     /// Signals that a call had to wait or was refused.
     shortage: Notify,
@@ -200,7 +200,7 @@ impl Budget {
         &self.pools[lane.pool() as usize]
     }
 
-    fn note_full(&self, pool: &Pool) {
+    fn record_full(&self, pool: &Pool) {
         if !pool.was_full.swap(true, Ordering::Relaxed) {
             self.shortage.notify_one();
         }

@@ -37,7 +37,7 @@ struct Shared<T> {
 struct State<T> {
     items: VecDeque<T>,
     senders: usize,
-    receiver_lives: bool,
+    has_receiver: bool,
     wakes_for: WakesFor,
     /// Set while the receiver waits as a task. Any item wakes it.
     waker: Option<Waker>,
@@ -63,7 +63,7 @@ pub fn bounded<T>(capacity: usize) -> (Sender<T>, Receiver<T>) {
     let state = State {
         items: VecDeque::new(),
         senders: 1,
-        receiver_lives: true,
+        has_receiver: true,
         wakes_for: WakesFor::Nothing,
         waker: None,
     };
@@ -98,7 +98,7 @@ impl<T> Sender<T> {
 
     fn send(&self, capacity: usize, item: T, is_urgent: bool) -> Result<(), Refused> {
         let mut state = self.0.state.lock();
-        if !state.receiver_lives {
+        if !state.has_receiver {
             return Err(Refused::Closed);
         }
         if state.items.len() >= capacity {
@@ -193,18 +193,18 @@ impl<T> Receiver<T> {
 
     /// Waits for items and appends all of them to `items`. Waits no longer than `until`, if it is given.
     pub fn take(&self, items: &mut VecDeque<T>, until: Option<Instant>) -> WaitResult {
-        let (mut state, taken) = self.wait(until, WakesFor::Anything);
+        let (mut state, result) = self.wait(until, WakesFor::Anything);
         if items.is_empty() {
             std::mem::swap(items, &mut state.items);
         } else {
             items.append(&mut state.items);
         }
-        taken
+        result
     }
 
     /// Waits for an item without taking it. With `patiently`, an item that is not urgent does not wake the receiver.
-    pub fn wait_for_item(&self, until: Instant, patiently: bool) -> WaitResult {
-        self.wait(Some(until), if patiently { WakesFor::Urgent } else { WakesFor::Anything }).1
+    pub fn wait_for_item(&self, until: Instant, urgent_only: bool) -> WaitResult {
+        self.wait(Some(until), if urgent_only { WakesFor::Urgent } else { WakesFor::Anything }).1
     }
 
     fn wait(&self, until: Option<Instant>, wakes_for: WakesFor) -> (MutexGuard<'_, State<T>>, WaitResult) {
@@ -236,7 +236,7 @@ impl<T> Drop for Receiver<T> {
     /// Drops the remaining items, so that tasks that wait for a reply to them learn of the end.
     fn drop(&mut self) {
         let mut state = self.0.state.lock();
-        state.receiver_lives = false;
+        state.has_receiver = false;
         let left = std::mem::take(&mut state.items);
         drop(state);
         drop(left);
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn only_urgent_items_wake_a_patient_receiver() {
+    fn quiet_items_do_not_wake_an_urgent_only_receiver() {
         let (sender, receiver) = bounded(2);
         let shared = sender.0.clone();
         let thread = std::thread::spawn(move || {

@@ -36,5 +36,5 @@ async fn run<T: Send + 'static>(
         let _slot = slot;
         job()
     });
-    done.await.map_err(|ended| Status::internal(format!("decklog: the task was aborted: {ended}")))
+    done.await.map_err(|error| Status::internal(format!("decklog: the task was aborted: {error}")))
 }

@@ -32,7 +32,7 @@ pub(crate) fn first_parts(key: &[u8], parts: usize) -> &[u8] {
 }
 
 /// A key for a terminal or a label. Control characters and bytes that are not UTF-8 are escaped.
-pub(crate) fn text(key: &[u8]) -> String {
+pub(crate) fn printable(key: &[u8]) -> String {
     let escape = |chunk: std::str::Utf8Chunk<'_>| {
         format!("{}{}", chunk.valid().escape_debug(), chunk.invalid().escape_ascii())
     };
@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_cut_at_slashes() {
+    fn keys_are_split_at_slashes() {
         for (key, two_parts) in
             [("/a/b/c/d", "/a/b/"), ("a/b/c/d", "a/b/"), ("/a/b", "/a/"), ("/a", "/"), ("a", "")]
         {
@@ -53,6 +53,6 @@ mod tests {
         assert_eq!([0, 1, 3, 4].map(|bytes| child(b"/a/b", bytes)), [&b"/"[..], b"/a/", b"/a/b", b"/a/b"]);
         assert_eq!(span(b"a\xff").1, Some("b".into()));
         assert_eq!((span(b"\xff").1, span(b"").1), (None, None));
-        assert_eq!(text(b"\xc3\xa4\n\x1b\xff"), "ä\\n\\u{1b}\\xff");
+        assert_eq!(printable(b"\xc3\xa4\n\x1b\xff"), "ä\\n\\u{1b}\\xff");
     }
 }

@@ -22,8 +22,8 @@ pub(crate) struct QuotaLimit {
 /// The limits that are given with one prefix. Each list has at most one of each unit.
 #[derive(Debug, Default)]
 pub(crate) struct QuotaRule {
-    pub own: Vec<QuotaLimit>,
-    pub of_each_child: Vec<QuotaLimit>,
+    pub for_prefix: Vec<QuotaLimit>,
+    pub for_each_child: Vec<QuotaLimit>,
 }
 
 #[derive(Debug)]
@@ -46,15 +46,15 @@ impl PrefixQuotas {
     pub fn limits_of<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = (&'a [u8], QuotaLimit)> {
         let prefixes = self.lengths.range(..=key.len()).map(|length| &key[..*length]);
         prefixes.filter_map(|prefix| Some((prefix, self.rules.get(prefix)?))).flat_map(|(prefix, rule)| {
-            let child = child_of(key, prefix).filter(|child| !self.names(child));
-            let of_child = rule.of_each_child.iter().filter_map(move |limit| Some((child?, *limit)));
-            rule.own.iter().map(move |limit| (prefix, *limit)).chain(of_child)
+            let child = child_of(key, prefix).filter(|child| !self.has_explicit_limits(child));
+            let child_limits = rule.for_each_child.iter().filter_map(move |limit| Some((child?, *limit)));
+            rule.for_prefix.iter().map(move |limit| (prefix, *limit)).chain(child_limits)
         })
     }
 
     /// Whether a prefix has limits of its own, which replace those that it has as a child.
-    pub fn names(&self, prefix: &[u8]) -> bool {
-        self.rules.get(prefix).is_some_and(|rule| !rule.own.is_empty())
+    pub fn has_explicit_limits(&self, prefix: &[u8]) -> bool {
+        self.rules.get(prefix).is_some_and(|rule| !rule.for_prefix.is_empty())
     }
 }
 

@@ -21,7 +21,7 @@ impl<T: PartialEq> RecentWarnings<T> {
         let (now, mut recent) = (Instant::now(), self.0.lock());
         recent.retain(|(at, _)| now < *at + INTERVAL);
         let is_due =
-            recent.len() < MAX_WARNINGS_PER_INTERVAL && recent.iter().all(|(_, named)| *named != subject);
+            recent.len() < MAX_WARNINGS_PER_INTERVAL && recent.iter().all(|(_, logged)| *logged != subject);
         if is_due {
             recent.push((now, subject));
         }

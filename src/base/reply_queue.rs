@@ -17,7 +17,7 @@ struct Queue {
 }
 
 thread_local! {
-    static HERE: RefCell<Option<Arc<Queue>>> = const { RefCell::new(None) };
+    static CURRENT_QUEUE: RefCell<Option<Arc<Queue>>> = const { RefCell::new(None) };
 }
 
 /// A handle to the reply queue of one thread. If that thread has no queue, each reply is delivered directly.
@@ -33,7 +33,7 @@ impl std::fmt::Debug for ReplyQueue {
 impl ReplyQueue {
     /// The queue of the calling thread.
     pub fn current() -> Self {
-        Self(HERE.with_borrow(Clone::clone))
+        Self(CURRENT_QUEUE.with_borrow(Clone::clone))
     }
 
     #[deprecated(since = "0.2.0", note = "use `current`")]
@@ -44,7 +44,7 @@ impl ReplyQueue {
     /// Creates the queue of the calling thread, and delivers replies until it is dropped.
     pub async fn run() {
         let shared = Arc::new(Queue::default());
-        HERE.set(Some(shared.clone()));
+        CURRENT_QUEUE.set(Some(shared.clone()));
         loop {
             shared.filled.notified().await;
             for delivery in std::mem::take(&mut *shared.waiting.lock()) {
@@ -78,11 +78,11 @@ impl Outbox {
 
     fn batch_for(&mut self, shared: &Arc<Queue>) -> &mut Vec<Delivery> {
         let known = self.batches.iter().position(|(known, _)| Arc::ptr_eq(known, shared));
-        let place = known.unwrap_or_else(|| {
+        let index = known.unwrap_or_else(|| {
             self.batches.push((shared.clone(), Vec::new()));
             self.batches.len() - 1
         });
-        &mut self.batches[place].1
+        &mut self.batches[index].1
     }
 
     /// Sends all collected replies. Each thread is woken once.

@@ -47,10 +47,10 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_folder_is_no_mount_point() {
-        let folder = tempfile::tempdir().expect("a folder");
-        assert!(!is_mount_point(folder.path()));
-        assert!(!is_mount_point(&folder.path().join("missing")));
+    fn plain_directory_is_not_a_mount_point() {
+        let dir = tempfile::tempdir().expect("a folder");
+        assert!(!is_mount_point(dir.path()));
+        assert!(!is_mount_point(&dir.path().join("missing")));
         assert!(is_mount_point("/dev".as_ref()));
     }
 }

@@ -20,7 +20,7 @@ pub(crate) const RELEASE_OF_SIZE: u32 = 3;
 
 /// The versions of etcd that mixed clusters were tested with: minor version, oldest patch that may mix, tested release.
 /// The gate runs the oldest patch of 3.5, too. Earlier ones drop a deletion at the revision of a compaction.
-const MIXING: [(u64, u64, &str); 3] = [(5, 16, "3.5.30"), (6, 0, "3.6.14"), (7, 0, ETCD_VERSION)];
+const MIXABLE_VERSIONS: [(u64, u64, &str); 3] = [(5, 16, "3.5.30"), (6, 0, "3.6.14"), (7, 0, ETCD_VERSION)];
 
 /// The minor version and the patch in "3.6" or "3.6.14".
 pub(crate) fn minor_and_patch(version: &str) -> Option<(u64, u64)> {
@@ -42,7 +42,7 @@ pub(crate) fn reported_version(mixed: Option<&str>) -> &str {
     let Some(cluster) = mixed.filter(|cluster| etcd_cluster_version(cluster).is_some()) else {
         return ETCD_VERSION;
     };
-    let tested = MIXING.iter().find(|(minor, ..)| Some((*minor, 0)) == minor_and_patch(cluster));
+    let tested = MIXABLE_VERSIONS.iter().find(|(minor, ..)| Some((*minor, 0)) == minor_and_patch(cluster));
     tested.map_or(cluster, |(.., tested)| tested)
 }
 
@@ -55,13 +55,17 @@ pub(crate) fn keys_only_has_leases(mixed: Option<&str>) -> bool {
 /// The oldest etcd that may be a member of a mixed cluster with this cluster version, such as "3.5.16".
 pub(crate) fn oldest_mixing_etcd(cluster: &str) -> Option<String> {
     let (minor, _) = minor_and_patch(cluster)?;
-    MIXING.iter().find(|(known, ..)| *known == minor).map(|(_, oldest, _)| format!("3.{minor}.{oldest}"))
+    MIXABLE_VERSIONS
+        .iter()
+        .find(|(known, ..)| *known == minor)
+        .map(|(_, oldest, _)| format!("3.{minor}.{oldest}"))
 }
 
 /// Why etcd of this version is not offered as a member of a mixed cluster with that cluster version.
 pub(crate) fn etcd_cannot_mix(version: &str, cluster: Option<&str>) -> Option<String> {
-    let is_tested =
-        |(minor, patch)| MIXING.iter().any(|(known, oldest, _)| minor == *known && patch >= *oldest);
+    let is_tested = |(minor, patch)| {
+        MIXABLE_VERSIONS.iter().any(|(known, oldest, _)| minor == *known && patch >= *oldest)
+    };
     if !minor_and_patch(version).is_some_and(is_tested) {
         return Some("only etcd 3.5.16 to 3.7 is tested".to_owned());
     }

@@ -10,13 +10,13 @@ use std::path::Path;
 ///
 /// # Errors
 /// I/O errors. After one that reports a full disk, the file has its old contents.
-pub fn replace(path: &Path, draft: &Path, contents: &[u8]) -> io::Result<()> {
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
-    let folder = File::open(folder.unwrap_or(Path::new(".")))?;
-    let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(draft)?;
+pub fn replace(path: &Path, temp_path: &Path, contents: &[u8]) -> io::Result<()> {
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
+    let dir = File::open(dir.unwrap_or(Path::new(".")))?;
+    let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(temp_path)?;
     file.write_all(contents)?;
     file.sync_all()?;
-    fs::rename(draft, path)?;
+    fs::rename(temp_path, path)?;
     // The file has changed by now, so this error loses its kind.
-    folder.sync_all().map_err(io::Error::other)
+    dir.sync_all().map_err(io::Error::other)
 }

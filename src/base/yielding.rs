@@ -14,13 +14,13 @@ use super::system;
 const NICENESS: i32 = 5;
 
 /// A thread that has worked this long sleeps for `SLEEP`. The system extends that to about 0.1 ms.
-const WORK: Duration = Duration::from_millis(1);
+const WORK_BETWEEN_SLEEPS: Duration = Duration::from_millis(1);
 const SLEEP: Duration = Duration::from_micros(50);
 
 /// A pause of this length has given away a time slice.
 const LONG_PAUSE: Duration = Duration::from_millis(1);
 /// A thread's time has this number of parts. Long pauses may take one of them.
-const PARTS: u32 = 32;
+const PAUSE_COST_FACTOR: u32 = 32;
 /// The length of long pauses that may come in a row, for example during a burst of requests.
 const BURST: Duration = Duration::from_millis(5);
 /// A longer pause, such as that of a stopped process, counts as this one.
@@ -38,20 +38,20 @@ pub fn lower_priority() {
 /// Lets other threads run. The system interrupts a thread only at the end of its time slice, which may take 4 ms. Work
 /// that is longer than a fraction of that calls this between its steps.
 pub fn yield_cpu() {
-    yield_cpu_after(WORK);
+    yield_cpu_after(WORK_BETWEEN_SLEEPS);
 }
 
 /// Yields the core, or sleeps if the thread has worked for `work` since it last slept. A yield helps only the threads
 /// that wait for this core. Threads that crowd another core move here only when this one is idle.
 #[expect(clippy::disallowed_methods, reason = "the pause itself is the purpose")]
 pub fn yield_cpu_after(work: Duration) {
-    thread_local!(static SLEPT: Cell<Instant> = Cell::new(Instant::now()));
+    thread_local!(static LAST_SLEEP: Cell<Instant> = Cell::new(Instant::now()));
     pause_within_budget(|now| {
-        if now.saturating_duration_since(SLEPT.get()) < work {
+        if now.saturating_duration_since(LAST_SLEEP.get()) < work {
             std::thread::yield_now();
         } else {
             std::thread::sleep(SLEEP);
-            SLEPT.set(Instant::now());
+            LAST_SLEEP.set(Instant::now());
         }
     });
 }
@@ -63,10 +63,10 @@ pub(crate) fn yield_without_sleep() {
 
 fn pause_within_budget(pause: impl FnOnce(Instant)) {
     thread_local!(static BUDGET: Cell<PauseBudget> = Cell::new(PauseBudget { full_at: Instant::now() }));
-    let (began, budget) = (Instant::now(), BUDGET.get());
-    if budget.allows_pause(began) {
-        pause(began);
-        BUDGET.set(budget.after_pause(began, began.elapsed()));
+    let (started, budget) = (Instant::now(), BUDGET.get());
+    if budget.allows_pause(started) {
+        pause(started);
+        BUDGET.set(budget.after_pause(started, started.elapsed()));
     }
 }
 
@@ -78,14 +78,14 @@ struct PauseBudget {
 
 impl PauseBudget {
     fn allows_pause(self, now: Instant) -> bool {
-        self.full_at <= now + BURST * PARTS
+        self.full_at <= now + BURST * PAUSE_COST_FACTOR
     }
 
-    fn after_pause(self, began: Instant, length: Duration) -> Self {
+    fn after_pause(self, started: Instant, length: Duration) -> Self {
         if length < LONG_PAUSE {
             return self;
         }
-        Self { full_at: self.full_at.max(began) + length.min(MAX_PAUSE) * PARTS }
+        Self { full_at: self.full_at.max(started) + length.min(MAX_PAUSE) * PAUSE_COST_FACTOR }
     }
 }
 
@@ -96,7 +96,7 @@ pub struct YieldCounter {
 }
 
 impl YieldCounter {
-    const AT_ONCE: usize = 4096;
+    const STEPS_PER_YIELD: usize = 4096;
 
     /// `yields`: whether to yield. False if other threads wait for this work.
     pub fn new(yields: bool) -> Self {
@@ -106,7 +106,7 @@ impl YieldCounter {
     pub fn step(&self) {
         let done = self.done.get() + 1;
         self.done.set(done);
-        if self.yields && done.is_multiple_of(Self::AT_ONCE) {
+        if self.yields && done.is_multiple_of(Self::STEPS_PER_YIELD) {
             yield_cpu();
         }
     }

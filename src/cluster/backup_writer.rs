@@ -8,12 +8,12 @@
 mod buffer;
 mod clock;
 mod host;
-mod kinship;
+mod maintenance;
 mod monitor;
-mod note;
 mod recorder;
+mod state_file;
+mod timeline_match;
 mod unsaved;
-mod upkeep;
 mod writer;
 
 use std::io;
@@ -29,8 +29,8 @@ use crate::state::mvcc::{self, Reader};
 use crate::telemetry::metrics::Metrics;
 pub(crate) use host::{BackupHost, ServerHost};
 use monitor::BackupMonitor;
-pub(crate) use note::{BackupNote, BackupNoteFile, MemberLineage};
-pub(crate) use recorder::{Recorder, RecorderStart, TurnStamp};
+pub(crate) use recorder::{BatchStamp, Recorder, RecorderStart};
+pub(crate) use state_file::{BackupState, BackupStateFile, MemberLineage};
 pub(crate) use unsaved::UnsavedFile;
 pub(crate) use writer::SegmentWriter;
 
@@ -38,7 +38,7 @@ const TICK: Duration = Duration::from_millis(200);
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 const CONTACT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a stop waits for the last segment.
-const STOP_LIMIT: Duration = Duration::from_secs(3);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
@@ -57,12 +57,12 @@ pub(crate) enum Error {
     )]
     MissingKey(String),
     #[error("the newest segment of timeline {0} is gone; check that the target is mounted")]
-    Lost(u64),
+    HeadLost(u64),
     #[error(
         "the directory no longer contains this member's backup; check that the target is mounted. If the backup is \
          lost, create an empty file named decklog-backup in the directory to start a new one"
     )]
-    Vanished,
+    BackupMissing,
     #[error(
         "{0}; that timeline may belong to this cluster, so make it readable, or choose another --backup-to"
     )]
@@ -73,7 +73,7 @@ pub(crate) enum Error {
 pub(crate) struct BackupWriterParts {
     pub archive: Archive,
     /// How long each moment can be restored.
-    pub keep: Duration,
+    pub retention: Duration,
     pub cluster: ClusterId,
     pub lineage: MemberLineage,
     pub host: Arc<dyn BackupHost>,
@@ -90,7 +90,7 @@ pub(crate) struct BackupWriter {
     monitor: BackupMonitor,
     unsaved: UnsavedFile,
     /// Closes when the thread ends.
-    ended: Receiver<()>,
+    exited: Receiver<()>,
 }
 
 impl BackupWriter {
@@ -99,12 +99,12 @@ impl BackupWriter {
     pub fn start(parts: BackupWriterParts, unsaved: UnsavedFile) -> io::Result<Self> {
         let mut writer = SegmentWriter::new(parts);
         let (recorder, monitor) = (writer.recorder().clone(), writer.monitor().clone());
-        unsaved.take(&recorder.buffer);
+        unsaved.load_into(&recorder.buffer);
         let sampled = monitor.clone();
         // These have their own threads, because a target can hold the writer for ever.
-        repeat("backup-monitor", SAMPLE_INTERVAL, recorder.clone(), move |_| sampled.sample())?;
-        repeat("backup-contact", CONTACT_INTERVAL, recorder.clone(), Recorder::confirm_contact)?;
-        let (alive, ended) = sync_channel(0);
+        spawn_periodic("backup-monitor", SAMPLE_INTERVAL, recorder.clone(), move |_| sampled.sample())?;
+        spawn_periodic("backup-contact", CONTACT_INTERVAL, recorder.clone(), Recorder::confirm_contact)?;
+        let (alive, exited) = sync_channel(0);
         Builder::new().name("backup".to_owned()).spawn(move || {
             while writer.recorder().buffer.wait(TICK) {
                 writer.step();
@@ -112,7 +112,7 @@ impl BackupWriter {
             writer.finish();
             drop(alive);
         })?;
-        Ok(Self { recorder, monitor, unsaved, ended })
+        Ok(Self { recorder, monitor, unsaved, exited })
     }
 
     /// Saves the rest, unless that takes long. Then it is kept for the next start.
@@ -121,17 +121,17 @@ impl BackupWriter {
         if self.recorder.host.has_diverged() {
             return;
         }
-        if self.ended.recv_timeout(STOP_LIMIT) == Err(RecvTimeoutError::Timeout) {
+        if self.exited.recv_timeout(SHUTDOWN_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
             tracing::warn!("stopping before the backup is complete");
         }
-        match self.unsaved.keep(&self.recorder.buffer) {
+        match self.unsaved.save(&self.recorder.buffer) {
             Ok(true) => tracing::warn!(
                 "the backup may lack the newest writes; this member keeps them for its next start"
             ),
             Ok(false) => {}
             Err(error) => tracing::warn!(%error, "cannot save the writes that are not yet backed up"),
         }
-        if self.monitor.lacks_base() {
+        if self.monitor.lacks_full_backup() {
             tracing::warn!(
                 "stopping before a full backup exists; the newest writes cannot be restored until a member writes \
                  one"
@@ -141,16 +141,16 @@ impl BackupWriter {
 }
 
 /// Starts a thread that does some work again and again, until the server stops.
-fn repeat(
+fn spawn_periodic(
     name: &str,
-    pause: Duration,
+    interval: Duration,
     recorder: Arc<Recorder>,
     work: impl Fn(&Recorder) + Send + 'static,
 ) -> io::Result<()> {
     let run = move || {
         while !recorder.buffer.is_closed() {
             work(&recorder);
-            thread::park_timeout(pause);
+            thread::park_timeout(interval);
         }
     };
     Builder::new().name(name.to_owned()).spawn(run).map(drop)

@@ -52,16 +52,16 @@ pub(crate) struct DataDiffers {
 
 /// The occasion of a comparison.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Occasion {
-    Start,
+enum CheckTrigger {
+    Startup,
     Periodic,
     Compaction,
 }
 
-impl Occasion {
+impl CheckTrigger {
     fn name(self) -> &'static str {
         match self {
-            Self::Start => "start",
+            Self::Startup => "start",
             Self::Periodic => "periodic",
             Self::Compaction => "compaction",
         }
@@ -72,7 +72,7 @@ impl Occasion {
 pub(crate) struct CorruptionChecks {
     pub config: CorruptionConfig,
     pub cluster: ClusterId,
-    pub own: MemberId,
+    pub local_id: MemberId,
     pub consensus: Handle,
     pub reader: Reader,
     pub members: Members,
@@ -91,8 +91,8 @@ impl CorruptionChecks {
         for (gate, is_on) in [("InitialCorruptCheck", at_start), ("CompactHashCheck", after_compactions)] {
             self.metrics.features.with_label_values(&[gate, "ALPHA"]).set(is_on.into());
         }
-        if self.checks_at_start()
-            && let Err(differs) = self.check(Occasion::Start, || may_serve.notify_one()).await
+        if self.checks_at_startup()
+            && let Err(differs) = self.check(CheckTrigger::Startup, || may_serve.notify_one()).await
         {
             return differs;
         }
@@ -104,7 +104,7 @@ impl CorruptionChecks {
         }
     }
 
-    fn checks_at_start(&self) -> bool {
+    fn checks_at_startup(&self) -> bool {
         if self.is_standby() && self.is_mixed() && !self.is_small() {
             tracing::info!(
                 "skipping the hash check at startup, because etcd would pause its writes to hash a large store"
@@ -117,27 +117,27 @@ impl CorruptionChecks {
     async fn check_periodically(&self) -> DataDiffers {
         if self.config.interval.is_zero() {
             let is_cheap = || self.checks_itself() && self.is_small();
-            return self.repeat(MIXED_INTERVAL, is_cheap).await;
+            return self.check_every(MIXED_INTERVAL, is_cheap).await;
         }
-        self.repeat(self.config.interval, || self.is_responsible()).await
+        self.check_every(self.config.interval, || self.runs_checks()).await
     }
 
     /// etcd's versions check rights differently. So entries from a time with authentication may have had other effects.
     async fn check_after_authentication(&self) -> DataDiffers {
         let mut was_on = false;
-        let has_ended = move || {
+        let was_disabled = move || {
             let is_on = self.auth.is_enabled();
             std::mem::replace(&mut was_on, is_on) && !is_on && self.is_mixed()
         };
-        self.repeat(AUTHENTICATION_POLL, has_ended).await
+        self.check_every(AUTHENTICATION_POLL, was_disabled).await
     }
 
     /// Checks after each pause of `interval`, if `is_due`.
-    async fn repeat(&self, interval: Duration, mut is_due: impl FnMut() -> bool) -> DataDiffers {
+    async fn check_every(&self, interval: Duration, mut is_due: impl FnMut() -> bool) -> DataDiffers {
         loop {
             sleep(interval).await;
             if is_due()
-                && let Err(differs) = self.check(Occasion::Periodic, || ()).await
+                && let Err(differs) = self.check(CheckTrigger::Periodic, || ()).await
             {
                 return differs;
             }
@@ -146,24 +146,24 @@ impl CorruptionChecks {
 
     /// Compares the present data, and acts on the result. `confirmed` is called once a majority has this member's hash.
     /// Returns whether all members have the same data.
-    async fn check(&self, occasion: Occasion, confirmed: impl Fn()) -> Result<bool, DataDiffers> {
-        if self.others().is_empty() {
+    async fn check(&self, trigger: CheckTrigger, on_majority: impl Fn()) -> Result<bool, DataDiffers> {
+        if self.peers_to_compare().is_empty() {
             return Ok(false);
         }
-        let are_tables_equal = self.check_tables(occasion).await?;
-        let comparison = match self.compare(confirmed).await {
+        let are_tables_equal = self.check_tables(trigger).await?;
+        let comparison = match self.compare(on_majority).await {
             Ok(comparison) => comparison,
             Err(error) => {
-                tracing::warn!(check = occasion.name(), %error, "cannot compare the data of the members");
-                self.count(occasion, "incomplete");
+                tracing::warn!(check = trigger.name(), %error, "cannot compare the data of the members");
+                self.count_check(trigger, "incomplete");
                 return Ok(false);
             }
         };
         if comparison.result() != VoteResult::Equal {
-            return self.act_on_difference(occasion, &comparison).await.map(|()| false);
+            return self.act_on_difference(trigger, &comparison).await.map(|()| false);
         }
         if are_tables_equal {
-            self.report_equal(occasion, &comparison);
+            self.report_equal(trigger, &comparison);
         }
         Ok(are_tables_equal && comparison.skipped.is_empty())
     }
@@ -171,7 +171,7 @@ impl CorruptionChecks {
     /// Stops this member, or raises the alarm.
     async fn act_on_difference(
         &self,
-        occasion: Occasion,
+        trigger: CheckTrigger,
         comparison: &Comparison,
     ) -> Result<(), DataDiffers> {
         let suspects = match comparison.result() {
@@ -179,10 +179,10 @@ impl CorruptionChecks {
             VoteResult::Outvoted(members) => members,
             VoteResult::NoMajority => vec![WHOLE_CLUSTER],
         };
-        self.count(occasion, "different");
-        let (check, hashes) = (occasion.name(), comparison.to_string());
+        self.count_check(trigger, "different");
+        let (check, hashes) = (trigger.name(), comparison.to_string());
         tracing::error!(check, hashes, "the members have different data");
-        let is_outvoted = suspects.contains(&self.own);
+        let is_outvoted = suspects.contains(&self.local_id);
         if self.is_standby() {
             let remedy = "replace this standby; see docs/standby.md#if-its-data-diverges";
             return if is_outvoted { Err(DataDiffers { hashes, remedy }) } else { Ok(()) };
@@ -190,7 +190,7 @@ impl CorruptionChecks {
         let must_stop = match self.is_mixed() {
             true => is_outvoted,
             // As in etcd, a member that may be the wrong one does not start.
-            false => occasion == Occasion::Start && (is_outvoted || suspects == [WHOLE_CLUSTER]),
+            false => trigger == CheckTrigger::Startup && (is_outvoted || suspects == [WHOLE_CLUSTER]),
         };
         if must_stop {
             let remedy = match comparison.subject {
@@ -207,14 +207,14 @@ impl CorruptionChecks {
         Ok(())
     }
 
-    fn report_equal(&self, occasion: Occasion, comparison: &Comparison) {
+    fn report_equal(&self, trigger: CheckTrigger, comparison: &Comparison) {
         let (check, revision, members) =
-            (occasion.name(), comparison.subject.revision(), comparison.votes.len());
+            (trigger.name(), comparison.subject.revision(), comparison.votes.len());
         if comparison.skipped.is_empty() {
-            self.count(occasion, "equal");
+            self.count_check(trigger, "equal");
             tracing::info!(check, revision, members, "all members have the same data");
         } else {
-            self.count(occasion, "incomplete");
+            self.count_check(trigger, "incomplete");
             let skipped = comparison.skipped.join("; ");
             tracing::info!(
                 check,
@@ -237,18 +237,22 @@ impl CorruptionChecks {
         }
     }
 
-    fn count(&self, occasion: Occasion, result: &str) {
-        self.metrics.corruption_checks.with_label_values(&[occasion.name(), result]).inc();
+    fn count_check(&self, trigger: CheckTrigger, result: &str) {
+        self.metrics.corruption_checks.with_label_values(&[trigger.name(), result]).inc();
     }
 
     /// The members to compare this one with.
-    fn others(&self) -> Vec<Member> {
-        let counts =
+    fn peers_to_compare(&self) -> Vec<Member> {
+        let is_compared =
             |member: &Member| if self.is_standby() { !member.is_learner } else { !member.is_standby() };
-        self.members.list().into_iter().filter(|member| member.id != self.own.0 && counts(member)).collect()
+        self.members
+            .list()
+            .into_iter()
+            .filter(|member| member.id != self.local_id.0 && is_compared(member))
+            .collect()
     }
 
-    fn is_responsible(&self) -> bool {
+    fn runs_checks(&self) -> bool {
         self.checks_itself() || self.consensus.status().is_leader
     }
 

@@ -27,15 +27,15 @@ pub enum Error {
 ///
 /// # Errors
 /// Errors that do not go away by waiting.
-pub async fn find(name: &str, own: &MemberConfig, discovery: &Discovery) -> Result<MemberConfig, Error> {
+pub async fn find(name: &str, local: &MemberConfig, discovery: &Discovery) -> Result<MemberConfig, Error> {
     let found = match &discovery.method {
         DiscoveryMethod::Dns { domain, suffix } => {
             dns::members((name, &discovery.own_urls()), (domain, suffix)).await?
         }
         DiscoveryMethod::Service(service) => {
             let urls = discovery.own_urls();
-            let own_text: Vec<_> = urls.iter().map(|url| format!("{name}={url}")).collect();
-            service::join(service, own.id, &own_text.join(",")).await?
+            let registration: Vec<_> = urls.iter().map(|url| format!("{name}={url}")).collect();
+            service::join(service, local.id, &registration.join(",")).await?
         }
     };
     tracing::info!(cluster = found, "found the members of the cluster");

@@ -60,7 +60,7 @@ impl Leader {
 
     /// Renews leases with one confirmation by a majority. Returns their TTLs, as `renew_lease` does.
     pub(crate) async fn renew_leases(&self, ids: &[LeaseId]) -> Result<Vec<i64>, Status> {
-        let term = self.term()?;
+        let term = self.leader_term()?;
         loop {
             let (mut ttls, knows_leases) = (vec![0; ids.len()], self.lead(term));
             if knows_leases {
@@ -69,7 +69,7 @@ impl Leader {
             // After the renewal. A leader elected later gives the leases their full time again.
             tokio::select! {
                 biased;
-                confirmed = self.confirm(term) => confirmed?,
+                confirmed = self.confirm_leadership(term) => confirmed?,
                 () = self.confirm_without_barrier(term, ids, &ttls), if knows_leases => {
                     self.metrics.lease_renewed.inc_by(ttls.iter().filter(|ttl| **ttl > 0).count() as u64);
                     return Ok(ttls);
@@ -91,9 +91,9 @@ impl Leader {
     /// # Errors
     /// An error for the client, or `NotLeader`.
     pub async fn time_to_live(&self, id: LeaseId, keys: bool) -> Result<pb::LeaseTimeToLiveResponse, Status> {
-        let term = self.term()?;
-        self.confirm(term).await?;
-        self.check_lead(term)?;
+        let term = self.leader_term()?;
+        self.confirm_leadership(term).await?;
+        self.start_deadlines(term)?;
         let found = self.leases.time_to_live(id, keys, self.consensus.progress().now());
         let (header, id) = (None, id.0);
         Ok(match found {
@@ -113,9 +113,9 @@ impl Leader {
     /// # Errors
     /// An error for the client, or `NotLeader`.
     pub async fn change_members(&self, change: MemberChange) -> Result<Vec<pb::Member>, Status> {
-        self.term()?;
+        self.leader_term()?;
         let is_promotion = matches!(change.kind, Some(Change::Promote(_)));
-        let changed = self.checked_change(change).await;
+        let changed = self.propose_change(change).await;
         match &changed {
             Ok(_) if is_promotion => self.metrics.promote_successes.inc(),
             Err(status) if is_promotion && !is_not_leader(status) => {
@@ -129,8 +129,8 @@ impl Leader {
     /// Starts the lease deadlines of a new leader, once per term. `false` until this member has applied an entry of
     /// `term`. Before that it may not know all leases.
     pub fn lead(&self, term: Term) -> bool {
-        let alone = self.members.now().voters().len() == 1;
-        let extension = if alone { Duration::ZERO } else { self.extension };
+        let is_sole_voter = self.members.now().voters().len() == 1;
+        let extension = if is_sole_voter { Duration::ZERO } else { self.extension };
         self.leases.lead(
             term,
             self.consensus.status().applied.term,
@@ -140,7 +140,7 @@ impl Leader {
     }
 
     /// Confirms with a read barrier that this member still leads in `term`.
-    async fn confirm(&self, term: Term) -> Result<(), Status> {
+    async fn confirm_leadership(&self, term: Term) -> Result<(), Status> {
         self.consensus.read_barrier().await.map_err(ClientError::from)?;
         let status = self.consensus.status();
         if status.is_leader && status.term == term { Ok(()) } else { Err(ClientError::NotLeader.into()) }
@@ -157,9 +157,12 @@ impl Leader {
     async fn confirm_without_barrier(&self, term: Term, ids: &[LeaseId], ttls: &[i64]) {
         let progress = self.consensus.progress();
         if self.members.now().voters() != [self.own.0] {
-            let (began, mut confirmations) = (progress.now(), progress.confirmed_term.subscribe());
-            let confirmed =
-                confirmations.wait_for(|last| last.is_some_and(|(of, at)| of == term && at > began));
+            let (renewed_at, mut confirmations) = (progress.now(), progress.confirmed_term.subscribe());
+            let confirmed = confirmations.wait_for(|last| {
+                last.is_some_and(|(confirmed_term, polled_at)| {
+                    confirmed_term == term && polled_at > renewed_at
+                })
+            });
             drop(confirmed.await.expect("this leader holds the sender"));
         }
         // In this order: a change that is applied by now has reached the table of leases.
@@ -167,19 +170,20 @@ impl Leader {
             0 => !progress.may_grant(*id) && !self.leases.exists(*id),
             ttl => !progress.may_revoke(*id) && self.leases.granted_ttl(*id) == Some(ttl),
         };
-        if !(ids.iter().zip(ttls).all(is_certain) && self.term().is_ok_and(|present| present == term)) {
+        if !(ids.iter().zip(ttls).all(is_certain) && self.leader_term().is_ok_and(|current| current == term))
+        {
             std::future::pending::<()>().await;
         }
     }
 
     /// Starts the lease deadlines after a barrier. That fails only if there is a newer leader.
-    fn check_lead(&self, term: Term) -> Result<(), Status> {
+    fn start_deadlines(&self, term: Term) -> Result<(), Status> {
         if self.lead(term) { Ok(()) } else { Err(ClientError::NotLeader.into()) }
     }
 
     /// The term in which this member leads, as far as it knows. So a leader that waits for its disk still restarts the
     /// leases that clients renew. Otherwise they could expire during that wait.
-    fn term(&self) -> Result<Term, Status> {
+    fn leader_term(&self) -> Result<Term, Status> {
         let (term, leader) = (self.consensus.status().term, self.consensus.last_known_leader());
         if leader == self.own { Ok(term) } else { Err(ClientError::NotLeader.into()) }
     }
@@ -220,12 +224,12 @@ impl Leader {
 
     fn connection(&self, member: MemberId) -> Connection {
         if member == self.own {
-            return Connection::Own;
+            return Connection::Local;
         }
         match self.consensus.progress().connections.since(member) {
-            Some(since) if since.elapsed() > HEALTHY_AFTER => Connection::Sound,
-            Some(_) => Connection::Fresh,
-            None => Connection::Broken,
+            Some(since) if since.elapsed() > HEALTHY_AFTER => Connection::Stable,
+            Some(_) => Connection::Recent,
+            None => Connection::Down,
         }
     }
 
@@ -243,13 +247,13 @@ impl Leader {
                 member.name
             )));
         }
-        self.check_is_wanted(MemberId(id))?;
+        self.check_within_size(MemberId(id))?;
         let percent = self.consensus.percent_of_log(MemberId(id)).await.map_err(ClientError::from)?;
         if percent >= READY_PERCENT { Ok(()) } else { Err(ClientError::LearnerNotReady.into()) }
     }
 
     /// A follower may call this, too, if the leader runs etcd.
-    pub(crate) async fn checked_change(&self, mut change: MemberChange) -> Result<Vec<pb::Member>, Status> {
+    pub(crate) async fn propose_change(&self, mut change: MemberChange) -> Result<Vec<pb::Member>, Status> {
         if let Some(Change::Promote(id)) = change.kind {
             self.check_promotion(id).await?;
         }

@@ -5,7 +5,6 @@
 //! bounded. Messages that find no room or no connection are lost, and raft sends them again. Snapshots have
 //! connections of their own, so that they delay no heartbeat.
 
-mod ask;
 mod batch;
 mod callers;
 mod etcd;
@@ -22,6 +21,7 @@ mod outbound;
 mod queue;
 mod releases;
 mod removal;
+mod requests;
 mod service;
 mod snapshot_fetch;
 mod snapshot_transfer;
@@ -51,13 +51,13 @@ use crate::storage::datadir::{DataDir, Incarnation, KnownMembers};
 use crate::telemetry::metrics::Metrics;
 use crate::wire::peer as pb;
 
-pub use ask::{AskError, KnownCluster, ask_members, request_change};
-pub(crate) use callers::keep_callers;
+pub(crate) use callers::add_caller_urls;
 pub(crate) use etcd::{DECKLOG_HEADER, is_etcd_route};
-pub(crate) use foreign::HANGS_UP;
+pub(crate) use foreign::CLOSED_AFTER_TLS;
 pub use frames::PREFACE;
 use link::Link;
 pub use outbound::Outbound;
+pub use requests::{AskError, KnownCluster, ask_members, request_change};
 pub use service::PeerService;
 pub use snapshot_fetch::{FetchError, SnapshotFetch};
 pub(crate) use status::STATUS_PATH;
@@ -100,31 +100,31 @@ struct Shared {
     tls: Tls,
     tables: Tables,
     /// The members that the data directory listed at the start. It has names that they have not announced yet.
-    remembered: Vec<InitialMember>,
+    stored_members: Vec<InitialMember>,
     /// The release of each member that has been in contact.
     releases: Mutex<BTreeMap<MemberId, u32>>,
     /// A lock, because consensus changes the links while services look one up. It is held only for that.
     links: Mutex<BTreeMap<MemberId, Link>>,
     /// The number of the next stream from an unknown peer.
-    streams: AtomicU64,
+    next_stream_id: AtomicU64,
     removed: watch::Sender<bool>,
     /// True once this member has applied its own removal. `removed` follows a moment later.
     has_applied_removal: watch::Sender<bool>,
     /// The members that refuse this one as removed.
     removal_reports: Mutex<BTreeMap<MemberId, removal::RemovalReport>>,
     /// `None` without `auto`.
-    callers: Mutex<Option<callers::JudgedCallers>>,
+    callers: Mutex<Option<callers::CallerFilter>>,
     /// Members that the log had removed when this member started, even if its store still lists them. They get no
     /// messages, and theirs are refused.
     removed_in_log: BTreeSet<MemberId>,
     /// The peer URLs of this member, as far as it knows them. Each handshake sends them.
-    own_urls: Mutex<Vec<String>>,
+    local_urls: Mutex<Vec<String>>,
     incarnation: Incarnation,
     known: Arc<KnownMembers>,
     /// Becomes true when another member knows this one under another incarnation.
     lost_data: watch::Sender<bool>,
     /// Snapshots that are ready, but not sent by raft yet.
-    finished_snapshots: Mutex<BTreeMap<MemberId, SnapshotSource>>,
+    offered_snapshots: Mutex<BTreeMap<MemberId, SnapshotSource>>,
     /// Notified when this member stops leading.
     lost_leadership: watch::Sender<()>,
     /// Allows one snapshot at a time for members that have lost their store.
@@ -148,20 +148,20 @@ impl Peers {
             metrics,
             tls,
             tables,
-            remembered: data_dir.remembered(),
+            stored_members: data_dir.remembered(),
             releases: Mutex::default(),
             links: Mutex::default(),
-            streams: AtomicU64::new(0),
+            next_stream_id: AtomicU64::new(0),
             removed: watch::channel(false).0,
             has_applied_removal: watch::channel(false).0,
             removal_reports: Mutex::default(),
             callers: Mutex::default(),
             removed_in_log,
-            own_urls: Mutex::default(),
+            local_urls: Mutex::default(),
             incarnation: data_dir.incarnation(),
             known: data_dir.known().clone(),
             lost_data: watch::channel(false).0,
-            finished_snapshots: Mutex::default(),
+            offered_snapshots: Mutex::default(),
             lost_leadership: watch::channel(()).0,
             snapshot_fetch: Arc::new(Semaphore::new(1)),
             etcd: etcd::EtcdMembers::new(data_dir),
@@ -179,7 +179,7 @@ impl Peers {
     }
 
     /// Returns as soon as this member knows that it has been removed.
-    pub(crate) async fn learn_of_removal(&self) {
+    pub(crate) async fn wait_for_removal(&self) {
         let (mut applied, mut removed) = (self.0.has_applied_removal.subscribe(), self.removed());
         tokio::select! {
             _ = applied.wait_for(|applied| *applied) => {}
@@ -199,15 +199,15 @@ impl Peers {
 
     /// Evaluates the refusal of a call. A member can report that this one was removed or has lost its data, which
     /// may end this process. Unknown peers are not believed.
-    fn handle_refusal(&self, from: MemberId, said: &Status, connections: &Connections) {
+    fn handle_refusal(&self, from: MemberId, status: &Status, connections: &Connections) {
         if self.leaves_refusals_to_decision() || self.0.links.lock().get(&from).is_none_or(Link::is_unknown) {
             return;
         }
-        if says_removed(said) && self.believes_removal(from, connections) {
-            tracing::error!("{}", said.message());
+        if says_removed(status) && self.confirm_removal(from, connections) {
+            tracing::error!("{}", status.message());
             self.0.removed.send_replace(true);
         }
-        if says_lost_data(said) {
+        if is_lost_data_refusal(status) {
             self.0.lost_data.send_replace(true);
         }
     }
@@ -222,15 +222,16 @@ impl Peers {
     fn forget(&self, member: MemberId) {
         self.0.releases.lock().remove(&member);
         self.withdraw_removal(member);
-        let (own, gone) = (format!("{:x}", self.0.member.0), format!("{:x}", member.0));
-        self.0.metrics.forget_peer(&own, &gone);
+        let (local, peer) = (format!("{:x}", self.0.member.0), format!("{:x}", member.0));
+        self.0.metrics.forget_peer(&local, &peer);
     }
 
     /// Empty for a member that was added and has never started.
     fn name(&self, member: MemberId) -> String {
-        let announced = self.0.tables.members.get(member).map(|member| member.name);
-        let remembered = || Some(self.0.remembered.iter().find(|known| known.id == member)?.name.clone());
-        announced.filter(|name| !name.is_empty()).or_else(remembered).unwrap_or_default()
+        let published = self.0.tables.members.get(member).map(|member| member.name);
+        let stored_name =
+            || Some(self.0.stored_members.iter().find(|known| known.id == member)?.name.clone());
+        published.filter(|name| !name.is_empty()).or_else(stored_name).unwrap_or_default()
     }
 
     fn urls(&self, member: MemberId) -> Vec<String> {
@@ -257,7 +258,7 @@ impl Peers {
             from: self.0.member.0,
             to: to.0,
             birth: self.0.incarnation.0,
-            urls: self.0.own_urls.lock().clone(),
+            urls: self.0.local_urls.lock().clone(),
             release: RELEASE,
         }
     }
@@ -288,7 +289,7 @@ pub fn says_removed(status: &Status) -> bool {
 }
 
 /// Whether a peer knows this member under another incarnation.
-fn says_lost_data(status: &Status) -> bool {
+fn is_lost_data_refusal(status: &Status) -> bool {
     status.code() == tonic::Code::PermissionDenied && status.message() == LOST_DATA
 }
 

@@ -7,26 +7,26 @@
 mod decision;
 mod history;
 mod inputs;
-mod notes;
+mod persisted;
+mod poll;
 mod report;
 mod reporter;
 mod status;
-mod survey;
 #[cfg(test)]
 mod tests;
 mod waits;
 
-pub(crate) use decision::{Decider, JoinRequest, NextStep, Questions};
-pub(crate) use history::Force;
+pub(crate) use decision::{Decider, JoinRequest, NextStep, PollRequest};
+pub(crate) use history::ForcedRecovery;
 pub(crate) use inputs::{
-    AsideFolder, BackupContent, BackupEnd, DataState, Directory, DiskRoom, FirstStart, OwnMember, StartFlags,
-    StartRound,
+    BackupContent, BackupEnd, DataState, Directory, DiskSpace, FixedClusterState, LocalMember, RoundInput,
+    SetAsideDir, StartFlags,
 };
-pub(crate) use notes::{Damage, DamagedPart, LastWrite, StartNotes};
-pub(crate) use report::{ClusterView, FoundingPlan, ListedMember, MemberReport, PeerAnswer};
+pub(crate) use persisted::{Damage, DamagedPart, LastWrite, PersistedState};
+pub(crate) use poll::{REPORT_PATH, poll_peers, request_change, serving_voter};
+pub(crate) use report::{BootstrapPlan, ClusterView, ListedMember, MemberReport, PeerResponse};
 pub(crate) use reporter::{Reporter, stored_view};
 pub(crate) use status::{StandbyFault, StartStatus, WaitLog, unix_millis};
-pub(crate) use survey::{REPORT_PATH, request_change, serving_voter, survey};
 pub(crate) use waits::Wait;
 
 #[cfg(test)]

@@ -70,14 +70,16 @@ fn tokens(values: &Values) -> Result<TokenConfig, Error> {
         }
         Some("jwt") => {}
         _ => {
-            return Err(values
-                .wrong(flag, "it must be simple, or jwt with options: jwt,sign-method=RS256,priv-key=FILE"));
+            return Err(values.invalid(
+                flag,
+                "it must be simple, or jwt with options: jwt,sign-method=RS256,priv-key=FILE",
+            ));
         }
     }
     let (mut method, mut public, mut private, mut ttl) = (None, None, None, DEFAULT_TTL);
     for word in words {
         let Some((option, value)) = word.split_once('=') else {
-            return Err(values.wrong(flag, format!("{word:?} is not an option: use name=value")));
+            return Err(values.invalid(flag, format!("{word:?} is not an option: use name=value")));
         };
         let file = || Some(NamedFile { path: value.into(), setting: values.setting(flag) });
         match option {
@@ -88,11 +90,11 @@ fn tokens(values: &Values) -> Result<TokenConfig, Error> {
             "priv-key" => private = file(),
             "ttl" => {
                 ttl = duration::parse(value).filter(|ttl| !ttl.is_zero()).ok_or_else(|| {
-                    values.wrong(flag, format!("ttl={value} is not valid: use a duration such as 10m"))
+                    values.invalid(flag, format!("ttl={value} is not valid: use a duration such as 10m"))
                 })?;
             }
             _ => {
-                return Err(values.wrong(
+                return Err(values.invalid(
                     flag,
                     format!("jwt has no option {option:?}: use sign-method, pub-key, priv-key or ttl"),
                 ));
@@ -101,7 +103,7 @@ fn tokens(values: &Values) -> Result<TokenConfig, Error> {
     }
     let Some(method) = method else {
         let known: Vec<_> = SIGNING_METHODS.iter().map(|method| method.name).collect();
-        return Err(values.wrong(flag, format!("jwt needs a sign-method: one of {}", known.join(", "))));
+        return Err(values.invalid(flag, format!("jwt needs a sign-method: one of {}", known.join(", "))));
     };
     Ok(TokenConfig::Jwt(JwtConfig { method, public, private, ttl }))
 }

@@ -5,20 +5,20 @@ use super::{Error, ListenConfig, TlsConfig, Url};
 
 const STATE: &str = "initial-cluster-state";
 const SERVICE: &str = "initial-cluster-service";
-const ALONE: &str = "continue-alone";
+const CONTINUE_ALONE: &str = "continue-alone";
 const RESUME: &str = "resume";
 /// Begins the code of `--resume`, so that YAML never reads it as a number.
 pub(crate) const RESUME_PREFIX: &str = "split-";
 /// A survivor that is not at its stored URLs needs one of these after its code.
-pub(crate) const MOVED: &str = "-moved";
-pub(crate) const DRILL: &str = "-drill";
+pub(crate) const MOVED_SUFFIX: &str = "-moved";
+pub(crate) const DRILL_SUFFIX: &str = "-drill";
 
 #[derive(Clone, Debug)]
 pub(crate) struct AutoConfig {
     /// The peer URLs of this member, in order.
     pub urls: Vec<String>,
     /// Set if `--initial-cluster` has other URLs for this member than it advertises. A member with data starts anyway.
-    pub contradiction: Option<String>,
+    pub url_mismatch: Option<String>,
     pub service: Option<Url>,
     /// The code of `--continue-alone`.
     pub recovery_code: Option<String>,
@@ -26,19 +26,19 @@ pub(crate) struct AutoConfig {
     pub resume: Option<u64>,
 }
 
-pub(super) fn is_chosen(values: &Values) -> bool {
+pub(super) fn is_enabled(values: &Values) -> bool {
     values.text(STATE).trim().eq_ignore_ascii_case("auto")
 }
 
 /// `None` without `auto`. `own` are the peer URLs of this member.
 pub(super) fn build(
     values: &Values,
-    own: &[Url],
-    contradiction: Option<String>,
+    local_urls: &[Url],
+    url_mismatch: Option<String>,
 ) -> Result<Option<AutoConfig>, Error> {
-    let needs = |flag, other: &str| values.wrong(flag, format!("it requires {other}"));
-    if !is_chosen(values) {
-        return match [SERVICE, ALONE, RESUME].into_iter().find(|flag| values.is_changed(flag)) {
+    let needs = |flag, other: &str| values.invalid(flag, format!("it requires {other}"));
+    if !is_enabled(values) {
+        return match [SERVICE, CONTINUE_ALONE, RESUME].into_iter().find(|flag| values.is_changed(flag)) {
             Some(flag) => Err(needs(flag, &format!("{}=auto", values.setting(flag).sibling(STATE)))),
             None => Ok(None),
         };
@@ -47,14 +47,14 @@ pub(super) fn build(
         ["discovery-srv", "discovery-endpoints"].into_iter().find(|flag| values.is_given(flag))
     {
         let list = values.setting(flag).sibling("initial-cluster");
-        return Err(values.wrong(flag, format!("with auto, list the initial members in {list} instead")));
+        return Err(values.invalid(flag, format!("with auto, list the initial members in {list} instead")));
     }
-    let mut urls: Vec<String> = own.iter().map(ToString::to_string).collect();
+    let mut urls: Vec<String> = local_urls.iter().map(ToString::to_string).collect();
     urls.sort_unstable();
     urls.dedup();
     Ok(Some(AutoConfig {
         urls,
-        contradiction,
+        url_mismatch,
         resume: resume_code(values)?,
         service: service(values)?,
         recovery_code: recovery_code(values)?,
@@ -63,15 +63,15 @@ pub(super) fn build(
 
 impl super::Config {
     /// The warning about peer URLs that need no certificate, unless the start has given it already.
-    pub(crate) fn open_peer_port(&self) -> Option<String> {
-        warning(&self.listen, &self.peer_tls).filter(|warning| !self.warnings.contains(warning))
+    pub(crate) fn open_peer_port_warning(&self) -> Option<String> {
+        open_port_warning(&self.listen, &self.peer_tls).filter(|warning| !self.warnings.contains(warning))
     }
 }
 
 /// With `auto`, joining needs no step of an administrator. So only certificates keep strangers out.
-pub(super) fn warning(listen: &ListenConfig, tls: &TlsConfig) -> Option<String> {
+pub(super) fn open_port_warning(listen: &ListenConfig, tls: &TlsConfig) -> Option<String> {
     let is_open =
-        |url: &Url| url.socket_path().is_none() && !(url.is_secure() && tls.asks_for_certificates());
+        |url: &Url| url.socket_path().is_none() && !(url.is_secure() && tls.requires_client_certificates());
     listen.peer.iter().any(is_open).then(|| {
         "the peer URLs do not require a certificate, so any process that reaches them can join the cluster \
          and read all data; use https with --peer-trusted-ca-file"
@@ -83,25 +83,29 @@ fn service(values: &Values) -> Result<Option<Url>, Error> {
     if values.text(SERVICE).trim().is_empty() {
         return Ok(None);
     }
-    match Url::parse(values.text(SERVICE)).map_err(|error| values.wrong(SERVICE, error))? {
+    match Url::parse(values.text(SERVICE)).map_err(|error| values.invalid(SERVICE, error))? {
         url if url.socket_path().is_some() => {
-            Err(values.wrong(SERVICE, "it must have a host name and a port"))
+            Err(values.invalid(SERVICE, "it must have a host name and a port"))
         }
         url => Ok(Some(url)),
     }
 }
 
 fn recovery_code(values: &Values) -> Result<Option<String>, Error> {
-    let text = values.text(ALONE).trim();
-    let ending = [MOVED, DRILL].into_iter().find(|ending| text.ends_with(*ending)).unwrap_or_default();
-    match text[..text.len() - ending.len()].rsplit_once(':') {
+    let text = values.text(CONTINUE_ALONE).trim();
+    let suffix =
+        [MOVED_SUFFIX, DRILL_SUFFIX].into_iter().find(|suffix| text.ends_with(*suffix)).unwrap_or_default();
+    match text[..text.len() - suffix.len()].rsplit_once(':') {
         _ if text.is_empty() => Ok(None),
         Some((name, digits))
             if digits.len() == 8 && digits.chars().all(|digit| digit.is_ascii_hexdigit()) =>
         {
-            Ok(Some(format!("{name}:{}{ending}", digits.to_ascii_lowercase())))
+            Ok(Some(format!("{name}:{}{suffix}", digits.to_ascii_lowercase())))
         }
-        _ => Err(values.wrong(ALONE, "copy it from the log or from /readyz; it looks like a:0123abcd")),
+        _ => {
+            Err(values
+                .invalid(CONTINUE_ALONE, "copy it from the log or from /readyz; it looks like a:0123abcd"))
+        }
     }
 }
 
@@ -110,7 +114,7 @@ fn resume_code(values: &Values) -> Result<Option<u64>, Error> {
     let digits = text.strip_prefix(RESUME_PREFIX).filter(|digits| digits.len() == 16);
     match digits.and_then(|digits| u64::from_str_radix(digits, 16).ok()) {
         None if !text.is_empty() => Err(values
-            .wrong(RESUME, "copy it from the log or from /readyz; it looks like split-0123456789abcdef")),
+            .invalid(RESUME, "copy it from the log or from /readyz; it looks like split-0123456789abcdef")),
         number => Ok(number),
     }
 }

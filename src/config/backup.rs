@@ -11,8 +11,8 @@ use super::values::Values;
 use super::{Error, form};
 
 /// A backup needs a base for each such period, so shorter ones would only make bases.
-const MIN_KEEP: Duration = Duration::from_secs(1);
-const REMOTE_PLACE: &str = "it looks like a remote location: use its mount path or s3://BUCKET/PREFIX. For \
+const MIN_RETENTION: Duration = Duration::from_secs(1);
+const LOOKS_REMOTE: &str = "it looks like a remote location: use its mount path or s3://BUCKET/PREFIX. For \
      a local directory with this name, prefix it with ./";
 
 /// Where and how this member saves the changes of its cluster.
@@ -23,7 +23,7 @@ pub(crate) struct BackupConfig {
     /// misses the intended volume.
     pub shell_syntax: Option<&'static str>,
     /// How long each moment can be restored.
-    pub keep: Duration,
+    pub retention: Duration,
     pub key_file: Option<PathBuf>,
     pub variables: AwsVariables,
 }
@@ -31,7 +31,7 @@ pub(crate) struct BackupConfig {
 /// The place of a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum BackupLocation {
-    Folder(PathBuf),
+    Directory(PathBuf),
     /// The prefix has no slash at its ends, and may be empty.
     S3 {
         bucket: String,
@@ -44,11 +44,11 @@ pub(crate) enum BackupLocation {
 pub(crate) struct AwsVariables(pub BTreeMap<String, String>);
 
 impl AwsVariables {
-    pub fn of(env: &[(OsString, OsString)]) -> Self {
+    pub fn from_env(env: &[(OsString, OsString)]) -> Self {
         // A secret that was made from a file often ends with a line break.
         let texts = env.iter().filter_map(|(name, value)| Some((name.to_str()?, value.to_string_lossy())));
-        let ours = texts.filter(|(name, value)| name.starts_with("AWS_") && !value.trim().is_empty());
-        Self(ours.map(|(name, value)| (name.to_owned(), value.trim().to_owned())).collect())
+        let aws = texts.filter(|(name, value)| name.starts_with("AWS_") && !value.trim().is_empty());
+        Self(aws.map(|(name, value)| (name.to_owned(), value.trim().to_owned())).collect())
     }
 }
 
@@ -66,10 +66,14 @@ impl FromStr for BackupLocation {
         let Some((scheme, rest)) = text.trim().split_once("://") else {
             // A mistyped URL must not become a directory on this machine.
             let is_mistyped = text.trim().to_ascii_lowercase().starts_with("s3:");
-            return if is_mistyped || text.is_empty() { Err(FORMS) } else { Ok(Self::Folder(text.into())) };
+            return if is_mistyped || text.is_empty() {
+                Err(FORMS)
+            } else {
+                Ok(Self::Directory(text.into()))
+            };
         };
         match scheme.to_ascii_lowercase().as_str() {
-            "file" if rest.starts_with('/') => Ok(Self::Folder(rest.into())),
+            "file" if rest.starts_with('/') => Ok(Self::Directory(rest.into())),
             "s3" => {
                 let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
                 let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "-._".contains(letter);
@@ -87,7 +91,7 @@ impl FromStr for BackupLocation {
 impl fmt::Display for BackupLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Folder(path) => path.display().fmt(f),
+            Self::Directory(path) => path.display().fmt(f),
             Self::S3 { bucket, prefix } if prefix.is_empty() => write!(f, "s3://{bucket}"),
             Self::S3 { bucket, prefix } => write!(f, "s3://{bucket}/{prefix}"),
         }
@@ -101,26 +105,27 @@ pub(super) fn build(values: &Values) -> Result<Option<BackupConfig>, Error> {
         let is_used = |flag| flag == key_file && values.is_changed("restore-from");
         return match [keep, key_file].into_iter().find(|flag| values.is_changed(flag) && !is_used(*flag)) {
             Some(flag) => {
-                Err(values.wrong(flag, format!("it requires {}", values.setting(flag).sibling(to))))
+                Err(values.invalid(flag, format!("it requires {}", values.setting(flag).sibling(to))))
             }
             None => Ok(None),
         };
     }
-    let location = values.text(to).parse().map_err(|what| values.wrong(to, what))?;
+    let location = values.text(to).parse().map_err(|what| values.invalid(to, what))?;
     // A place such as `user@host:/path` or `arn:aws:s3:::bucket` would become a folder beside the data.
-    if let BackupLocation::Folder(path) = &location
+    if let BackupLocation::Directory(path) = &location
         && path.iter().next().is_some_and(|first| first.as_encoded_bytes().contains(&b':'))
     {
-        return Err(values.wrong(to, REMOTE_PLACE));
+        return Err(values.invalid(to, LOOKS_REMOTE));
     }
-    let time = humantime::parse_duration(values.text(keep).trim()).ok().filter(|time| *time >= MIN_KEEP);
+    let time = humantime::parse_duration(values.text(keep).trim()).ok().filter(|time| *time >= MIN_RETENTION);
     let is_literal = ["./", "file://"].iter().any(|start| values.text(to).starts_with(start));
-    let is_checked = matches!(location, BackupLocation::Folder(_)) && !is_literal;
+    let is_checked = matches!(location, BackupLocation::Directory(_)) && !is_literal;
     Ok(Some(BackupConfig {
         location,
         shell_syntax: form::shell_syntax(values.text(to)).filter(|_| is_checked),
-        keep: time
-            .ok_or_else(|| values.wrong(keep, "it must be a duration such as 36h or 7d, and at least 1s"))?,
+        retention: time.ok_or_else(|| {
+            values.invalid(keep, "it must be a duration such as 36h or 7d, and at least 1s")
+        })?,
         key_file: values.is_given(key_file).then(|| values.text(key_file).into()),
         variables: AwsVariables::default(),
     }))

@@ -30,8 +30,8 @@ pub fn build(
     is_initialised: &dyn Fn(&Path) -> bool,
     default_directory: &dyn Fn(&str) -> PathBuf,
 ) -> Result<Config, Error> {
-    let ways = ["initial-cluster", "discovery-srv", "discovery-endpoints"];
-    if ways.iter().filter(|flag| values.is_given(flag)).count() > 1 {
+    let bootstrap_flags = ["initial-cluster", "discovery-srv", "discovery-endpoints"];
+    if bootstrap_flags.iter().filter(|flag| values.is_given(flag)).count() > 1 {
         return Err(Error::SeveralBootstraps);
     }
     let name = values.text("name").to_owned();
@@ -41,11 +41,11 @@ pub fn build(
     };
     // With `auto`, a member that is removed needs them again.
     let mut ignored_list = None;
-    if is_initialised(&data_dir) && !auto::is_chosen(&values) {
+    if is_initialised(&data_dir) && !auto::is_enabled(&values) {
         ignored_list = member::IgnoredList::of(&values);
-        values.forget_first_start();
+        values.drop_bootstrap_flags();
     }
-    values.check_uses()?;
+    values.check_flag_effects()?;
     if name == "default" {
         values
             .warnings
@@ -60,7 +60,7 @@ pub fn build(
     if member.initial.len() > 1 || member.auto.is_some() {
         listen.check_separate_addresses()?;
     }
-    values.warnings.extend(member.auto.as_ref().and_then(|_| auto::warning(&listen, &peer_tls)));
+    values.warnings.extend(member.auto.as_ref().and_then(|_| auto::open_port_warning(&listen, &peer_tls)));
     let without_effect = [telemetry::warnings(&values), super::needs::warnings(&values, &listen)].concat();
     values.warnings.extend(without_effect);
     let raft = raft(&values)?;
@@ -95,8 +95,9 @@ pub fn build(
 
 /// A member of etcd that ran without `--data-dir` keeps its directory.
 pub(super) fn default_data_dir(name: &str, is_initialised: &dyn Fn(&Path) -> bool) -> PathBuf {
-    let [own, of_etcd] = ["decklog", "etcd"].map(|program| PathBuf::from(format!("{name}.{program}")));
-    if !is_initialised(&own) && is_initialised(&of_etcd) { of_etcd } else { own }
+    let [decklog_dir, etcd_dir] =
+        ["decklog", "etcd"].map(|extension| PathBuf::from(format!("{name}.{extension}")));
+    if !is_initialised(&decklog_dir) && is_initialised(&etcd_dir) { etcd_dir } else { decklog_dir }
 }
 
 /// One of several words, in upper or lower case.
@@ -107,7 +108,7 @@ pub(super) fn choice(
 ) -> Result<&'static str, Error> {
     let value = values.text(flag).trim();
     let found = choices.iter().find(|choice| choice.eq_ignore_ascii_case(value));
-    found.copied().ok_or_else(|| values.wrong(flag, format!("it must be one of {}", choices.join(", "))))
+    found.copied().ok_or_else(|| values.invalid(flag, format!("it must be one of {}", choices.join(", "))))
 }
 
 fn positive(values: &Values, flag: &'static str) -> Result<u64, Error> {
@@ -126,7 +127,7 @@ fn listen(values: &Values) -> Result<ListenConfig, Error> {
     let bound = |flag: &'static str| -> Result<Vec<Url>, Error> {
         let urls = values.urls(flag);
         for url in &urls {
-            url.bind_address().map_err(|error| values.wrong(flag, error))?;
+            url.bind_address().map_err(|error| values.invalid(flag, error))?;
         }
         Ok(urls)
     };
@@ -231,7 +232,7 @@ fn auto_compaction(values: &Values) -> Result<Option<AutoCompaction>, Error> {
         return match number {
             Ok(keep) => Ok((keep > 0).then_some(AutoCompaction::Revision(keep))),
             Err(_) => {
-                Err(values.wrong(flag, format!("with {mode}=revision it must be a number of revisions")))
+                Err(values.invalid(flag, format!("with {mode}=revision it must be a number of revisions")))
             }
         };
     }
@@ -239,7 +240,7 @@ fn auto_compaction(values: &Values) -> Result<Option<AutoCompaction>, Error> {
         Ok(hours) => Duration::from_secs(u64::try_from(hours).unwrap_or(0).saturating_mul(3600)),
         Err(_) => duration::parse(text).ok_or_else(|| {
             let hint = duration::suggestion(text);
-            values.wrong(flag, format!("it must be a number of hours, or a duration such as 10h{hint}"))
+            values.invalid(flag, format!("it must be a number of hours, or a duration such as 10h{hint}"))
         })?,
     };
     Ok((!period.is_zero()).then_some(AutoCompaction::Periodic(period)))

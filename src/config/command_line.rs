@@ -32,19 +32,19 @@ pub fn read(args: Vec<OsString>, env: &[(OsString, OsString)]) -> Result<ParsedC
     let mut values = Values::default();
     let mut config_files = Vec::new();
     // The previous argument, when it is a flag without a value.
-    let mut switch = None;
+    let mut bare_bool_flag = None;
     let mut args = args.into_iter().map(text).collect::<Result<Vec<_>, _>>()?.into_iter();
     while let Some(arg) = args.next() {
         let body = arg.strip_prefix("--").or_else(|| arg.strip_prefix('-'));
         let body = match body {
             // `--` ends the flags. etcd has no other arguments.
             Some("") if arg == "--" => match args.next() {
-                Some(word) => return Err(not_a_flag(word, switch)),
+                Some(word) => return Err(not_a_flag(word, bare_bool_flag)),
                 None => break,
             },
             Some(body) if body.starts_with(['-', '=']) => return Err(Error::FlagSyntax(arg)),
             Some(body) if !body.is_empty() => body,
-            _ => return Err(not_a_flag(arg, switch)),
+            _ => return Err(not_a_flag(arg, bare_bool_flag)),
         };
         let (name, value) = match body.split_once('=') {
             Some((name, value)) => (name, Some(value.to_owned())),
@@ -56,7 +56,7 @@ pub fn read(args: Vec<OsString>, env: &[(OsString, OsString)]) -> Result<ParsedC
             _ => {}
         }
         let kind = flags::find(name).map(|flag| flag.kind);
-        switch = (value.is_none() && kind == Some(Kind::Bool)).then(|| Setting::flag(name));
+        bare_bool_flag = (value.is_none() && kind == Some(Kind::Bool)).then(|| Setting::flag(name));
         let value = match (value, kind) {
             (Some(value), _) => value,
             (None, Some(Kind::Bool)) => "true".to_owned(),
@@ -86,7 +86,7 @@ pub fn read(args: Vec<OsString>, env: &[(OsString, OsString)]) -> Result<ParsedC
         return Ok(ParsedCommandLine::File { path, others_given: values });
     }
     add_variables(&mut values, env, |_| true)?;
-    values.settle()?;
+    values.normalize()?;
     Ok(ParsedCommandLine::Values(values))
 }
 
@@ -104,9 +104,9 @@ fn from_env(env: &[(OsString, OsString)], name: &str) -> Option<String> {
     found.map(|(_, value)| value.to_string_lossy().into_owned())
 }
 
-fn not_a_flag(word: String, switch: Option<Setting>) -> Error {
-    let hint = match (word.as_str(), switch) {
-        ("true" | "false", Some(switch)) => format!("; use {switch}={word}"),
+fn not_a_flag(word: String, bare_bool_flag: Option<Setting>) -> Error {
+    let hint = match (word.as_str(), bare_bool_flag) {
+        ("true" | "false", Some(bare_bool_flag)) => format!("; use {bare_bool_flag}={word}"),
         (word, _) if Tool::named(word).is_some() => {
             format!("; put the command first: decklog {word} FLAGS")
         }

@@ -36,8 +36,8 @@ pub(super) fn build(values: &mut Values) -> Result<CorruptionConfig, Error> {
                 continue;
             }
         };
-        let wrong = || values.wrong(GATES, format!("use {name}=true or {name}=false"));
-        *is_on = Some(form::boolean(value.trim()).ok_or_else(wrong)?);
+        let invalid = || values.invalid(GATES, format!("use {name}=true or {name}=false"));
+        *is_on = Some(form::boolean(value.trim()).ok_or_else(invalid)?);
     }
     let flag = "compact-hash-check-time";
     let compaction_interval = values.duration(flag);

@@ -11,7 +11,7 @@ pub fn explain(text: &str, error: &serde_saphyr::Error) -> DocumentError {
     find_mistake(text, reported).or_else(|| wrong_column(text, reported?)).unwrap_or_else(|| {
         let message = error.to_string();
         let message = message.lines().next().unwrap_or_default();
-        let what = message.rsplit_once(" at line ").map_or(message, |(what, _place)| what);
+        let what = message.rsplit_once(" at line ").map_or(message, |(what, _position)| what);
         DocumentError { line: reported, what: what.to_owned() }
     })
 }
@@ -37,7 +37,7 @@ pub fn find_mistake(text: &str, reported: Option<u32>) -> Option<DocumentError> 
 fn mistake_after_key(content: &str) -> Option<String> {
     let end = content.find([':', '='])?;
     let (key, rest) = (content[..end].trim_end(), &content[end + 1..]);
-    let flag = flags::find(&hint::plain(key))?.name;
+    let flag = flags::find(&hint::normalized(key))?.name;
     if content[end..].starts_with('=') {
         return Some(format!("write \"{flag}: value\", not \"{key}=value\""));
     }
@@ -57,7 +57,8 @@ fn mistake_after_key(content: &str) -> Option<String> {
 /// Finds a key in the reported line that is not indented like the first key.
 fn wrong_column(text: &str, reported: u32) -> Option<DocumentError> {
     let column = |line: &str| 1 + line.len() - line.trim_start().len();
-    let is_key = |line: &str| flags::find(&hint::plain(line.split(':').next().unwrap_or_default())).is_some();
+    let is_key =
+        |line: &str| flags::find(&hint::normalized(line.split(':').next().unwrap_or_default())).is_some();
     let first = column(text.lines().find(|line| is_key(line))?);
     let (_, line) = (1..).zip(text.lines()).find(|(number, _)| *number == reported)?;
     let what =

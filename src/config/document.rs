@@ -16,7 +16,7 @@ pub struct DocumentEntry {
 }
 
 pub enum DocumentNode {
-    Nothing,
+    Null,
     /// A number or a boolean: its place in the text.
     Plain(Range<usize>),
     Text(String),
@@ -55,25 +55,25 @@ pub fn read(text: &str) -> Result<Vec<DocumentEntry>, DocumentError> {
     if let Some(second) = documents.next() {
         return Err(DocumentError::at(line(&second), "a second YAML document begins here: keep only one"));
     }
-    let begin = line(&document);
+    let start = line(&document);
     let DocumentNode::Block(entries) = document.value else {
         return Err(diagnosis::find_mistake(text, None)
-            .unwrap_or(DocumentError::at(begin, "it must be a map of flag names to values")));
+            .unwrap_or(DocumentError::at(start, "it must be a map of flag names to values")));
     };
-    check_twice(&entries)?;
+    check_duplicate_keys(&entries)?;
     Ok(entries)
 }
 
 /// Refuses a key that is set twice. etcd silently uses the last one.
-fn check_twice(entries: &[DocumentEntry]) -> Result<(), DocumentError> {
-    for (place, entry) in entries.iter().enumerate() {
-        if let Some(first) = entries[..place].iter().find(|first| first.key.eq_ignore_ascii_case(&entry.key))
+fn check_duplicate_keys(entries: &[DocumentEntry]) -> Result<(), DocumentError> {
+    for (index, entry) in entries.iter().enumerate() {
+        if let Some(first) = entries[..index].iter().find(|first| first.key.eq_ignore_ascii_case(&entry.key))
         {
             let what = format!("{:?} is already set on line {}: keep one of them", entry.key, first.line);
             return Err(DocumentError::at(entry.line, what));
         }
         if let DocumentNode::Block(inner) = &entry.value {
-            check_twice(inner)?;
+            check_duplicate_keys(inner)?;
         }
     }
     Ok(())
@@ -84,12 +84,12 @@ fn line<T>(spanned: &Spanned<T>) -> u32 {
 }
 
 impl DocumentNode {
-    fn of(spanned: Spanned<Self>) -> Self {
+    fn from_spanned(spanned: Spanned<Self>) -> Self {
         let span = spanned.defined.span();
-        let begin = span.byte_offset().and_then(|begin| usize::try_from(begin).ok());
+        let start = span.byte_offset().and_then(|start| usize::try_from(start).ok());
         let length = span.byte_len().and_then(|length| usize::try_from(length).ok());
-        match (spanned.value, begin, length) {
-            (Self::Plain(_), Some(begin), Some(length)) => Self::Plain(begin..begin + length),
+        match (spanned.value, start, length) {
+            (Self::Plain(_), Some(start), Some(length)) => Self::Plain(start..start + length),
             (value, _, _) => value,
         }
     }
@@ -114,7 +114,7 @@ impl<'de> Visitor<'de> for NodeVisitor {
     }
 
     fn visit_unit<E>(self) -> Result<DocumentNode, E> {
-        Ok(DocumentNode::Nothing)
+        Ok(DocumentNode::Null)
     }
 
     fn visit_bool<E>(self, _: bool) -> Result<DocumentNode, E> {
@@ -148,7 +148,7 @@ impl<'de> Visitor<'de> for NodeVisitor {
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<DocumentNode, A::Error> {
         let mut nodes = Vec::new();
         while let Some(node) = list.next_element::<Spanned<DocumentNode>>()? {
-            nodes.push(DocumentNode::of(node));
+            nodes.push(DocumentNode::from_spanned(node));
         }
         Ok(DocumentNode::List(nodes))
     }
@@ -156,7 +156,11 @@ impl<'de> Visitor<'de> for NodeVisitor {
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<DocumentNode, A::Error> {
         let mut entries = Vec::new();
         while let Some((key, value)) = map.next_entry::<Spanned<String>, Spanned<DocumentNode>>()? {
-            entries.push(DocumentEntry { line: line(&key), key: key.value, value: DocumentNode::of(value) });
+            entries.push(DocumentEntry {
+                line: line(&key),
+                key: key.value,
+                value: DocumentNode::from_spanned(value),
+            });
         }
         Ok(DocumentNode::Block(entries))
     }

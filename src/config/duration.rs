@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// Go's longest duration, about 292 years. It can be added to any time of a clock.
-const LONGEST: Duration = Duration::from_nanos(i64::MAX.unsigned_abs());
+const MAX_DURATION: Duration = Duration::from_nanos(i64::MAX.unsigned_abs());
 
 /// Returns `None` for a text that Go does not accept, and for negative durations.
 pub fn parse(text: &str) -> Option<Duration> {
@@ -32,7 +32,7 @@ pub fn parse(text: &str) -> Option<Duration> {
         total = total.checked_add(nanoseconds(number, unit)?)?;
         rest = &rest[unit_end..];
     }
-    u64::try_from(total).ok().map(Duration::from_nanos).filter(|time| *time <= LONGEST)
+    u64::try_from(total).ok().map(Duration::from_nanos).filter(|time| *time <= MAX_DURATION)
 }
 
 /// A time for Decklog's own commands: as Go writes it, in days or weeks, or as a number of seconds.
@@ -41,7 +41,7 @@ pub(crate) fn parse_command_time(text: &str) -> Result<Duration, &'static str> {
         Ok(seconds) => Duration::try_from_secs_f64(seconds).ok(),
         Err(_has_unit) => parse(text).or_else(|| with_other_units(text)),
     };
-    time.filter(|time| *time <= LONGEST)
+    time.filter(|time| *time <= MAX_DURATION)
         .ok_or("use a number of seconds, or a duration such as 500ms, 90s or 10m")
 }
 
@@ -56,7 +56,7 @@ pub(super) fn suggestion(text: &str) -> String {
 
 fn with_other_units(text: &str) -> Option<Duration> {
     // The library reads M as a month, and people mean a minute.
-    humantime::parse_duration(text).ok().filter(|time| *time <= LONGEST && !text.contains('M'))
+    humantime::parse_duration(text).ok().filter(|time| *time <= MAX_DURATION && !text.contains('M'))
 }
 
 /// A decimal number of a unit, rounded down to nanoseconds.
@@ -98,7 +98,7 @@ mod tests {
         #[test]
         fn parsed_durations_never_overflow_the_clock(text in "[-+0-9.hmsnuµ ]{0,24}|\\PC{0,12}") {
             if let Some(time) = parse(&text) {
-                prop_assert!(time <= LONGEST);
+                prop_assert!(time <= MAX_DURATION);
                 prop_assert!(std::time::Instant::now().checked_add(time * 2).is_some());
             }
         }

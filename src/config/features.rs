@@ -22,7 +22,7 @@ pub(crate) struct FeatureConfig {
     pub clears_nospace_alarm: bool,
     pub prefix_quotas: Option<Arc<PrefixQuotas>>,
     /// The history that `--compact-when-full` keeps.
-    pub kept_when_full: Option<Duration>,
+    pub retention_when_full: Option<Duration>,
     pub root_password_file: Option<NamedFile>,
     /// Set for the temporary copy of `decklog open`. It has no flag.
     pub copy: Option<CopyAccess>,
@@ -45,7 +45,7 @@ pub(super) fn build(values: &Values) -> Result<FeatureConfig, Error> {
         metrics_prefix: Some(values.text("metrics-prefix").to_owned()).filter(|prefix| !prefix.is_empty()),
         clears_nospace_alarm: values.bool("clear-nospace-alarm"),
         prefix_quotas: super::quotas::prefix_quotas(values)?,
-        kept_when_full: super::quotas::kept_when_full(values)?,
+        retention_when_full: super::quotas::retention_when_full(values)?,
         root_password_file: super::auth::root_password_file(values),
         copy: None,
     })
@@ -54,7 +54,9 @@ pub(super) fn build(values: &Values) -> Result<FeatureConfig, Error> {
 fn serves_ui(values: &Values) -> Result<bool, Error> {
     const FLAG: &str = "enable-grpc-gateway";
     if values.bool("enable-ui") && !values.bool(FLAG) {
-        return Err(values.wrong(FLAG, "the console requires the JSON gateway; enable it, or use decklog ui"));
+        return Err(
+            values.invalid(FLAG, "the console requires the JSON gateway; enable it, or use decklog ui")
+        );
     }
     Ok(values.bool("enable-ui"))
 }
@@ -65,8 +67,10 @@ fn memory_limit(values: &Values) -> Result<Option<u64>, Error> {
     match super::size::parse(values.text(FLAG)) {
         Some(0) => Ok(None),
         Some(bytes @ MIN_BYTES..) => Ok(Some(bytes)),
-        Some(_) => Err(values.wrong(FLAG, "it must be at least 64MiB; a number without a unit means bytes")),
+        Some(_) => {
+            Err(values.invalid(FLAG, "it must be at least 64MiB; a number without a unit means bytes"))
+        }
         None if values.text(FLAG).trim().is_empty() => Ok(None),
-        None => Err(values.wrong(FLAG, "it must be an amount of memory, such as 512MiB or 2GB")),
+        None => Err(values.invalid(FLAG, "it must be an amount of memory, such as 512MiB or 2GB")),
     }
 }

@@ -22,7 +22,7 @@ const RENAMED: [(&str, &str); 4] = [
     ("peer-allowed-hostname", "peer-cert-allowed-hostname"),
 ];
 /// Shorter durations are most likely seconds without a unit.
-const TINY: Duration = Duration::from_millis(1);
+const MIN_PLAUSIBLE_DURATION: Duration = Duration::from_millis(1);
 const DISCOVERY_BLOCK: &str = "discovery-config";
 
 /// # Errors
@@ -31,7 +31,7 @@ pub fn read(path: &str, mut others_given: Values) -> Result<Values, Error> {
     let text = decode(std::fs::read(path).map_err(Error::Unreadable)?)?;
     let entries =
         document::read(&text).map_err(|fault| Error::Text { line: fault.line, what: fault.what })?;
-    let mut read = Reader { values: Values::of_file(), text: &text };
+    let mut read = Reader { values: Values::for_file(), text: &text };
     // Blocks come last, so that they can be compared with all other keys.
     let (blocks, keys): (Vec<_>, Vec<_>) =
         entries.iter().partition(|entry| matches!(entry.value, DocumentNode::Block(_)));
@@ -55,7 +55,7 @@ pub fn read(path: &str, mut others_given: Values) -> Result<Values, Error> {
         let warning = format!("--config-file {path} is set, so all other etcd flags are ignored: {ignored}");
         values.warnings.insert(0, warning);
     }
-    values.settle()?;
+    values.normalize()?;
     Ok(values)
 }
 
@@ -72,7 +72,7 @@ fn decode(bytes: Vec<u8>) -> Result<String, Error> {
     };
     let fault = |line, what: &str| Error::Text { line, what: what.to_owned() };
     if let Some(text) = wide {
-        return text.map_err(|_no_place| fault(None, "the file is not valid UTF-16: save it as UTF-8"));
+        return text.map_err(|_invalid| fault(None, "the file is not valid UTF-16: save it as UTF-8"));
     }
     let mut text = String::from_utf8(bytes).map_err(|error| {
         let good = &error.as_bytes()[..error.utf8_error().valid_up_to()];
@@ -96,7 +96,7 @@ struct Reader<'a> {
 impl Reader<'_> {
     /// Sets the flag `name` to the value of a key. A key without a value is skipped.
     fn set(&mut self, name: &str, DocumentEntry { key, line, value }: &DocumentEntry) -> Result<(), Error> {
-        if matches!(value, DocumentNode::Nothing) {
+        if matches!(value, DocumentNode::Null) {
             return Ok(());
         }
         let fault = |what| Error::Text { line: Some(*line), what };
@@ -119,7 +119,7 @@ impl Reader<'_> {
         if text.is_empty() && flag.kind != Kind::Text {
             return Ok(());
         }
-        let time = duration::parse(&text).filter(|time| !time.is_zero() && *time < TINY);
+        let time = duration::parse(&text).filter(|time| !time.is_zero() && *time < MIN_PLAUSIBLE_DURATION);
         if flag.kind == Kind::Duration && matches!(value, DocumentNode::Plain(_)) && time.is_some() {
             let warning = format!("{key} is {text}: a number without a unit is nanoseconds, as in etcd");
             self.values.warnings.push(warning);
@@ -134,7 +134,7 @@ impl Reader<'_> {
             let name = RENAMED.iter().find(|(key, _)| *key == name).map_or(name.as_str(), |(_, flag)| flag);
             // Either of two values may be the one that keeps strangers out, so none is chosen.
             if let Some(flag) = flags::find(name).filter(|_| self.values.is_given(name))
-                && !matches!(entry.value, DocumentNode::Nothing)
+                && !matches!(entry.value, DocumentNode::Null)
                 && self.text_of(flag.kind, &entry.value).as_deref() != Some(self.values.text(flag.name))
             {
                 let what =
@@ -178,8 +178,8 @@ impl Reader<'_> {
     /// The value in the form that a flag of this kind accepts.
     fn text_of(&self, kind: Kind, value: &DocumentNode) -> Option<String> {
         let (text, is_plain) = match value {
-            DocumentNode::Nothing => return Some(String::new()),
-            DocumentNode::Plain(place) => (self.text.get(place.clone())?, true),
+            DocumentNode::Null => return Some(String::new()),
+            DocumentNode::Plain(range) => (self.text.get(range.clone())?, true),
             DocumentNode::Text(text) => (text.as_str(), false),
             DocumentNode::List(list) if matches!(kind, Kind::Text | Kind::Urls) => {
                 let texts: Option<Vec<_>> = list.iter().map(|node| self.text_of(kind, node)).collect();
@@ -193,23 +193,23 @@ impl Reader<'_> {
                 "n" | "no" | "off" => "false".to_owned(),
                 _ => text.to_owned(),
             },
-            Kind::Duration if is_plain => match whole(text) {
+            Kind::Duration if is_plain => match normalize_integer(text) {
                 number if number.bytes().all(|byte| byte.is_ascii_digit()) => format!("{number}ns"),
                 text => text,
             },
-            Kind::Unsigned | Kind::Signed if is_plain => whole(text),
+            Kind::Unsigned | Kind::Signed if is_plain => normalize_integer(text),
             _ => text.to_owned(),
         })
     }
 }
 
 /// A whole number in decimal digits: YAML also has `1e3` and `100.0`.
-fn whole(text: &str) -> String {
+fn normalize_integer(text: &str) -> String {
     /// Larger floats are not exact.
     const MAX_EXACT: f64 = 9e15;
     match (number::parse(text), text.parse::<f64>()) {
         (Ok(number), _) => number.to_string(),
-        (Err(NumberError::NoNumber), Ok(float)) if float.fract() == 0.0 && float.abs() < MAX_EXACT => {
+        (Err(NumberError::NotANumber), Ok(float)) if float.fract() == 0.0 && float.abs() < MAX_EXACT => {
             format!("{float:.0}")
         }
         _ => text.to_owned(),

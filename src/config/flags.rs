@@ -85,8 +85,8 @@ pub fn all() -> impl Iterator<Item = &'static Flag> {
 /// Whether a flag or its variable counts next to `--config-file`. etcd ignores all of them, and setups may rely on that.
 /// But no such setup has the flags that only Decklog knows. etcd had `--enable-v2` before 3.6.
 pub(super) fn overrides_file(name: &str) -> bool {
-    let ours = GROUPS.iter().filter(|group| group.name.ends_with("(not in etcd)"));
-    name != "enable-v2" && ours.flat_map(|group| group.flags).any(|flag| flag.name == name)
+    let decklog_groups = GROUPS.iter().filter(|group| group.name.ends_with("(not in etcd)"));
+    name != "enable-v2" && decklog_groups.flat_map(|group| group.flags).any(|flag| flag.name == name)
 }
 
 const fn honoured(name: &'static str, kind: Kind, default: &'static str, help: &'static str) -> Flag {
@@ -101,7 +101,7 @@ const fn refused(name: &'static str, kind: Kind, default: &'static str, why: &'s
     Flag { name, kind, default, action: Refused(why) }
 }
 
-const NO_CALLS: &str = "this server never connects to itself as a client";
+const NO_SELF_CONNECTION: &str = "this server never connects to itself as a client";
 const OLD_DISCOVERY: &str =
     "v2 discovery was removed from etcd; use --discovery-token and --discovery-endpoints";
 const LINK_TIMEOUT: &str = "peer connections always time out after 5 s";
@@ -119,15 +119,15 @@ pub const GROUPS: &[Group] = &[
     Group { name: "Distributed tracing", flags: DISTRIBUTED_TRACING },
     Group { name: "Features", flags: FEATURES },
     Group { name: "Unsafe feature", flags: UNSAFE_FEATURE },
-    Group { name: HEALING_GROUP, flags: own::HEALING },
+    Group { name: HEALING_GROUP, flags: own::RECOVERY },
     Group { name: "Member roles (not in etcd)", flags: own::ROLES },
     Group { name: "Continuous backup (not in etcd)", flags: own::BACKUP },
     Group { name: "Access control (not in etcd)", flags: own::ACCESS },
     Group { name: "Audit log (not in etcd)", flags: own::AUDIT },
     Group { name: "Memory (not in etcd)", flags: own::MEMORY },
-    Group { name: "Console and usage (not in etcd)", flags: own::INSIGHT },
+    Group { name: "Console and usage (not in etcd)", flags: own::CONSOLE_AND_USAGE },
     Group { name: "Quotas (not in etcd)", flags: own::QUOTAS },
-    Group { name: "Migration (not in etcd)", flags: own::MOVING },
+    Group { name: "Migration (not in etcd)", flags: own::MIGRATION },
     Group { name: "v2 API (not in etcd)", flags: own::V2 },
 ];
 
@@ -291,8 +291,8 @@ const SECURITY: &[Flag] = &[
     honoured("cert-file", Text, "", "TLS server certificate for client connections"),
     honoured("key-file", Text, "", "Private key for --cert-file"),
     honoured("client-cert-auth", Bool, "false", "Require client certificates signed by a trusted CA (mTLS)"),
-    ignored("client-cert-file", Text, "", NO_CALLS),
-    ignored("client-key-file", Text, "", NO_CALLS),
+    ignored("client-cert-file", Text, "", NO_SELF_CONNECTION),
+    ignored("client-key-file", Text, "", NO_SELF_CONNECTION),
     honoured("client-crl-file", Text, "", "Client certificate revocation list"),
     honoured(
         "client-cert-allowed-hostname",

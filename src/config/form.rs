@@ -27,7 +27,7 @@ pub fn check(flag: &Flag, value: &str) -> Result<(), String> {
             Err(NumberError::Octal { octal, decimal }) => {
                 format!("etcd reads the leading 0 as octal, which is {octal}: write {octal} or {decimal}")
             }
-            Err(NumberError::NoNumber) => no_number(flag.name, value),
+            Err(NumberError::NotANumber) => not_a_number_message(flag.name, value),
         },
         Kind::Duration if duration::parse(value).is_some() => return Ok(()),
         Kind::Duration if value.starts_with('-') => "it must not be negative".to_owned(),
@@ -82,7 +82,7 @@ pub fn shell_syntax(value: &str) -> Option<&'static str> {
     }
 }
 
-fn no_number(name: &str, value: &str) -> String {
+fn not_a_number_message(name: &str, value: &str) -> String {
     let unit = match UNITS.iter().find(|(flag, _)| *flag == name) {
         Some((_, unit)) => *unit,
         None if name.ends_with("-bytes") => "bytes",

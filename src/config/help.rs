@@ -32,8 +32,8 @@ pub fn text() -> String {
             FlagEffect::Honoured(help) => Some((flag, help)),
             _ => None,
         });
-        for (place, (flag, help)) in honoured.enumerate() {
-            if place == 0 {
+        for (index, (flag, help)) in honoured.enumerate() {
+            if index == 0 {
                 text += &format!("\n{}:\n", group.name);
             }
             text += &format!("  --{} '{}'\n      {help}.\n", flag.name, flag.default);
@@ -95,9 +95,9 @@ Each setting can also be an environment variable, such as `ETCD_DATA_DIR` for `-
         format!("\n## {title}\n\n| flag | default | {last_column} |\n| --- | --- | --- |\n{rows}")
     }
 
-    fn row(flag: &Flag, note: &str) -> String {
+    fn row(flag: &Flag, description: &str) -> String {
         let default = if flag.default.is_empty() { String::new() } else { format!("`{}`", flag.default) };
-        format!("| `--{}` | {} | {note} |\n", flag.name, default.replace('|', "\\|"))
+        format!("| `--{}` | {} | {description} |\n", flag.name, default.replace('|', "\\|"))
     }
 
     /// The table of deprecated flags; those with the same note share a row.

@@ -6,7 +6,7 @@ use super::flags;
 /// Flags that only the command line has.
 const COMMAND_LINE_ONLY: [&str; 3] = ["config-file", "version", "help"];
 /// Settings of other servers, each with the flag that does their job.
-const HABITS: [(&str, &str); 3] =
+const FOREIGN_FLAGS: [(&str, &str); 3] =
     [("port", "listen-client-urls"), ("host", "listen-client-urls"), ("bind", "listen-client-urls")];
 
 /// The error for an unknown flag, with a suggestion.
@@ -31,19 +31,20 @@ pub fn unknown_key(name: &str) -> String {
 
 /// The flag with the most similar name, and the shortest among equals. `ETCD_NAME`, `--name` and `data_dir` count as flag names.
 fn similar(name: &str, more: &[&'static str]) -> Option<&'static str> {
-    let plain = plain(name);
-    if let Some((_, flag)) = HABITS.iter().find(|(habit, _)| *habit == plain) {
+    let normalized = normalized(name);
+    if let Some((_, flag)) = FOREIGN_FLAGS.iter().find(|(foreign, _)| *foreign == normalized) {
         return Some(flag);
     }
     let names = flags::all().map(|flag| flag.name).chain(more.iter().copied());
-    let begins = |known: &str| known.strip_prefix(&plain).is_some_and(|rest| rest.starts_with('-'));
-    let letters = |known| if begins(known) { 1 } else { strsim::osa_distance(&plain, known) };
-    let (letters, _, known) = names.map(|known| (letters(known), known.len(), known)).min()?;
-    (letters <= 3.min(plain.len() / 3)).then_some(known)
+    let is_prefix_of =
+        |known: &str| known.strip_prefix(&normalized).is_some_and(|rest| rest.starts_with('-'));
+    let distance = |known| if is_prefix_of(known) { 1 } else { strsim::osa_distance(&normalized, known) };
+    let (distance, _, known) = names.map(|known| (distance(known), known.len(), known)).min()?;
+    (distance <= 3.min(normalized.len() / 3)).then_some(known)
 }
 
 /// A name in the spelling of flags.
-pub fn plain(name: &str) -> String {
-    let plain = name.trim().trim_start_matches('-').to_ascii_lowercase().replace('_', "-");
-    plain.strip_prefix("etcd-").map_or(plain.clone(), str::to_owned)
+pub fn normalized(name: &str) -> String {
+    let normalized = name.trim().trim_start_matches('-').to_ascii_lowercase().replace('_', "-");
+    normalized.strip_prefix("etcd-").map_or(normalized.clone(), str::to_owned)
 }

@@ -9,14 +9,14 @@ use crate::base::ids::{ClusterId, MemberId};
 pub fn member(peer_urls: &[Url], token: &str) -> MemberId {
     let mut urls: Vec<&str> = peer_urls.iter().map(Url::as_str).collect();
     urls.sort_unstable();
-    MemberId(first_bytes(&[urls.concat(), token.to_owned()].concat().into_bytes()))
+    MemberId(sha1_prefix(&[urls.concat(), token.to_owned()].concat().into_bytes()))
 }
 
 /// The id of a member that joins an existing cluster. The time makes it unique.
 pub fn new_member(peer_urls: &[String], unix_seconds: u64) -> MemberId {
     let mut urls: Vec<&str> = peer_urls.iter().map(String::as_str).collect();
     urls.sort_unstable();
-    MemberId(first_bytes(&[urls.concat(), unix_seconds.to_string()].concat().into_bytes()))
+    MemberId(sha1_prefix(&[urls.concat(), unix_seconds.to_string()].concat().into_bytes()))
 }
 
 /// The first 8 bytes of SHA-1 over the sorted member ids.
@@ -24,10 +24,10 @@ pub fn cluster(members: &[MemberId]) -> ClusterId {
     let mut ids: Vec<u64> = members.iter().map(|member| member.0).collect();
     ids.sort_unstable();
     let bytes: Vec<u8> = ids.iter().flat_map(|id| id.to_be_bytes()).collect();
-    ClusterId(first_bytes(&bytes))
+    ClusterId(sha1_prefix(&bytes))
 }
 
-fn first_bytes(bytes: &[u8]) -> u64 {
+fn sha1_prefix(bytes: &[u8]) -> u64 {
     let digest = Sha1::digest(bytes);
     let first: [u8; 8] = digest[..8].try_into().expect("a digest has 20 bytes");
     u64::from_be_bytes(first)
@@ -39,7 +39,7 @@ mod tests {
 
     /// The ids come from etcd 3.5.30, started with the same configuration.
     #[test]
-    fn ids_are_those_of_etcd() {
+    fn ids_match_etcd() {
         let cases: [(&[&str], &str, u64, u64); 3] = [
             (&["http://localhost:2380"], "etcd-cluster", 0x8e9e_05c5_2164_694d, 0xcdf8_1819_4e3a_8c32),
             (&["http://127.0.0.1:34581"], "tok-1", 0x66c0_023e_e5f3_0cb5, 0x9b2e_4ae8_3d1c_41f0),

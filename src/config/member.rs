@@ -38,10 +38,10 @@ pub fn build(values: &Values, name: &str, ignored_list: Option<IgnoredList>) -> 
         // As in etcd, it follows the name and the advertised URLs.
         false => vec![(name.to_owned(), advertise_peer_urls.clone())],
     };
-    let (own, contradiction) = own_urls(values, name, &initial_cluster, &advertise_peer_urls)?;
-    let auto = auto::build(values, own, contradiction)?;
+    let (local_urls, url_mismatch) = local_peer_urls(values, name, &initial_cluster, &advertise_peer_urls)?;
+    let auto = auto::build(values, local_urls, url_mismatch)?;
     let token = values.text("initial-cluster-token");
-    let id = ids::member(own, token);
+    let id = ids::member(local_urls, token);
     let initial: Vec<_> = initial_cluster
         .iter()
         .map(|(name, urls)| InitialMember {
@@ -61,7 +61,7 @@ pub fn build(values: &Values, name: &str, ignored_list: Option<IgnoredList>) -> 
         initial,
         joins: choice(values, "initial-cluster-state", STATES)? == "existing",
         rejoins: values.bool("rejoin"),
-        skips_log_flushes: values.bool("unsafe-no-fsync"),
+        skips_wal_fsync: values.bool("unsafe-no-fsync"),
         mixes_with_untested_etcd: values.bool("mix-with-untested-etcd"),
         features: features::build(values)?,
         promote_when_ready: match values.is_given("promote-when-ready") {
@@ -89,26 +89,26 @@ fn is_standby(values: &Values) -> Result<bool, Error> {
     let standby = values.setting("standby");
     if values.bool("promote-when-ready") {
         let what = format!("it conflicts with {standby}, because a standby never votes; remove one of them");
-        return Err(values.wrong("promote-when-ready", what));
+        return Err(values.invalid("promote-when-ready", what));
     }
-    let forces = [
+    let recovery_flags = [
         ("force-new-cluster", values.bool("force-new-cluster")),
         ("continue-alone", !values.text("continue-alone").trim().is_empty()),
     ];
-    let Some((flag, _)) = forces.into_iter().find(|(_, is_set)| *is_set) else { return Ok(true) };
+    let Some((flag, _)) = recovery_flags.into_iter().find(|(_, is_set)| *is_set) else { return Ok(true) };
     let what = format!("it conflicts with {standby}; remove one of them, and see docs/standby.md#fail-over");
-    Err(values.wrong(flag, what))
+    Err(values.invalid(flag, what))
 }
 
 /// The peer URLs of this member. With `auto`, also the text of an error that counts only without a member's data.
-fn own_urls<'a>(
+fn local_peer_urls<'a>(
     values: &Values,
     name: &str,
     initial_cluster: &'a [(String, Vec<Url>)],
     advertised: &'a [Url],
 ) -> Result<(&'a [Url], Option<String>), Error> {
-    let Some((_, own)) = initial_cluster.iter().find(|(member, _)| member == name) else {
-        if !auto::is_chosen(values) {
+    let Some((_, listed_urls)) = initial_cluster.iter().find(|(member, _)| member == name) else {
+        if !auto::is_enabled(values) {
             return Err(Error::NameMissing {
                 name: name.to_owned(),
                 cluster: values.setting("initial-cluster"),
@@ -118,22 +118,29 @@ fn own_urls<'a>(
             check_duplicates(&[initial_cluster, &[(name.to_owned(), advertised.to_vec())]].concat());
         return Ok((advertised, checked.err().map(|error| error.to_string())));
     };
-    let contradiction = match choice(values, "initial-cluster-state", STATES)? {
+    let url_mismatch = match choice(values, "initial-cluster-state", STATES)? {
         // As in etcd, a member that joins is not checked here: the cluster knows its URLs.
         "existing" => None,
-        "auto" => check_advertised(values, (name, own), advertised).err().map(|error| error.to_string()),
-        _ => check_advertised(values, (name, own), advertised).map(|()| None)?,
+        "auto" => {
+            check_advertised(values, (name, listed_urls), advertised).err().map(|error| error.to_string())
+        }
+        _ => check_advertised(values, (name, listed_urls), advertised).map(|()| None)?,
     };
     check_duplicates(initial_cluster)?;
-    Ok((own, contradiction))
+    Ok((listed_urls, url_mismatch))
 }
 
 /// Checks that `--initial-cluster` has the URLs that this member advertises, or others with the same addresses.
-fn check_advertised(values: &Values, (name, own): (&str, &[Url]), advertised: &[Url]) -> Result<(), Error> {
-    let only = |some: &[Url], others: &[Url]| -> Vec<Url> {
+fn check_advertised(
+    values: &Values,
+    (name, listed_urls): (&str, &[Url]),
+    advertised: &[Url],
+) -> Result<(), Error> {
+    let difference = |some: &[Url], others: &[Url]| -> Vec<Url> {
         some.iter().filter(|url| !others.contains(url)).cloned().collect()
     };
-    let (not_advertised, not_in_cluster) = (only(own, advertised), only(advertised, own));
+    let (not_advertised, not_in_cluster) =
+        (difference(listed_urls, advertised), difference(advertised, listed_urls));
     if resolved(&not_advertised) == resolved(&not_in_cluster) {
         return Ok(());
     }
@@ -143,14 +150,14 @@ fn check_advertised(values: &Values, (name, own): (&str, &[Url]), advertised: &[
         false => Error::NotAdvertised {
             cluster,
             advertise,
-            missing: list(not_advertised.iter().map(|url| (name, url)).map(pair)),
-            advertised: list(advertised.iter().map(ToString::to_string)),
+            missing: sorted_list(not_advertised.iter().map(|url| (name, url)).map(pair)),
+            advertised: sorted_list(advertised.iter().map(ToString::to_string)),
         },
         true => Error::NotInCluster {
             cluster,
             advertise,
-            missing: list(not_in_cluster.iter().map(ToString::to_string)),
-            members: list(own.iter().map(|url| (name, url)).map(pair)),
+            missing: sorted_list(not_in_cluster.iter().map(ToString::to_string)),
+            members: sorted_list(listed_urls.iter().map(|url| (name, url)).map(pair)),
         },
     })
 }
@@ -160,7 +167,7 @@ fn pair((name, url): (&str, &Url)) -> String {
 }
 
 /// Joins texts in alphabetical order.
-fn list(texts: impl Iterator<Item = String>) -> String {
+fn sorted_list(texts: impl Iterator<Item = String>) -> String {
     let mut texts: Vec<_> = texts.collect();
     texts.sort_unstable();
     texts.join(",")
@@ -179,7 +186,7 @@ fn check_duplicates(initial_cluster: &[(String, Vec<Url>)]) -> Result<(), Error>
     let mut seen = BTreeSet::new();
     match pairs().all(|(_, url)| seen.insert(url)) {
         true => Ok(()),
-        false => Err(Error::DuplicateUrl(list(pairs().map(pair)))),
+        false => Err(Error::DuplicateUrl(sorted_list(pairs().map(pair)))),
     }
 }
 
@@ -189,9 +196,9 @@ fn initial_cluster(values: &Values) -> Result<Vec<(String, Vec<Url>)>, Error> {
     let mut members: Vec<(String, Vec<Url>)> = Vec::new();
     for pair in values.text(flag).split(',').filter(|pair| !pair.trim().is_empty()) {
         let Some((name, url)) = pair.split_once('=') else {
-            return Err(values.wrong(flag, "it must be a comma-separated list of name=url pairs"));
+            return Err(values.invalid(flag, "it must be a comma-separated list of name=url pairs"));
         };
-        let url = Url::parse(url).map_err(|error| values.wrong(flag, error))?;
+        let url = Url::parse(url).map_err(|error| values.invalid(flag, error))?;
         let name = name.trim();
         match members.iter_mut().find(|(known, _)| known == name) {
             Some((_, urls)) => urls.push(url),

@@ -21,8 +21,8 @@ pub(super) fn warnings(values: &Values, listen: &ListenConfig) -> Vec<String> {
         "https peer URLs",
     );
     need(&["tls-min-version", "tls-max-version", "cipher-suites"], client_tls || peer_tls, "an https URL");
-    let signs_itself = values.bool("auto-tls") || values.bool("peer-auto-tls");
-    need(&["self-signed-cert-validity"], signs_itself, "--auto-tls or --peer-auto-tls");
+    let uses_auto_tls = values.bool("auto-tls") || values.bool("peer-auto-tls");
+    need(&["self-signed-cert-validity"], uses_auto_tls, "--auto-tls or --peer-auto-tls");
 
     let is_jwt = values.text("auth-token").trim().starts_with("jwt");
     need(&["auth-token-ttl"], !is_jwt, "simple tokens; for jwt, use the ttl option");
@@ -34,9 +34,9 @@ pub(super) fn warnings(values: &Values, listen: &ListenConfig) -> Vec<String> {
     need(&["compact-when-full"], values.signed("quota-backend-bytes") >= 0, "a storage quota");
 
     need(&["discovery-srv-name"], values.is_given("discovery-srv"), "--discovery-srv");
-    let of_service = |name: &&str| name.starts_with("discovery-") && !name.starts_with("discovery-srv");
+    let for_service = |name: &&str| name.starts_with("discovery-") && !name.starts_with("discovery-srv");
     let honoured = flags::all().filter(|flag| matches!(flag.action, flags::FlagEffect::Honoured(_)));
-    let of_service: Vec<_> = honoured.map(|flag| flag.name).filter(of_service).collect();
-    need(&of_service, values.is_given("discovery-endpoints"), "--discovery-endpoints");
+    let for_service: Vec<_> = honoured.map(|flag| flag.name).filter(for_service).collect();
+    need(&for_service, values.is_given("discovery-endpoints"), "--discovery-endpoints");
     warnings
 }

@@ -3,7 +3,7 @@
 /// Why a text is not accepted as a number.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NumberError {
-    NoNumber,
+    NotANumber,
     /// A leading 0: etcd reads 0100 as 64, and most users mean 100.
     Octal {
         octal: i128,
@@ -24,10 +24,10 @@ pub fn parse(text: &str) -> Result<i128, NumberError> {
         [b'0', b'b' | b'B', ..] => (2, &unsigned[2..]),
         _ => (10, unsigned),
     };
-    let number = digits_of(digits, radix).ok_or(NumberError::NoNumber)?;
+    let number = parse_digits(digits, radix).ok_or(NumberError::NotANumber)?;
     if radix == 10
         && digits.starts_with('0')
-        && let Some(octal) = digits_of(digits, 8).filter(|octal| *octal != number)
+        && let Some(octal) = parse_digits(digits, 8).filter(|octal| *octal != number)
     {
         return Err(NumberError::Octal { octal, decimal: number });
     }
@@ -35,7 +35,7 @@ pub fn parse(text: &str) -> Result<i128, NumberError> {
 }
 
 /// Single underscores may separate digits.
-fn digits_of(text: &str, radix: u32) -> Option<i128> {
+fn parse_digits(text: &str, radix: u32) -> Option<i128> {
     let is_whole = text.split('_').all(|part| !part.is_empty() && part.chars().all(|c| c.is_digit(radix)));
     is_whole.then(|| i128::from_str_radix(&text.replace('_', ""), radix).ok())?
 }
@@ -65,7 +65,7 @@ mod tests {
         for text in
             ["", "-", "x", "0x", "1__0", "_1", "1_", "1.0", "1e3", " 1", "0xg", "--1", "-+1", "\u{0661}"]
         {
-            assert_eq!(parse(text), Err(NumberError::NoNumber), "{text}");
+            assert_eq!(parse(text), Err(NumberError::NotANumber), "{text}");
         }
         assert_eq!(parse("0100"), Err(NumberError::Octal { octal: 64, decimal: 100 }));
     }

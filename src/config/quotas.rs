@@ -24,7 +24,7 @@ pub(super) fn prefix_quotas(values: &Values) -> Result<Option<Arc<PrefixQuotas>>
     Ok((!rules.is_empty()).then(|| Arc::new(PrefixQuotas::new(rules))))
 }
 
-pub(super) fn kept_when_full(values: &Values) -> Result<Option<Duration>, Error> {
+pub(super) fn retention_when_full(values: &Values) -> Result<Option<Duration>, Error> {
     const FLAG: &str = "compact-when-full";
     let text = values.text(FLAG).trim();
     match duration::parse(text) {
@@ -32,7 +32,7 @@ pub(super) fn kept_when_full(values: &Values) -> Result<Option<Duration>, Error>
         _ if text.is_empty() => Ok(None),
         _ => {
             let hint = duration::suggestion(text);
-            Err(values.wrong(FLAG, format!("it must be a positive retention period, such as 1m{hint}")))
+            Err(values.invalid(FLAG, format!("it must be a positive retention period, such as 1m{hint}")))
         }
     }
 }
@@ -45,8 +45,8 @@ fn add_rule(rules: &mut BTreeMap<Vec<u8>, QuotaRule>, text: &str) -> Result<(), 
     let pattern = pattern.trim_end();
     let limits = match pattern.strip_suffix("*/").filter(|parent| parent.is_empty() || parent.ends_with('/'))
     {
-        Some(parent) => &mut rules.entry(parse_prefix(parent)?).or_default().of_each_child,
-        None => &mut rules.entry(parse_prefix(pattern)?).or_default().own,
+        Some(parent) => &mut rules.entry(parse_prefix(parent)?).or_default().for_each_child,
+        None => &mut rules.entry(parse_prefix(pattern)?).or_default().for_prefix,
     };
     let limit =
         parse_limit(limit).ok_or("the limit must be above 0 and have a unit, such as 500MiB or 10000keys")?;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use super::values::Values;
 use super::{AwsVariables, BackupLocation, Error, auto};
 
-const NEWEST: &str = "restore-from-backup";
+const FROM_BACKUP: &str = "restore-from-backup";
 const ACCEPT: &str = "accept-restore";
 const EXPECT: &str = "expect-data";
 const FROM: &str = "restore-from";
@@ -15,7 +15,7 @@ const TO: &str = "backup-to";
 #[derive(Clone, Debug)]
 pub(crate) struct RestoreConfig {
     /// Whether the newest point in `--backup-to` is restored, unless it is in doubt.
-    pub takes_newest: bool,
+    pub restores_latest: bool,
     /// Whether founders refuse to begin without data.
     pub expects_data: bool,
     /// The code of `--accept-restore`.
@@ -35,38 +35,43 @@ pub(crate) struct RestoreSource {
 /// The caller adds the variables.
 pub(super) fn build(values: &Values) -> Result<RestoreConfig, Error> {
     let given = |flag| Some(values.text(flag).trim().to_ascii_lowercase()).filter(|text| !text.is_empty());
-    for (flag, needed) in [(NEWEST, TO), (ACCEPT, TO), (EXPECT, EXPECT), (FROM, FROM), (POINT, FROM)] {
+    for (flag, needed) in [(FROM_BACKUP, TO), (ACCEPT, TO), (EXPECT, EXPECT), (FROM, FROM), (POINT, FROM)] {
         let name = |other| values.setting(flag).sibling(other);
-        if values.is_changed(flag) && !auto::is_chosen(values) {
-            return Err(values.wrong(flag, format!("it requires {}=auto", name("initial-cluster-state"))));
+        if values.is_changed(flag) && !auto::is_enabled(values) {
+            return Err(values.invalid(flag, format!("it requires {}=auto", name("initial-cluster-state"))));
         }
         if values.is_changed(flag) && !values.is_given(needed) {
-            return Err(values.wrong(flag, format!("it requires {}", name(needed))));
+            return Err(values.invalid(flag, format!("it requires {}", name(needed))));
         }
     }
     let (code, point) = (given(ACCEPT), given(POINT));
     if code.as_deref().is_some_and(|code| !is_code(code)) {
         let remedy =
             "copy it from the log or from decklog restore --dry-run; it looks like 1-9-7-2000000000:0123abcd";
-        return Err(values.wrong(ACCEPT, remedy));
+        return Err(values.invalid(ACCEPT, remedy));
     }
     if point.as_deref().is_some_and(|point| !is_point(point)) {
         return Err(
-            values.wrong(POINT, "copy it from decklog restore --dry-run; it looks like 1-9-7-2000000000")
+            values.invalid(POINT, "copy it from decklog restore --dry-run; it looks like 1-9-7-2000000000")
         );
     }
     let source = values.is_changed(FROM).then(|| source(values, point)).transpose()?;
-    Ok(RestoreConfig { takes_newest: values.bool(NEWEST), expects_data: values.bool(EXPECT), code, source })
+    Ok(RestoreConfig {
+        restores_latest: values.bool(FROM_BACKUP),
+        expects_data: values.bool(EXPECT),
+        code,
+        source,
+    })
 }
 
 fn source(values: &Values, point: Option<String>) -> Result<RestoreSource, Error> {
-    let location: BackupLocation = values.text(FROM).parse().map_err(|what| values.wrong(FROM, what))?;
+    let location: BackupLocation = values.text(FROM).parse().map_err(|what| values.invalid(FROM, what))?;
     if values.text(TO).parse().as_ref() == Ok(&location) {
-        let [to, newest] = [TO, NEWEST].map(|other| values.setting(FROM).sibling(other));
+        let [to, from_backup] = [TO, FROM_BACKUP].map(|other| values.setting(FROM).sibling(other));
         let remedy = format!(
-            "a drill requires a different {to}, or none; to restore this cluster's backup, use {newest}"
+            "a drill requires a different {to}, or none; to restore this cluster's backup, use {from_backup}"
         );
-        return Err(values.wrong(FROM, remedy));
+        return Err(values.invalid(FROM, remedy));
     }
     let key_file = values.is_given("backup-key-file").then(|| values.text("backup-key-file").into());
     Ok(RestoreSource { location, point, key_file, variables: AwsVariables::default() })
@@ -82,5 +87,5 @@ fn is_code(text: &str) -> bool {
 
 fn is_point(text: &str) -> bool {
     let numbers: Result<Vec<i64>, _> = text.split('-').map(str::parse).collect();
-    matches!(numbers.as_deref(), Ok([_, _, revision, raised]) if revision < raised)
+    matches!(numbers.as_deref(), Ok([_, _, revision, start_revision]) if revision < start_revision)
 }

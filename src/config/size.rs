@@ -5,10 +5,10 @@ pub fn parse(text: &str) -> Option<u64> {
     let text = text.trim().to_ascii_lowercase();
     let (number, unit) = text.split_at(text.find(|c: char| c.is_ascii_alphabetic()).unwrap_or(text.len()));
     let unit = unit.strip_suffix('b').unwrap_or(unit);
-    let (prefix, base) = unit.strip_suffix('i').map_or((unit, 1000.0_f64), |prefix| (prefix, 1024.0));
+    let (prefix, multiplier) = unit.strip_suffix('i').map_or((unit, 1000.0_f64), |prefix| (prefix, 1024.0));
     let power = ["", "k", "m", "g", "t"].iter().position(|known| *known == prefix)?;
     let number: f64 = number.trim_end().replace('_', "").parse().ok()?;
-    let bytes = number * base.powi(power as i32);
+    let bytes = number * multiplier.powi(power as i32);
     (0.0..u64::MAX as f64).contains(&bytes).then_some(bytes as u64)
 }
 

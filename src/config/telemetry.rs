@@ -51,14 +51,14 @@ pub(crate) struct TracingConfig {
     pub service_name: String,
     pub instance_id: Option<String>,
     /// From 0 to 1. It applies to calls without a trace context.
-    pub sampled_share: f64,
+    pub sampling_ratio: f64,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct AuditConfig {
     /// `stdout`, `stderr` or a path.
     pub output: String,
-    pub has_reads: bool,
+    pub includes_reads: bool,
 }
 
 pub(super) fn build(values: &Values) -> Result<TelemetryConfig, Error> {
@@ -111,7 +111,7 @@ fn log_files(values: &Values) -> impl Iterator<Item = &str> {
 /// As in Go, capitals in the names do not matter, and `null` is no value.
 fn rotation_fields(values: &Values) -> Result<Map<String, Value>, Error> {
     let fields: Map<String, Value> = serde_json::from_str(values.text(ROTATION_JSON)).map_err(|error| {
-        values.wrong(ROTATION_JSON, format!("it must be JSON such as {{\"maxsize\": 100}} ({error})"))
+        values.invalid(ROTATION_JSON, format!("it must be JSON such as {{\"maxsize\": 100}} ({error})"))
     })?;
     let given = fields.into_iter().filter(|(_, value)| !value.is_null());
     Ok(given.map(|(name, value)| (name.to_ascii_lowercase(), value)).collect())
@@ -119,15 +119,16 @@ fn rotation_fields(values: &Values) -> Result<Map<String, Value>, Error> {
 
 fn rotation(values: &Values) -> Result<RotationConfig, Error> {
     let fields = rotation_fields(values)?;
-    let wrong = |name, form| values.wrong(ROTATION_JSON, format!("{name} must be {form}, without quotes"));
+    let invalid =
+        |name, form| values.invalid(ROTATION_JSON, format!("{name} must be {form}, without quotes"));
     let number = |name| {
         fields
             .get(name)
             .map_or(Some(0), Value::as_u64)
-            .ok_or_else(|| wrong(name, "a non-negative whole number"))
+            .ok_or_else(|| invalid(name, "a non-negative whole number"))
     };
     let switch = |name| {
-        fields.get(name).map_or(Some(false), Value::as_bool).ok_or_else(|| wrong(name, "true or false"))
+        fields.get(name).map_or(Some(false), Value::as_bool).ok_or_else(|| invalid(name, "true or false"))
     };
     let mebibytes = Some(number("maxsize")?).filter(|size| *size > 0).unwrap_or(DEFAULT_FILE_MEBIBYTES);
     Ok(RotationConfig {
@@ -143,7 +144,7 @@ fn tracing(values: &Values) -> Result<TracingConfig, Error> {
     let rate = values.unsigned(SAMPLING_RATE);
     if rate > MAX_SAMPLING_RATE {
         return Err(
-            values.wrong(SAMPLING_RATE, "it counts requests per million, so it must be at most 1000000")
+            values.invalid(SAMPLING_RATE, "it counts requests per million, so it must be at most 1000000")
         );
     }
     let address = values.text(ADDRESS).trim();
@@ -152,7 +153,7 @@ fn tracing(values: &Values) -> Result<TracingConfig, Error> {
     let host = if address.starts_with(':') { "localhost" } else { "" };
     let collector = format!("http://{host}{address}").parse::<http::Uri>().ok();
     let collector = collector.filter(|uri| uri.port().is_some() && uri.path() == "/").ok_or_else(|| {
-        values.wrong(
+        values.invalid(
             ADDRESS,
             "it must be a host and a port, such as localhost:4317; traces are sent without TLS",
         )
@@ -161,28 +162,28 @@ fn tracing(values: &Values) -> Result<TracingConfig, Error> {
         collector,
         service_name: values.text(SERVICE_NAME).to_owned(),
         instance_id: values.is_given(INSTANCE_ID).then(|| values.text(INSTANCE_ID).to_owned()),
-        sampled_share: rate as f64 / MAX_SAMPLING_RATE as f64,
+        sampling_ratio: rate as f64 / MAX_SAMPLING_RATE as f64,
     })
 }
 
 fn audit(values: &Values) -> Result<Option<AuditConfig>, Error> {
-    let has_reads = values.bool(AUDIT_READS);
+    let includes_reads = values.bool(AUDIT_READS);
     let output = match (values.text(AUDIT), file(values.text(AUDIT))) {
-        ("", _) if has_reads => {
+        ("", _) if includes_reads => {
             let missing = values.setting(AUDIT_READS).sibling(AUDIT);
-            return Err(values.wrong(AUDIT_READS, format!("it requires {missing}")));
+            return Err(values.invalid(AUDIT_READS, format!("it requires {missing}")));
         }
         ("", _) => return Ok(None),
         // Kubernetes names the standard output with a dash.
         ("stdout" | "-", _) | (_, Some("/dev/stdout")) => "stdout",
         ("stderr", _) | (_, Some("/dev/stderr")) => "stderr",
         ("true" | "false", _) | (_, None) => {
-            return Err(values.wrong(AUDIT, "it must be a file path, stdout or stderr"));
+            return Err(values.invalid(AUDIT, "it must be a file path, stdout or stderr"));
         }
         (_, Some(path)) if log_files(values).any(|other| absolute(other).ok() == absolute(path).ok()) => {
-            return Err(values.wrong(AUDIT, "--log-outputs already uses this file; choose a different one"));
+            return Err(values.invalid(AUDIT, "--log-outputs already uses this file; choose a different one"));
         }
         (_, Some(path)) => path,
     };
-    Ok(Some(AuditConfig { output: output.to_owned(), has_reads }))
+    Ok(Some(AuditConfig { output: output.to_owned(), includes_reads }))
 }

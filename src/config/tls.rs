@@ -105,7 +105,7 @@ pub struct Protocol {
 
 impl TlsConfig {
     /// As in etcd, a trusted CA file is enough for the server to ask its callers for certificates.
-    pub(crate) fn asks_for_certificates(&self) -> bool {
+    pub(crate) fn requires_client_certificates(&self) -> bool {
         self.client_cert_auth || self.trusted_ca.is_some()
     }
 
@@ -128,7 +128,7 @@ impl fmt::Display for NamedFile {
 }
 
 /// The names of the flags for clients, or of those for members.
-struct Names {
+struct TlsFlagNames {
     certificate: &'static str,
     key: &'static str,
     /// Certificate and key for outgoing connections. The server never connects to a client.
@@ -143,7 +143,7 @@ struct Names {
     directory: &'static str,
 }
 
-const CLIENT: Names = Names {
+const CLIENT: TlsFlagNames = TlsFlagNames {
     certificate: "cert-file",
     key: "key-file",
     outgoing: None,
@@ -156,7 +156,7 @@ const CLIENT: Names = Names {
     directory: "fixtures/client",
 };
 
-const PEER: Names = Names {
+const PEER: TlsFlagNames = TlsFlagNames {
     certificate: "peer-cert-file",
     key: "peer-key-file",
     outgoing: Some(["peer-client-cert-file", "peer-client-key-file"]),
@@ -178,7 +178,7 @@ pub fn for_clients(values: &mut Values, data_dir: &Path, listen: &ListenConfig) 
     let with_metrics = [&*urls, &listen.metrics].concat();
     let mut tls = build(values, &CLIENT, data_dir, &with_metrics)?;
     // Metrics are often served without TLS on purpose.
-    warn_of_plain_urls(values, &CLIENT, &tls, &urls);
+    warn_about_plaintext_urls(values, &CLIENT, &tls, &urls);
     if !with_metrics.iter().any(Url::is_secure) {
         // As in etcd, no file is read then. Templates name files that exist only where TLS is on.
         for file in [tls.trusted_ca.take(), tls.revoked.take()].into_iter().flatten() {
@@ -201,13 +201,18 @@ pub fn for_peers(values: &mut Values, data_dir: &Path, listen: &ListenConfig) ->
     if values.is_given("discovery-srv") && tls.trusted_ca.is_none() && tls.allowed == AllowedNames::All {
         tls.allowed = AllowedNames::Hosts(vec![values.text("discovery-srv").trim().to_owned()]);
     }
-    warn_of_plain_urls(values, &PEER, &tls, &listen.peer);
+    warn_about_plaintext_urls(values, &PEER, &tls, &listen.peer);
     Ok(TlsConfig { checks_address: !values.bool("peer-skip-client-san-verification"), ..tls })
 }
 
 /// # Errors
 /// `KeyPair`, `NoCertificate`, `AllowedTwice`, and those of `protocol`.
-fn build(values: &mut Values, names: &Names, data_dir: &Path, urls: &[Url]) -> Result<TlsConfig, Error> {
+fn build(
+    values: &mut Values,
+    names: &TlsFlagNames,
+    data_dir: &Path,
+    urls: &[Url],
+) -> Result<TlsConfig, Error> {
     let protocol = protocol(values)?;
     let identity = match key_pair(values, names.certificate, names.key)? {
         Some(pair) => {
@@ -240,7 +245,7 @@ fn build(values: &mut Values, names: &Names, data_dir: &Path, urls: &[Url]) -> R
         }
     };
     if secure.is_some() {
-        warn_of_unasked_certificates(values, names);
+        warn_about_ineffective_rules(values, names);
     }
     let outgoing = match names.outgoing {
         Some([certificate, key]) => key_pair(values, certificate, key)?,
@@ -261,16 +266,16 @@ fn build(values: &mut Values, names: &Names, data_dir: &Path, urls: &[Url]) -> R
 }
 
 /// Rules for certificates keep nobody out if the server asks for none, and few if it trusts all public CAs.
-fn warn_of_unasked_certificates(values: &mut Values, names: &Names) {
-    let asks = values.bool(names.client_cert_auth) || values.is_given(names.trusted_ca);
-    if asks && !values.is_given(names.trusted_ca) {
+fn warn_about_ineffective_rules(values: &mut Values, names: &TlsFlagNames) {
+    let requires_certificates = values.bool(names.client_cert_auth) || values.is_given(names.trusted_ca);
+    if requires_certificates && !values.is_given(names.trusted_ca) {
         let (auth, ca) = (values.setting(names.client_cert_auth), values.setting(names.trusted_ca));
         values
             .warnings
             .push(format!("without {ca}, {auth} accepts certificates from any CA that this system trusts"));
     }
     for rule in [names.allowed_names, names.allowed_hosts, names.revoked] {
-        if !asks && values.is_given(rule) {
+        if !requires_certificates && values.is_given(rule) {
             let rule = values.setting(rule);
             values.warnings.push(format!(
                 "{rule} has no effect on incoming connections: without a trusted CA file, no certificate is \
@@ -281,7 +286,7 @@ fn warn_of_unasked_certificates(values: &mut Values, names: &Names) {
 }
 
 /// Warns about URLs without TLS when TLS is configured. That is a mistake, or a migration between the two.
-fn warn_of_plain_urls(values: &mut Values, names: &Names, tls: &TlsConfig, urls: &[Url]) {
+fn warn_about_plaintext_urls(values: &mut Values, names: &TlsFlagNames, tls: &TlsConfig, urls: &[Url]) {
     let Some(plain) = urls.iter().find(|url| !url.is_secure()) else { return };
     let flag = match tls.identity {
         _ if tls.client_cert_auth => names.client_cert_auth,
@@ -295,7 +300,7 @@ fn warn_of_plain_urls(values: &mut Values, names: &Names, tls: &TlsConfig, urls:
 
 impl TlsConfig {
     /// TLS for the clients of `grpc-proxy`, with warnings. Its `flags` have the same rules as those of a server.
-    pub(crate) fn of_proxy(
+    pub(crate) fn for_proxy(
         flags: &[(&str, &str)],
         data_dir: &Path,
         address: SocketAddr,
@@ -306,7 +311,8 @@ impl TlsConfig {
             values.set(name.trim_start_matches("listen-"), (*value).to_owned(), Setting::flag(name))?;
         }
         let url = Url::parse(&format!("https://{address}")).expect("an address makes a valid URL");
-        let tls = build(&mut values, &Names { directory: "fixtures/proxy", ..CLIENT }, data_dir, &[url])?;
+        let tls =
+            build(&mut values, &TlsFlagNames { directory: "fixtures/proxy", ..CLIENT }, data_dir, &[url])?;
         Ok((tls, values.warnings))
     }
 
@@ -359,7 +365,7 @@ fn self_signed(values: &Values, directory: PathBuf, urls: &[Url]) -> Result<Cert
     let years = u32::try_from(values.unsigned(flag)).unwrap_or(u32::MAX);
     // As in etcd, 0 in a file means the default.
     let years = if values.from_file { years.max(1) } else { years };
-    let too_long = || values.wrong(flag, "it must be a number of years, from 1 to 100");
+    let too_long = || values.invalid(flag, "it must be a number of years, from 1 to 100");
     let validity = YEAR.checked_mul(years).filter(|_| (1..=100).contains(&years)).ok_or_else(too_long)?;
     let hosts = urls.iter().map(|url| url.host().to_owned()).filter(|host| !host.is_empty()).collect();
     Ok(CertificateSource::SelfSigned { directory, hosts, validity })
@@ -367,24 +373,23 @@ fn self_signed(values: &Values, directory: PathBuf, urls: &[Url]) -> Result<Cert
 
 /// Reads versions and cipher suites. The error texts are etcd's, where it has the same rules.
 fn protocol(values: &mut Values) -> Result<Protocol, Error> {
-    let version =
-        |flag: &'static str, default| match values.text(flag).trim() {
-            "" => Ok(default),
-            "TLS1.2" => Ok(12),
-            "TLS1.3" => Ok(13),
-            other => Err(values
-                .wrong(flag, format!("unexpected TLS version {other:?} (must be one of: TLS1.2, TLS1.3)"))),
-        };
+    let version = |flag: &'static str, default| match values.text(flag).trim() {
+        "" => Ok(default),
+        "TLS1.2" => Ok(12),
+        "TLS1.3" => Ok(13),
+        other => Err(values
+            .invalid(flag, format!("unexpected TLS version {other:?} (must be one of: TLS1.2, TLS1.3)"))),
+    };
     let (min, max) = (version("tls-min-version", 12)?, version("tls-max-version", 13)?);
     if min > max {
         let (min, max) = (values.text("tls-min-version"), values.text("tls-max-version"));
         let what = format!("min version ({min}) is greater than max version ({max})");
-        return Err(values.wrong("tls-max-version", what));
+        return Err(values.invalid("tls-max-version", what));
     }
     let suites = suites(values)?;
     if min == 13 && !suites.is_empty() {
         return Err(
-            values.wrong("cipher-suites", "cipher suites cannot be configured when only TLS1.3 is enabled")
+            values.invalid("cipher-suites", "cipher suites cannot be configured when only TLS1.3 is enabled")
         );
     }
     Ok(Protocol { tls12: min == 12, tls13: max == 13, suites })
@@ -411,7 +416,8 @@ fn suites(values: &mut Values) -> Result<Vec<SupportedCipherSuite>, Error> {
 
 fn unknown_suite(values: &Values, name: &str) -> Error {
     let known = ALL_CIPHER_SUITES.iter().map(name_of).collect::<Vec<_>>().join(", ");
-    values.wrong("cipher-suites", format!("TLS cipher suite {name:?} is not supported; choose from {known}"))
+    values
+        .invalid("cipher-suites", format!("TLS cipher suite {name:?} is not supported; choose from {known}"))
 }
 
 fn suite(name: &str) -> Option<SupportedCipherSuite> {
@@ -429,7 +435,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cipher_suites_have_the_names_of_go() {
+    fn cipher_suites_use_go_names() {
         for name in [
             "TLS_AES_128_GCM_SHA256",
             "TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384",

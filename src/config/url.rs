@@ -180,8 +180,8 @@ fn read_host<'a>(host: &'a str, port: u16, url: &str) -> Result<&'a str, UrlErro
     if host.contains(':') {
         return Err(UrlError::Port(url.to_owned()));
     }
-    let is_odd = |c: &char| c.is_ascii() && !c.is_ascii_alphanumeric() && !matches!(c, '-' | '.' | '_');
-    match host.chars().find(is_odd) {
+    let is_invalid = |c: &char| c.is_ascii() && !c.is_ascii_alphanumeric() && !matches!(c, '-' | '.' | '_');
+    match host.chars().find(is_invalid) {
         Some(character) => Err(UrlError::HostName { url: url.to_owned(), character }),
         None => Ok(host),
     }
@@ -239,7 +239,7 @@ mod tests {
         #![proptest_config(crate::tests::seeds::properties(256))]
 
         #[test]
-        fn any_text_is_a_url_or_not(text in "(https?|unixs?|HTTP|x)?(://|:|/)?[\\[\\]a-z0-9.:%/ ]{0,20}|\\PC{0,20}") {
+        fn parsing_never_panics_and_round_trips(text in "(https?|unixs?|HTTP|x)?(://|:|/)?[\\[\\]a-z0-9.:%/ ]{0,20}|\\PC{0,20}") {
             if let Ok(url) = Url::parse(&text) {
                 let (scheme, rest) = text.trim().split_once(':').expect("it has a scheme");
                 prop_assert_eq!(url.as_str(), format!("{}:{rest}", scheme.to_ascii_lowercase()));

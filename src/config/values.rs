@@ -8,14 +8,14 @@ use super::setting::Setting;
 use super::{Error, Url, duration, form, hint, number};
 
 /// Flags that only the first start of a member reads, as in etcd. All discovery flags are of this kind, too.
-const FIRST_START_ONLY: [&str; 3] = ["initial-cluster", "initial-cluster-state", "initial-cluster-token"];
+const BOOTSTRAP_FLAGS: [&str; 3] = ["initial-cluster", "initial-cluster-state", "initial-cluster-token"];
 /// Any text is valid here, so mistakes only get a warning.
 const FREE_TEXT: [&str; 6] =
     ["name", "data-dir", "wal-dir", "backup-to", "audit-log", "initial-cluster-token"];
 /// Elsewhere an empty text means the default.
 const MAY_BE_EMPTY: [&str; 2] = ["name", "initial-cluster-token"];
 /// etcd 3.6 refuses this flag together with its successor. Other deprecated flags override theirs.
-const NOT_TOGETHER: &str = "experimental-warning-unary-request-duration";
+const CONFLICTS_WITH_SUCCESSOR: &str = "experimental-warning-unary-request-duration";
 
 /// Values by flag.
 #[derive(Clone, Debug, Default)]
@@ -33,7 +33,7 @@ struct Given {
 
 impl Values {
     /// For the values of a configuration file.
-    pub fn of_file() -> Self {
+    pub fn for_file() -> Self {
         Self { from_file: true, ..Self::default() }
     }
 
@@ -48,7 +48,7 @@ impl Values {
         };
         let value = if flag.kind == Kind::Text { value } else { value.trim().to_owned() };
         if let Err(what) = form::check(flag, &value) {
-            return Err(wrong(&setting, &value, what));
+            return Err(invalid(&setting, &value, what));
         }
         match self.given.get_mut(flag.name) {
             Some(earlier) if matches!(flag.name, "feature-gates" | "prefix-quota") => {
@@ -78,12 +78,12 @@ impl Values {
     ///
     /// # Errors
     /// `BothForms`.
-    pub fn settle(&mut self) -> Result<(), Error> {
+    pub fn normalize(&mut self) -> Result<(), Error> {
         for old in flags::OLD {
             if let FlagEffect::Replaced(successor) = old.action
                 && let Some(given) = self.given.remove(old.name)
             {
-                self.replace(old.name, successor, given)?;
+                self.pass_to_successor(old.name, successor, given)?;
             }
         }
         let is_unset = |name: &str, value: &str| {
@@ -93,15 +93,15 @@ impl Values {
         self.given.retain(|name, given| !is_unset(name, &given.value));
         for name in FREE_TEXT {
             if let Some(Given { value, setting }) = self.given.get(name)
-                && let Some(odd) = form::shell_syntax(value)
+                && let Some(syntax) = form::shell_syntax(value)
             {
-                self.warnings.push(format!("the value of {setting} includes {odd}"));
+                self.warnings.push(format!("the value of {setting} includes {syntax}"));
             }
         }
         Ok(())
     }
 
-    fn replace(&mut self, old: &str, successor: Successor, given: Given) -> Result<(), Error> {
+    fn pass_to_successor(&mut self, old: &str, successor: Successor, given: Given) -> Result<(), Error> {
         let Given { value, setting } = given;
         let new = |flag: &str| setting.sibling(flag);
         let is_on = form::boolean(&value) == Some(true);
@@ -109,7 +109,7 @@ impl Values {
             Successor::Flag(flag) => {
                 let mut warning = format!("{setting} is deprecated: use {}", new(flag));
                 if let Some(existing) = self.given.get(flag) {
-                    if old == NOT_TOGETHER {
+                    if old == CONFLICTS_WITH_SUCCESSOR {
                         return Err(Error::BothForms { old: setting, new: existing.setting.to_string() });
                     }
                     warning += &format!("; as in etcd 3.6 it overrides {}", existing.setting);
@@ -174,8 +174,8 @@ impl Values {
     }
 
     /// The error for the value of a flag.
-    pub fn wrong(&self, name: &'static str, what: impl ToString) -> Error {
-        wrong(&self.setting(name), self.text(name), what.to_string())
+    pub fn invalid(&self, name: &'static str, what: impl ToString) -> Error {
+        invalid(&self.setting(name), self.text(name), what.to_string())
     }
 
     /// The value of a flag: given, or its default.
@@ -205,10 +205,10 @@ impl Values {
     }
 
     /// Drops the values that only the first start of a member uses.
-    pub fn forget_first_start(&mut self) {
+    pub fn drop_bootstrap_flags(&mut self) {
         self.given.retain(|name, _| {
-            let is_first_start = name.starts_with("discovery") || FIRST_START_ONLY.contains(name);
-            !is_first_start
+            let is_bootstrap_flag = name.starts_with("discovery") || BOOTSTRAP_FLAGS.contains(name);
+            !is_bootstrap_flag
         });
     }
 
@@ -216,7 +216,7 @@ impl Values {
     ///
     /// # Errors
     /// `Refused`.
-    pub fn check_uses(&mut self) -> Result<(), Error> {
+    pub fn check_flag_effects(&mut self) -> Result<(), Error> {
         for (name, Given { value, setting }) in &self.given {
             let Some(flag) = flags::find(name).filter(|flag| !is_default(flag, value)) else {
                 continue;
@@ -233,9 +233,9 @@ impl Values {
     }
 }
 
-fn wrong(setting: &Setting, value: &str, mut what: String) -> Error {
-    if let Some(odd) = form::shell_syntax(value) {
-        what += &format!("; the value includes {odd}");
+fn invalid(setting: &Setting, value: &str, mut what: String) -> Error {
+    if let Some(syntax) = form::shell_syntax(value) {
+        what += &format!("; the value includes {syntax}");
     }
     Error::Value { setting: setting.clone(), value: value.to_owned(), what }
 }

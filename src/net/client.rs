@@ -6,13 +6,13 @@ mod arguments;
 mod calls;
 mod channel;
 mod error;
+mod explicit_flags;
 mod hashes;
 mod leader;
 mod members;
 mod readiness;
 pub(crate) mod tls_failure;
 mod trust;
-mod typed_flags;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -40,17 +40,17 @@ pub(crate) use access::AccessArguments;
 pub(crate) use arguments::{ConnectionArguments, go_duration};
 pub(crate) use calls::{NamedMessage, StreamedCall, UnaryCall};
 pub(crate) use channel::ChannelOptions;
-pub(crate) use error::{DEADLINE_EXCEEDED, Error, is_old_token};
-use error::{Fate, cause};
-pub(crate) use hashes::{DataHash, READ_ALL_LIMIT, comparable_hashes, standby_hash};
-pub(crate) use members::{MemberAnswer, MemberClients, Reach};
+pub(crate) use error::{DEADLINE_EXCEEDED, Error, is_stale_token};
+use error::{FailureKind, cause};
+pub(crate) use hashes::{DataHash, FULL_SCAN_TIMEOUT, comparable_hashes, standby_hash};
+pub(crate) use members::{MemberClients, MemberResponse, UrlScope};
 use readiness::NotReadyError;
 pub(crate) use readiness::{NotReady, printable};
-pub(crate) use trust::Trusted;
+pub(crate) use trust::TrustPolicy;
 
 /// How long an endpoint is tried alone, before the next one is tried, too.
 const HEAD_START: Duration = Duration::from_millis(100);
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// How often a server may ask for another attempt.
 const MAX_ATTEMPTS: usize = 100;
@@ -66,7 +66,7 @@ pub(crate) struct EtcdClient {
     /// A lock, held only to read or replace a field.
     state: Arc<Mutex<State>>,
     /// For a whole call, with all attempts to connect.
-    limit: Option<Duration>,
+    call_timeout: Option<Duration>,
 }
 
 pub(crate) struct ClientSettings {
@@ -89,7 +89,7 @@ pub(crate) struct ClientSession {
     pub(crate) channel: Channel,
     pub(crate) token: Option<Token>,
     /// Its place among the endpoints.
-    place: usize,
+    index: usize,
 }
 
 /// The responses of a stream.
@@ -114,7 +114,7 @@ struct State {
 struct CallRules {
     is_repeatable: bool,
     /// The request asks for a leader, and another endpoint may have one.
-    seeks_leader: bool,
+    requires_leader: bool,
 }
 
 impl ClientSettings {
@@ -145,19 +145,20 @@ impl EtcdClient {
             given: given.into(),
             endpoints: endpoints.into(),
             state: Arc::default(),
-            limit: None,
+            call_timeout: None,
         })
     }
 
     /// A client with the same settings and token for one endpoint, which need not be among those of this one.
-    pub(crate) fn only(&self, endpoint: &str) -> Result<Self, Error> {
-        let client = Self::new(self.settings.clone(), &[endpoint.to_owned()])?.with_limit(self.limit);
+    pub(crate) fn for_endpoint(&self, endpoint: &str) -> Result<Self, Error> {
+        let client =
+            Self::new(self.settings.clone(), &[endpoint.to_owned()])?.with_timeout(self.call_timeout);
         client.state.lock().login = self.state.lock().login.clone();
         Ok(client)
     }
 
-    pub(crate) fn with_limit(&self, limit: Option<Duration>) -> Self {
-        Self { limit, ..self.clone() }
+    pub(crate) fn with_timeout(&self, call_timeout: Option<Duration>) -> Self {
+        Self { call_timeout, ..self.clone() }
     }
 
     /// Includes the malformed ones, so that a check of all endpoints fails for them.
@@ -167,7 +168,7 @@ impl EtcdClient {
 
     /// The endpoint that has the calls, if there is a connection.
     pub(crate) fn current_endpoint(&self) -> Option<String> {
-        self.state.lock().session.as_ref().map(|session| self.name(session.place))
+        self.state.lock().session.as_ref().map(|session| self.endpoint_name(session.index))
     }
 
     pub(crate) fn settings(&self) -> &ClientSettings {
@@ -193,13 +194,13 @@ impl EtcdClient {
         if let Some(session) = self.state.lock().session.clone() {
             return Ok(session);
         }
-        let mut left = self.endpoints.len();
+        let mut remaining = self.endpoints.len();
         loop {
-            let found = self.first_answer(|place| self.dial(place)).await;
-            let (place, channel) = found.ok_or_else(|| Error::Unreachable(self.failures()))?;
-            left -= 1;
-            match self.log_in(place, channel).await {
-                Err(status) if left > 0 && Fate::of(&status) == Fate::NoLeader => {}
+            let found = self.first_reachable(|index| self.dial(index)).await;
+            let (index, channel) = found.ok_or_else(|| Error::Unreachable(self.failures()))?;
+            remaining -= 1;
+            match self.log_in(index, channel).await {
+                Err(status) if remaining > 0 && FailureKind::of(&status) == FailureKind::NoLeader => {}
                 session => return Ok(session?),
             }
         }
@@ -207,21 +208,22 @@ impl EtcdClient {
 
     /// Waits for an endpoint, and logs in there.
     pub(crate) async fn wait_for_login(&self) -> Result<(), Error> {
-        self.attempts(CallRules { is_repeatable: true, seeks_leader: false }, async |_session| Ok(())).await
+        self.retry_loop(CallRules { is_repeatable: true, requires_leader: false }, async |_session| Ok(()))
+            .await
     }
 
     /// Leaves the connection. The next call prefers the next endpoint.
-    pub(crate) fn move_on(&self) {
+    pub(crate) fn switch_endpoint(&self) {
         let mut state = self.state.lock();
         if let Some(session) = state.session.take() {
-            state.first = session.place + 1;
+            state.first = session.index + 1;
         }
     }
 
     /// Like `move_on`, after a server has refused the token. The next call logs in again.
     pub(crate) fn drop_token(&self) {
         self.state.lock().login = None;
-        self.move_on();
+        self.switch_endpoint();
     }
 
     pub(crate) async fn call<C: UnaryCall>(&self, request: C) -> Result<C::Response, Error> {
@@ -239,35 +241,35 @@ impl EtcdClient {
         let attempt = async |session: ClientSession| {
             let more = more().map(|request| Bytes::from(request.encode_to_vec()));
             let mut request = with_token(stream::iter([first.clone()]).chain(more), session.token.as_ref());
-            if C::NEEDS_LEADER || rules.seeks_leader {
+            if C::NEEDS_LEADER || rules.requires_leader {
                 request = leader::require(request);
             }
             let path = PathAndQuery::from_static(C::PATH);
             let mut rest = self.ready(session).await?.streaming(request, path, RawCodec).await?.into_inner();
             Ok((rest.message().await?, rest))
         };
-        let (first, rest) = self.attempts(rules, attempt).await?;
+        let (first, rest) = self.retry_loop(rules, attempt).await?;
         Ok(ResponseStream { first: first.map(decode).transpose()?, rest })
     }
 
     /// Gets a path by HTTP from the endpoint that has the calls.
     pub(crate) async fn get(&self, path: &str, max_bytes: usize) -> Result<Response<Bytes>, Error> {
         let fetch = async {
-            let (endpoint, target) = &self.endpoints[self.connect().await?.place];
+            let (endpoint, target) = &self.endpoints[self.connect().await?.index];
             let failed = |error| Error::Unreachable(format!("{endpoint} does not serve {path}: {error}"));
             let connection = HttpConnection::open(target, self.settings.channel.tls()).await;
             connection.map_err(failed)?.get(path, max_bytes).await.map_err(failed)
         };
-        self.within_limit(fetch).await
+        self.run_with_timeout(fetch).await
     }
 
     /// Gives other work, such as reading a stream, the time limit of a call.
-    pub(crate) async fn within_limit<T, E: From<Error>>(
+    pub(crate) async fn run_with_timeout<T, E: From<Error>>(
         &self,
         work: impl Future<Output = Result<T, E>>,
     ) -> Result<T, E> {
-        let Some(limit) = self.limit else { return work.await };
-        timeout(limit, work).await.unwrap_or_else(|_elapsed| Err(self.give_up(None).into()))
+        let Some(call_timeout) = self.call_timeout else { return work.await };
+        timeout(call_timeout, work).await.unwrap_or_else(|_elapsed| Err(self.abandon_call(None).into()))
     }
 
     /// A call with an encoded message. See `UnaryCall` for the arguments.
@@ -286,19 +288,22 @@ impl EtcdClient {
         let attempt = async |session: ClientSession| {
             tracing::debug!(path, bytes, "sending a request");
             let request = with_token(message.clone(), session.token.as_ref());
-            let request = if rules.seeks_leader { leader::require(request) } else { request };
+            let request = if rules.requires_leader { leader::require(request) } else { request };
             let path = PathAndQuery::from_static(path);
             Ok(self.ready(session).await?.unary(request, path, RawCodec).await?.into_inner())
         };
-        self.attempts(rules, attempt).await
+        self.retry_loop(rules, attempt).await
     }
 
     /// With one endpoint, a call waits there for an election, as with etcd's client.
     fn rules(&self, path: &str, message: &[u8], is_repeatable: bool) -> CallRules {
-        CallRules { is_repeatable, seeks_leader: self.has_choice() && !leader::is_local(path, message) }
+        CallRules {
+            is_repeatable,
+            requires_leader: self.has_multiple_endpoints() && !leader::is_local(path, message),
+        }
     }
 
-    fn has_choice(&self) -> bool {
+    fn has_multiple_endpoints(&self) -> bool {
         self.endpoints.len() > 1
     }
 
@@ -310,63 +315,70 @@ impl EtcdClient {
     }
 
     /// Makes attempts until one has a result, or the time is over.
-    async fn attempts<T>(
+    async fn retry_loop<T>(
         &self,
-        CallRules { is_repeatable, seeks_leader }: CallRules,
+        CallRules { is_repeatable, requires_leader }: CallRules,
         attempt: impl AsyncFn(ClientSession) -> Result<T, Status>,
     ) -> Result<T, Error> {
         // The endpoint that has the request, if it is a write.
-        let mut writes_at = None;
-        let attempts = async {
+        let mut pending_write_index = None;
+        let retry_loop = async {
             let (mut failed, mut logins) = (0, 0);
             loop {
-                let (place, status, is_repeatable) = match self.wait_for_session().await {
+                let (index, status, is_repeatable) = match self.wait_for_session().await {
                     Ok(session) => {
-                        let place = session.place;
-                        writes_at = (!is_repeatable).then_some(place);
-                        let result = match is_repeatable && seeks_leader {
-                            true => leader::unless_lost(session.clone(), attempt(session)).await,
+                        let index = session.index;
+                        pending_write_index = (!is_repeatable).then_some(index);
+                        let result = match is_repeatable && requires_leader {
+                            true => leader::abort_on_leader_loss(session.clone(), attempt(session)).await,
                             false => attempt(session).await,
                         };
                         match result {
                             Ok(result) => return Ok(result),
-                            Err(status) => (place, status, is_repeatable),
+                            Err(status) => (index, status, is_repeatable),
                         }
                     }
-                    Err((place, status)) => (place, status, true),
+                    Err((index, status)) => (index, status, true),
                 };
-                (writes_at, failed) = (None, failed + 1);
+                (pending_write_index, failed) = (None, failed + 1);
                 let has_password = matches!(self.settings.identity, ClientIdentity::User { .. });
-                match Fate::of(&status) {
-                    Fate::OldToken if has_password && logins < MAX_LOGINS => {
+                match FailureKind::of(&status) {
+                    FailureKind::StaleToken if has_password && logins < MAX_LOGINS => {
                         logins += 1;
                         self.drop_token();
                     }
-                    Fate::NotSent => {}
-                    Fate::NoLeader | Fate::Learner if self.has_choice() && failed < MAX_ATTEMPTS => {}
-                    Fate::Lost | Fate::Unavailable if is_repeatable && failed < MAX_ATTEMPTS => {}
-                    Fate::Lost if !is_repeatable => {
-                        self.move_on();
-                        return Err(Error::Lost { endpoint: self.name(place), cause: cause(&status) });
+                    FailureKind::NotSent => {}
+                    FailureKind::NoLeader | FailureKind::Learner
+                        if self.has_multiple_endpoints() && failed < MAX_ATTEMPTS => {}
+                    FailureKind::Lost | FailureKind::Unavailable
+                        if is_repeatable && failed < MAX_ATTEMPTS => {}
+                    FailureKind::Lost if !is_repeatable => {
+                        self.switch_endpoint();
+                        return Err(Error::Lost {
+                            endpoint: self.endpoint_name(index),
+                            cause: cause(&status),
+                        });
                     }
                     _ => return Err(Error::from(status)),
                 }
-                self.note_failure(place, format!("failed: {}", cause(&status)));
-                self.move_on();
-                sleep(PAUSE).await;
+                self.record_failure(index, format!("failed: {}", cause(&status)));
+                self.switch_endpoint();
+                sleep(RETRY_DELAY).await;
             }
         };
-        let Some(limit) = self.limit else { return attempts.await };
-        let result = timeout(limit, attempts).await;
-        result.unwrap_or_else(|_elapsed| Err(self.give_up(writes_at)))
+        let Some(call_timeout) = self.call_timeout else { return retry_loop.await };
+        let result = timeout(call_timeout, retry_loop).await;
+        result.unwrap_or_else(|_elapsed| Err(self.abandon_call(pending_write_index)))
     }
 
-    fn give_up(&self, writes_at: Option<usize>) -> Error {
-        let place = self.state.lock().session.as_ref().map(|session| session.place);
-        self.move_on();
-        Error::TooLate(match (writes_at, place) {
-            (Some(place), _) => format!("{} did not respond: {}", self.name(place), error::UNKNOWN_FATE),
-            (None, Some(place)) => format!("{} did not respond", self.name(place)),
+    fn abandon_call(&self, pending_write_index: Option<usize>) -> Error {
+        let index = self.state.lock().session.as_ref().map(|session| session.index);
+        self.switch_endpoint();
+        Error::DeadlineExceeded(match (pending_write_index, index) {
+            (Some(index), _) => {
+                format!("{} did not respond: {}", self.endpoint_name(index), error::UNKNOWN_OUTCOME)
+            }
+            (None, Some(index)) => format!("{} did not respond", self.endpoint_name(index)),
             (None, None) => self.failures(),
         })
     }
@@ -376,12 +388,12 @@ impl EtcdClient {
         if let Some(session) = self.state.lock().session.clone() {
             return Ok(session);
         }
-        let mut found = pin!(self.first_answer(|place| async move {
+        let mut found = pin!(self.first_reachable(|index| async move {
             loop {
-                if let Some(channel) = self.dial(place).await {
+                if let Some(channel) = self.dial(index).await {
                     return Some(channel);
                 }
-                sleep(PAUSE).await;
+                sleep(RETRY_DELAY).await;
             }
         }));
         let mut reported = String::new();
@@ -390,52 +402,52 @@ impl EtcdClient {
                 break found;
             }
             // Without a time limit, nothing else would tell why the command hangs.
-            if self.limit.is_none() && reported != self.failures() {
+            if self.call_timeout.is_none() && reported != self.failures() {
                 reported = self.failures();
                 for failure in reported.lines() {
                     tracing::warn!("{}; still trying", failure.trim_start());
                 }
             }
         };
-        let (place, channel) = found.expect("the attempts end only with a channel");
-        self.log_in(place, channel).await.map_err(|status| (place, status))
+        let (index, channel) = found.expect("the attempts end only with a channel");
+        self.log_in(index, channel).await.map_err(|status| (index, status))
     }
 
     /// Tries the endpoints in turn, without waiting for the failure of one.
-    async fn first_answer<F>(&self, dial: impl Fn(usize) -> F) -> Option<(usize, Channel)>
+    async fn first_reachable<F>(&self, dial: impl Fn(usize) -> F) -> Option<(usize, Channel)>
     where
         F: Future<Output = Option<Channel>>,
     {
         let (first, count) = (self.state.lock().first, self.endpoints.len());
-        let attempts = (0..count).map(|turn| {
-            let place = (first + turn) % count;
-            let dialed = dial(place);
+        let attempts = (0..count).map(|offset| {
+            let index = (first + offset) % count;
+            let dialed = dial(index);
             Box::pin(async move {
-                if turn > 0 {
-                    sleep(HEAD_START * turn as u32).await;
+                if offset > 0 {
+                    sleep(HEAD_START * offset as u32).await;
                 }
-                dialed.await.map(|channel| (place, channel)).ok_or(())
+                dialed.await.map(|channel| (index, channel)).ok_or(())
             })
         });
         select_ok(attempts).await.ok().map(|(found, _others)| found)
     }
 
-    async fn dial(&self, place: usize) -> Option<Channel> {
-        let (endpoint, target) = &self.endpoints[place];
+    async fn dial(&self, index: usize) -> Option<Channel> {
+        let (endpoint, target) = &self.endpoints[index];
         tracing::debug!(endpoint, "connecting");
         let describe = |error: io::Error| match error.get_ref() {
             Some(cause) if cause.is::<NotReadyError>() => format!("responds, but {error}"),
             _ => format!("cannot be reached: {error}"),
         };
         let dialed = self.settings.channel.connect(target).await;
-        dialed.map_err(|error| self.note_failure(place, describe(error))).ok()
+        dialed.map_err(|error| self.record_failure(index, describe(error))).ok()
     }
 
-    async fn log_in(&self, place: usize, channel: Channel) -> Result<ClientSession, Status> {
+    async fn log_in(&self, index: usize, channel: Channel) -> Result<ClientSession, Status> {
         // If the login fails, the next endpoint has its turn.
-        self.state.lock().first = place + 1;
-        let present = self.state.lock().login.clone();
-        let token = match (&self.settings.identity, present) {
+        self.state.lock().first = index + 1;
+        let cached_login = self.state.lock().login.clone();
+        let token = match (&self.settings.identity, cached_login) {
             (ClientIdentity::Anonymous, _) => None,
             (ClientIdentity::Token(token), _) => Some(token.clone()),
             (ClientIdentity::User { .. }, Some(token)) => token,
@@ -445,34 +457,38 @@ impl EtcdClient {
                      longer --dial-timeout than {:?}, and a longer --command-timeout",
                     self.settings.channel.dial_timeout
                 );
-                self.state.lock().failures.insert(place, failure);
+                self.state.lock().failures.insert(index, failure);
                 let request =
                     Request::new(AuthenticateRequest { name: name.clone(), password: password.clone() });
-                let request = if self.has_choice() { leader::require(request) } else { request };
+                let request = if self.has_multiple_endpoints() { leader::require(request) } else { request };
                 login::send_login(&channel, request).await?
             }
         };
-        let session = ClientSession { channel, token, place };
+        let session = ClientSession { channel, token, index };
         let mut state = self.state.lock();
-        state.failures.remove(&place);
+        state.failures.remove(&index);
         (state.session, state.login) = (Some(session.clone()), Some(session.token.clone()));
         Ok(session)
     }
 
-    fn name(&self, place: usize) -> String {
-        self.endpoints[place].0.clone()
+    fn endpoint_name(&self, index: usize) -> String {
+        self.endpoints[index].0.clone()
     }
 
-    fn note_failure(&self, place: usize, failure: String) {
-        tracing::debug!("{} {failure}", self.name(place));
-        self.state.lock().failures.insert(place, failure);
+    fn record_failure(&self, index: usize, failure: String) {
+        tracing::debug!("{} {failure}", self.endpoint_name(index));
+        self.state.lock().failures.insert(index, failure);
     }
 
     /// One line for each endpoint. Later lines are indented, because they continue a message.
     fn failures(&self) -> String {
         let failures = self.state.lock().failures.clone();
-        let describe = |place| {
-            format!("{} {}", self.name(place), failures.get(&place).map_or("did not respond", String::as_str))
+        let describe = |index| {
+            format!(
+                "{} {}",
+                self.endpoint_name(index),
+                failures.get(&index).map_or("did not respond", String::as_str)
+            )
         };
         (0..self.endpoints.len()).map(describe).collect::<Vec<_>>().join("\n  ")
     }

@@ -72,8 +72,8 @@ impl Target {
 
     /// Connections use the proxy, unless it is not meant for this server.
     pub(super) fn with_proxy(self, proxy: Option<&Proxy>) -> Self {
-        let is_meant = |proxy: &&Proxy| matches!(&self.location, Location::Host(host, port) if proxy.is_for(host, *port));
-        Self { proxy: proxy.filter(is_meant).cloned().map(Box::new), ..self }
+        let applies = |proxy: &&Proxy| matches!(&self.location, Location::Host(host, port) if proxy.applies_to(host, *port));
+        Self { proxy: proxy.filter(applies).cloned().map(Box::new), ..self }
     }
 
     pub(super) fn proxy(&self) -> Option<&Proxy> {

@@ -13,7 +13,7 @@ use hyper_util::rt::TokioIo;
 use tonic::body::Body;
 
 use super::dial::Target;
-use super::innermost;
+use super::root_cause;
 use super::tls::{Tls, WireProtocol};
 
 /// A connection for one request after the other. The URI of a request is only a path.
@@ -41,7 +41,7 @@ impl HttpConnection {
     /// Adds the header `Host` if it is missing, and returns when the answer begins.
     pub(crate) async fn send(&mut self, mut request: Request<Body>) -> io::Result<Response<Incoming>> {
         request.headers_mut().entry(HOST).or_insert_with(|| self.host.clone());
-        self.sender.send_request(request).await.map_err(|error| io::Error::other(innermost(&error)))
+        self.sender.send_request(request).await.map_err(|error| io::Error::other(root_cause(&error)))
     }
 
     /// Returns the whole answer, whose body may have `max_bytes`.
@@ -50,7 +50,7 @@ impl HttpConnection {
         request: Request<Bytes>,
         max_bytes: usize,
     ) -> io::Result<Response<Bytes>> {
-        collect_answer(self.send(request.map(|body| Body::new(Full::new(body)))).await?, max_bytes).await
+        collect_response(self.send(request.map(|body| Body::new(Full::new(body)))).await?, max_bytes).await
     }
 
     pub(crate) async fn get(&mut self, path: &str, max_bytes: usize) -> io::Result<Response<Bytes>> {
@@ -59,11 +59,11 @@ impl HttpConnection {
 }
 
 /// Reads the rest of an answer, whose body may have `max_bytes`.
-pub(crate) async fn collect_answer(
-    answer: Response<Incoming>,
+pub(crate) async fn collect_response(
+    response: Response<Incoming>,
     max_bytes: usize,
 ) -> io::Result<Response<Bytes>> {
-    let (head, body) = answer.into_parts();
+    let (head, body) = response.into_parts();
     let body = Limited::new(body, max_bytes).collect().await.map_err(io::Error::other)?;
     Ok(Response::from_parts(head, body.to_bytes()))
 }

@@ -78,10 +78,10 @@ fn bind_tcp(address: SocketAddr, reuse_port: bool) -> io::Result<std::net::TcpLi
 /// The address to bind. As in Go, `0.0.0.0` also means every IPv6 address, if the system has IPv6. If flags also name
 /// an IPv6 address with the same port, that one has its own socket. Then `0.0.0.0` is IPv4 only.
 fn with_ipv6(address: SocketAddr, all: &[BindAddress]) -> SocketAddr {
-    let is_every = address.is_ipv4() && address.ip().is_unspecified();
+    let is_ipv4_wildcard = address.is_ipv4() && address.ip().is_unspecified();
     let is_same_port_v6 = |other: &BindAddress| matches!(other, BindAddress::Tcp(other) if other.is_ipv6() && other.port() == address.port());
     let has_ipv6 = || RawSocket::new(Domain::IPV6, Type::STREAM, Some(Protocol::TCP)).is_ok();
-    if is_every && !all.iter().any(is_same_port_v6) && has_ipv6() {
+    if is_ipv4_wildcard && !all.iter().any(is_same_port_v6) && has_ipv6() {
         SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), address.port())
     } else {
         address

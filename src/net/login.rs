@@ -71,11 +71,11 @@ pub(super) async fn send_login(
     server: &Channel,
     request: Request<AuthenticateRequest>,
 ) -> Result<Option<Token>, Status> {
-    let answer = match AuthClient::new(server.clone()).authenticate(request).await {
+    let response = match AuthClient::new(server.clone()).authenticate(request).await {
         Err(status) if status.message().ends_with(NOT_ENABLED) => return Ok(None),
-        answer => answer?,
+        response => response?,
     };
-    answer
+    response
         .into_inner()
         .token
         .parse()

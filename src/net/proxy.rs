@@ -13,7 +13,7 @@ use url::Url;
 
 use super::dial::connect;
 
-const MAX_ANSWER_BYTES: usize = 16 << 10;
+const MAX_RESPONSE_BYTES: usize = 16 << 10;
 
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Proxy {
@@ -30,7 +30,7 @@ impl fmt::Debug for Proxy {
 }
 
 impl Proxy {
-    pub(crate) fn of_environment() -> Option<Self> {
+    pub(crate) fn from_env() -> Option<Self> {
         let first = |names: [&'static str; 2]| {
             names
                 .into_iter()
@@ -48,10 +48,10 @@ impl Proxy {
         self.variable
     }
 
-    pub(super) fn is_for(&self, host: &str, port: u16) -> bool {
+    pub(super) fn applies_to(&self, host: &str, port: u16) -> bool {
         let host = host.to_lowercase();
-        let is_own = |address: IpAddr| address.is_loopback() || address.is_unspecified();
-        let is_local = host == "localhost" || host.parse().is_ok_and(is_own);
+        let is_local_address = |address: IpAddr| address.is_loopback() || address.is_unspecified();
+        let is_local = host == "localhost" || host.parse().is_ok_and(is_local_address);
         !is_local && !self.exceptions.split(',').any(|exception| covers(exception.trim(), &host, port))
     }
 
@@ -71,17 +71,17 @@ impl Proxy {
         }
         stream.write_all(format!("{request}\r\n").as_bytes()).await?;
         // Byte by byte, because the server's first bytes may follow at once.
-        let mut answer = Vec::new();
-        while !answer.ends_with(b"\r\n\r\n") {
-            if answer.len() == MAX_ANSWER_BYTES {
+        let mut response = Vec::new();
+        while !response.ends_with(b"\r\n\r\n") {
+            if response.len() == MAX_RESPONSE_BYTES {
                 return Err(io::Error::other("the proxy does not speak HTTP"));
             }
             let byte = stream.read_u8().await;
-            answer
+            response
                 .push(byte.map_err(|error| io::Error::other(format!("the proxy did not respond: {error}")))?);
         }
-        let answer = String::from_utf8_lossy(&answer);
-        match answer.lines().next().unwrap_or_default() {
+        let response = String::from_utf8_lossy(&response);
+        match response.lines().next().unwrap_or_default() {
             status if status.split(' ').nth(1) == Some("200") => Ok(stream),
             status => Err(io::Error::other(format!("the proxy responded with {status:?}"))),
         }
@@ -99,8 +99,8 @@ fn covers(exception: &str, host: &str, port: u16) -> bool {
             .is_some_and(|(address, (network, bits))| is_within(address, network, bits));
     }
     let name = match exception.rsplit_once(':').filter(|_| exception.parse::<IpAddr>().is_err()) {
-        Some((name, only)) if only.parse() == Ok(port) => name,
-        Some((_, only)) if !only.ends_with(']') => return false,
+        Some((name, entry_port)) if entry_port.parse() == Ok(port) => name,
+        Some((_, entry_port)) if !entry_port.ends_with(']') => return false,
         _ => exception,
     };
     let name = name.trim_matches(['[', ']']);
@@ -131,7 +131,8 @@ mod tests {
     #[test]
     fn exceptions_follow_the_rules_of_go() {
         let is_direct = |exceptions: &str, host| {
-            !Proxy { variable: "", url: String::new(), exceptions: exceptions.to_owned() }.is_for(host, 2379)
+            !Proxy { variable: "", url: String::new(), exceptions: exceptions.to_owned() }
+                .applies_to(host, 2379)
         };
         for (exceptions, direct, proxied) in [
             ("", "localhost", "a"),

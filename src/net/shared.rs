@@ -65,8 +65,8 @@ impl SharedStream {
     /// # Errors
     /// I/O errors of the connection.
     pub async fn readable(&self) -> io::Result<()> {
-        let has_read = |session: &Session| session.lock().reader().fill_buf().is_ok();
-        if self.session.as_ref().is_some_and(has_read) {
+        let has_plaintext = |session: &Session| session.lock().reader().fill_buf().is_ok();
+        if self.session.as_ref().is_some_and(has_plaintext) {
             return Ok(());
         }
         self.socket.readable().await
@@ -78,10 +78,10 @@ impl SharedStream {
     /// # Errors
     /// `WouldBlock`, and I/O errors of the connection.
     pub fn try_read_buf(&self, buffer: &mut BytesMut) -> io::Result<usize> {
-        let room = buffer.capacity() - buffer.len();
+        let spare_capacity = buffer.capacity() - buffer.len();
         let Some(session) = &self.session else {
             let read = self.socket.try_read_buf(buffer)?;
-            if (1..room).contains(&read) {
+            if (1..spare_capacity).contains(&read) {
                 self.socket.clear_readiness();
             }
             return Ok(read);
@@ -90,7 +90,8 @@ impl SharedStream {
         loop {
             match session.reader().fill_buf() {
                 Ok(read) => {
-                    let length = if room == 0 { read.len() } else { read.len().min(room) };
+                    let length =
+                        if spare_capacity == 0 { read.len() } else { read.len().min(spare_capacity) };
                     buffer.extend_from_slice(&read[..length]);
                     session.reader().consume(length);
                     return Ok(length);
@@ -239,29 +240,29 @@ mod tests {
 
     #[tokio::test]
     async fn everything_arrives_in_order_with_tls_and_without() {
-        let (ours, theirs) = secured().await;
-        for (ours, theirs) in [shared().await, (ours.into(), theirs.into())] {
-            let sent: Vec<u8> = (0..BYTES).map(|place| (place / 1000 % 251) as u8).collect();
-            let (read, ()) = tokio::join!(read_all(&theirs, BYTES), write_all(&ours, &sent));
+        let (local, remote) = secured().await;
+        for (local, remote) in [shared().await, (local.into(), remote.into())] {
+            let sent: Vec<u8> = (0..BYTES).map(|index| (index / 1000 % 251) as u8).collect();
+            let (read, ()) = tokio::join!(read_all(&remote, BYTES), write_all(&local, &sent));
             assert!(read == sent, "{} bytes arrived", read.len());
             // The other direction, while the first is quiet.
-            let (read, ()) = tokio::join!(read_all(&ours, 5), write_all(&theirs, b"heard"));
+            let (read, ()) = tokio::join!(read_all(&local, 5), write_all(&remote, b"heard"));
             assert_eq!(read, b"heard");
-            drop(ours);
-            assert!(read_all(&theirs, 1).await.is_empty(), "the stream ends");
+            drop(local);
+            assert!(read_all(&remote, 1).await.is_empty(), "the stream ends");
         }
     }
 
     #[tokio::test]
     async fn a_small_buffer_gets_a_tls_record_in_parts() {
-        let (ours, theirs) = secured().await;
-        let (ours, theirs): (SharedStream, SharedStream) = (ours.into(), theirs.into());
-        write_all(&ours, b"one record").await;
+        let (local, remote) = secured().await;
+        let (local, remote): (SharedStream, SharedStream) = (local.into(), remote.into());
+        write_all(&local, b"one record").await;
         for part in [b"one r", b"ecord"] {
             let mut read = BytesMut::with_capacity(part.len());
             while read.is_empty() {
-                theirs.readable().await.expect("the connection is open");
-                if let Err(error) = theirs.try_read_buf(&mut read) {
+                remote.readable().await.expect("the connection is open");
+                if let Err(error) = remote.try_read_buf(&mut read) {
                     assert_eq!(error.kind(), ErrorKind::WouldBlock, "{error}");
                 }
             }
@@ -272,19 +273,19 @@ mod tests {
     /// A member that receives messages sends signs of life from another thread than the one that reads.
     #[tokio::test]
     async fn another_thread_can_write() {
-        let (ours, theirs) = secured().await;
-        for (ours, theirs) in [shared().await, (ours.into(), theirs.into())] {
-            let ours: SharedStream = ours;
-            let ours = ours.detach().expect("detached");
-            let mut second_handle = ours.try_clone().expect("a second handle");
-            let ours = ours.attach().expect("attached");
+        let (local, remote) = secured().await;
+        for (local, remote) in [shared().await, (local.into(), remote.into())] {
+            let local: SharedStream = local;
+            let local = local.detach().expect("detached");
+            let mut second_handle = local.try_clone().expect("a second handle");
+            let local = local.attach().expect("attached");
             thread::spawn(move || second_handle.write_now(b"alive"))
                 .join()
                 .expect("no panic")
                 .expect("written");
-            assert_eq!(read_all(&theirs, 5).await, b"alive");
-            write_all(&ours, b"and well").await;
-            assert_eq!(read_all(&theirs, 8).await, b"and well");
+            assert_eq!(read_all(&remote, 5).await, b"alive");
+            write_all(&local, b"and well").await;
+            assert_eq!(read_all(&remote, 8).await, b"and well");
         }
     }
 }

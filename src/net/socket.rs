@@ -70,9 +70,9 @@ impl Socket {
     ///
     /// # Errors
     /// Errors of the system.
-    pub fn cork(&self, holds_back: bool) -> io::Result<()> {
+    pub fn cork(&self, enabled: bool) -> io::Result<()> {
         match self {
-            Self::Tcp(stream) => system::cork(stream.as_fd(), holds_back),
+            Self::Tcp(stream) => system::cork(stream.as_fd(), enabled),
             Self::Unix(_) => Ok(()),
         }
     }
@@ -142,8 +142,8 @@ impl Write for NonBlocking<'_> {
         self.0.try_write(bytes)
     }
 
-    fn write_vectored(&mut self, pieces: &[IoSlice<'_>]) -> io::Result<usize> {
-        each!(Socket, self.0, stream => stream.try_write_vectored(pieces))
+    fn write_vectored(&mut self, buffers: &[IoSlice<'_>]) -> io::Result<usize> {
+        each!(Socket, self.0, stream => stream.try_write_vectored(buffers))
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -203,9 +203,9 @@ impl AsyncWrite for Socket {
     fn poll_write_vectored(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
-        pieces: &[IoSlice<'_>],
+        buffers: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        each!(Self, self.get_mut(), stream => Pin::new(stream).poll_write_vectored(context, pieces))
+        each!(Self, self.get_mut(), stream => Pin::new(stream).poll_write_vectored(context, buffers))
     }
 
     fn is_write_vectored(&self) -> bool {

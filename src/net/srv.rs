@@ -25,12 +25,12 @@ pub(crate) struct Endpoint {
 pub(crate) async fn for_clients(
     domain: &str,
     name: &str,
-    takes_plain: bool,
+    allows_plaintext: bool,
 ) -> Result<Vec<Endpoint>, String> {
     let suffix = if name.is_empty() { String::new() } else { format!("-{name}") };
     let services = [("etcd-client-ssl", "https"), ("etcd-client", "http")];
     let (mut endpoints, mut failed) = (Vec::new(), Vec::new());
-    for (service, scheme) in services.iter().filter(|(_, scheme)| takes_plain || *scheme == "https") {
+    for (service, scheme) in services.iter().filter(|(_, scheme)| allows_plaintext || *scheme == "https") {
         let name = format!("_{service}{suffix}._tcp.{domain}");
         match search(&name).await {
             Ok(records) => {
@@ -66,8 +66,8 @@ pub(crate) async fn search(name: &str) -> Result<Vec<Record>, String> {
 async fn records(resolver: &StubResolver, name: &str) -> Result<Vec<Record>, String> {
     let text = |error: &dyn std::fmt::Display| error.to_string();
     let name = Name::<Vec<u8>>::from_str(name).map_err(|error| text(&error))?;
-    let answer = resolver.query((name, Rtype::SRV)).await.map_err(|error| text(&error))?;
-    let records = answer.answer().map_err(|error| text(&error))?.limit_to_in::<Srv<_>>();
+    let response = resolver.query((name, Rtype::SRV)).await.map_err(|error| text(&error))?;
+    let records = response.answer().map_err(|error| text(&error))?.limit_to_in::<Srv<_>>();
     let mut targets = Vec::new();
     for record in records {
         let record = record.map_err(|error| text(&error))?;

@@ -17,29 +17,30 @@ pub fn no_tls() -> Tls {
 pub async fn plain() -> (Socket, Socket) {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("a bound socket has an address");
-    let (ours, theirs) = tokio::join!(TcpStream::connect(address), listener.accept());
-    let (ours, theirs) = (Socket::Tcp(ours.expect("connected")), Socket::Tcp(theirs.expect("connected").0));
-    ours.writable().await.expect("it is writable");
-    (ours, theirs)
+    let (client, server) = tokio::join!(TcpStream::connect(address), listener.accept());
+    let (client, server) =
+        (Socket::Tcp(client.expect("connected")), Socket::Tcp(server.expect("connected").0));
+    client.writable().await.expect("it is writable");
+    (client, server)
 }
 
 pub async fn shared() -> (SharedStream, SharedStream) {
-    let (ours, theirs) = plain().await;
-    (Stream::Plain(ours).into(), Stream::Plain(theirs).into())
+    let (client, server) = plain().await;
+    (Stream::Plain(client).into(), Stream::Plain(server).into())
 }
 
 /// Both ends of a connection with TLS. Each side has a self-signed certificate, which the other does not verify.
 pub async fn secured() -> (Stream, Stream) {
-    let folder = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a folder");
     let identity = CertificateSource::SelfSigned {
-        directory: folder.path().to_owned(),
+        directory: directory.path().to_owned(),
         hosts: vec!["127.0.0.1".to_owned()],
         validity: Duration::from_secs(365 * 24 * 3600),
     };
     let arguments = TlsArguments { insecure_skip_tls_verify: true, ..TlsArguments::default() };
     let tls = Tls::load(TlsConfig { identity, ..arguments.config() }).expect("a certificate");
-    let (ours, theirs) = plain().await;
-    let (ours, theirs) =
-        tokio::join!(tls.connect(ours, "127.0.0.1", WireProtocol::Members), tls.accept(theirs, false));
-    (ours.expect("it is accepted"), theirs.expect("the handshake succeeds"))
+    let (client, server) = plain().await;
+    let (client, server) =
+        tokio::join!(tls.connect(client, "127.0.0.1", WireProtocol::Members), tls.accept(server, false));
+    (client.expect("it is accepted"), server.expect("the handshake succeeds"))
 }

@@ -41,8 +41,8 @@ use accept::Handshakes;
 pub use arguments::TlsArguments;
 pub use certificate::Certificate;
 use certificate::without_leading_zeros;
-use chain::{Flaw, TrustedCas};
-pub(crate) use expiry::ChainEnd;
+use chain::{Defect, TrustedCas};
+pub(crate) use expiry::ChainExpiry;
 use verify::{ClientVerifier, Rules, ServerVerifier};
 
 /// Why a file cannot be used, in one line that names the file.
@@ -85,7 +85,7 @@ struct Shared {
     config: TlsConfig,
     current: ArcSwap<Credentials>,
     /// The state of the files at the last check. A lock, held during a check.
-    seen: Mutex<Vec<FileVersion>>,
+    last_versions: Mutex<Vec<FileVersion>>,
     handshakes: Handshakes,
 }
 
@@ -94,15 +94,15 @@ struct Credentials {
     server: Option<Arc<ServerConfig>>,
     client: TlsConnector,
     trusted: Arc<TrustedCas>,
-    own: Vec<OwnCertificate>,
+    local: Vec<LocalCertificate>,
 }
 
 /// A certificate of this server.
-struct OwnCertificate {
+struct LocalCertificate {
     /// The setting that names its file.
     setting: String,
     certificate: Certificate,
-    end: ChainEnd,
+    expiry: ChainExpiry,
 }
 
 /// Identifies the content of a file without reading it. `None` if the file is missing.
@@ -114,9 +114,9 @@ impl Tls {
     /// # Errors
     /// See `Error`.
     pub fn load(config: TlsConfig) -> Result<Self, Error> {
-        let seen = Mutex::new(file_versions(&config));
+        let last_versions = Mutex::new(file_versions(&config));
         let current = ArcSwap::from_pointee(Credentials::load(&config)?);
-        Ok(Self(Arc::new(Shared { config, current, seen, handshakes: Handshakes::default() })))
+        Ok(Self(Arc::new(Shared { config, current, last_versions, handshakes: Handshakes::default() })))
     }
 
     /// Reads the files again if one has changed since the last call. Returns whether one has.
@@ -124,47 +124,62 @@ impl Tls {
     /// # Errors
     /// See `Error`. The former certificates then remain in use.
     pub fn reload(&self) -> Result<bool, Error> {
-        let mut seen = self.0.seen.lock();
+        let mut last_versions = self.0.last_versions.lock();
         let now = file_versions(&self.0.config);
-        if *seen == now && !self.0.has_old_self_signed() {
+        if *last_versions == now && !self.0.needs_self_signed_renewal() {
             return Ok(false);
         }
-        *seen = now;
+        *last_versions = now;
         self.0.current.store(Arc::new(Credentials::load(&self.0.config)?));
         Ok(true)
     }
 
     /// Whether this port trusts a CA of the other port, its issuer or its child, and accepts any name from it.
-    pub(crate) fn accepts_callers_of(&self, other: &Self) -> bool {
-        let own = &self.0.config;
-        let (AllowedNames::All, Some(ours), Some(theirs)) =
-            (&own.allowed, &own.trusted_ca, &other.0.config.trusted_ca)
+    pub(crate) fn may_accept_clients_of(&self, other: &Self) -> bool {
+        let config = &self.0.config;
+        let (AllowedNames::All, Some(local_ca), Some(other_ca)) =
+            (&config.allowed, &config.trusted_ca, &other.0.config.trusted_ca)
         else {
             return false;
         };
         // `load` and `reload` report a file that cannot be read.
-        let [ours, theirs] = [ours, theirs].map(|file| files::certificates(file).unwrap_or_default());
-        ours.iter().any(|ours| theirs.iter().any(|theirs| certificate::are_related(ours, theirs)))
+        let [local_ca, other_ca] =
+            [local_ca, other_ca].map(|file| files::certificates(file).unwrap_or_default());
+        local_ca
+            .iter()
+            .any(|local_ca| other_ca.iter().any(|other_ca| certificate::are_related(local_ca, other_ca)))
     }
 
     /// Whether there are files to reload, or a certificate that expires.
     pub(crate) fn may_change(&self) -> bool {
-        !self.0.seen.lock().is_empty() || !self.0.current.load().own.is_empty()
+        !self.0.last_versions.lock().is_empty() || !self.0.current.load().local.is_empty()
     }
 
     /// The certificates of this server, each with the setting that names its file.
     pub fn own_certificates(&self) -> Vec<(String, Certificate)> {
-        self.0.current.load().own.iter().map(|own| (own.setting.clone(), own.certificate.clone())).collect()
+        self.0
+            .current
+            .load()
+            .local
+            .iter()
+            .map(|local| (local.setting.clone(), local.certificate.clone()))
+            .collect()
     }
 
     /// The earliest end in the chain of each of `own_certificates`.
-    pub(crate) fn own_ends(&self) -> Vec<(String, ChainEnd)> {
-        self.0.current.load().own.iter().map(|own| (own.setting.clone(), own.end.clone())).collect()
+    pub(crate) fn local_expiries(&self) -> Vec<(String, ChainExpiry)> {
+        self.0
+            .current
+            .load()
+            .local
+            .iter()
+            .map(|local| (local.setting.clone(), local.expiry.clone()))
+            .collect()
     }
 
     /// The earliest end in the chain that another program has shown.
-    pub(crate) fn end_of(&self, chain: &[CertificateDer<'_>]) -> Option<ChainEnd> {
-        ChainEnd::of(chain, &self.0.current.load().trusted)
+    pub(crate) fn chain_expiry(&self, chain: &[CertificateDer<'_>]) -> Option<ChainExpiry> {
+        ChainExpiry::of(chain, &self.0.current.load().trusted)
     }
 
     /// Does the client's side of the handshake on a connection to `host`.
@@ -185,43 +200,47 @@ impl Tls {
             WireProtocol::Members => Vec::new(),
         };
         let connector = self.0.current.load().client.clone();
-        let stream =
-            connector.with_alpn(protocols).connect(name, socket).await.map_err(accept::refused_server)?;
+        let stream = connector
+            .with_alpn(protocols)
+            .connect(name, socket)
+            .await
+            .map_err(accept::explain_server_rejection)?;
         Ok(Stream::Tls(Box::new(TlsStream::Client(stream))))
     }
 }
 
 impl Shared {
-    fn has_old_self_signed(&self) -> bool {
-        let is_old = |own: &OwnCertificate| self_signed::is_old(&own.certificate, SystemTime::now());
+    fn needs_self_signed_renewal(&self) -> bool {
+        let needs_renewal =
+            |local: &LocalCertificate| self_signed::needs_renewal(&local.certificate, SystemTime::now());
         matches!(self.config.identity, CertificateSource::SelfSigned { .. })
-            && self.current.load().own.iter().any(is_old)
+            && self.current.load().local.iter().any(needs_renewal)
     }
 }
 
 impl Credentials {
     fn load(config: &TlsConfig) -> Result<Self, Error> {
-        let made;
+        let generated;
         let identity = match &config.identity {
             CertificateSource::None => None,
             CertificateSource::Files(pair) => Some(pair),
             CertificateSource::SelfSigned { directory, hosts, validity } => {
-                made = self_signed::make(directory, hosts, *validity)?;
-                Some(&made)
+                generated = self_signed::ensure(directory, hosts, *validity)?;
+                Some(&generated)
             }
         };
         let provider = provider(&config.protocol);
         let trusted = Arc::new(trusted(config)?);
         let rules =
             Arc::new(Rules { revoked: revoked(config.revoked.as_ref())?, allowed: config.allowed.clone() });
-        let mut own = Vec::new();
+        let mut local = Vec::new();
         let server = match identity {
             Some(pair) => {
-                let certified = certified(pair, &provider, &trusted, &mut own)?;
+                let certified = certified(pair, &provider, &trusted, &mut local)?;
                 let builder = ServerConfig::builder_with_provider(provider.clone())
                     .with_protocol_versions(&versions(&config.protocol))
                     .map_err(Error::Protocol)?;
-                let builder = if config.asks_for_certificates() {
+                let builder = if config.requires_client_certificates() {
                     if trusted.subjects().is_empty() {
                         return Err(Error::NoAuthorities);
                     }
@@ -239,9 +258,9 @@ impl Credentials {
             }
             None => None,
         };
-        let shown = config.outgoing.as_ref().or(identity);
-        let client = client(config, &provider, (trusted.clone(), rules), shown, &mut own)?;
-        Ok(Self { server, client: TlsConnector::from(Arc::new(client)), trusted, own })
+        let presented = config.outgoing.as_ref().or(identity);
+        let client = client(config, &provider, (trusted.clone(), rules), presented, &mut local)?;
+        Ok(Self { server, client: TlsConnector::from(Arc::new(client)), trusted, local })
     }
 }
 
@@ -249,8 +268,8 @@ fn client(
     config: &TlsConfig,
     provider: &Arc<CryptoProvider>,
     (trusted, rules): (Arc<TrustedCas>, Arc<Rules>),
-    shown: Option<&KeyPair>,
-    own: &mut Vec<OwnCertificate>,
+    presented: Option<&KeyPair>,
+    local: &mut Vec<LocalCertificate>,
 ) -> Result<ClientConfig, Error> {
     let verifier = ServerVerifier { trusted: trusted.clone(), rules, trusts_all: config.trusts_all_servers };
     let builder = ClientConfig::builder_with_provider(provider.clone())
@@ -258,8 +277,8 @@ fn client(
         .map_err(Error::Protocol)?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier));
-    let mut client = match shown {
-        Some(pair) => builder.with_client_cert_resolver(certified(pair, provider, &trusted, own)?),
+    let mut client = match presented {
+        Some(pair) => builder.with_client_cert_resolver(certified(pair, provider, &trusted, local)?),
         None => builder.with_no_client_auth(),
     };
     client.resumption = Resumption::disabled();
@@ -271,7 +290,7 @@ fn certified(
     pair: &KeyPair,
     provider: &CryptoProvider,
     trusted: &TrustedCas,
-    own: &mut Vec<OwnCertificate>,
+    local: &mut Vec<LocalCertificate>,
 ) -> Result<Arc<SingleCertAndKey>, Error> {
     let (certificate, key) = (pair.certificate.to_string(), pair.key.to_string());
     let unusable = |reason: String| Error::Certificate { file: certificate.clone(), number: 1, reason };
@@ -279,13 +298,13 @@ fn certified(
     let first = chain.first().expect("a file without a certificate is an error");
     let parsed = certificate::parse(first).map_err(|error| unusable(error.to_string()))?;
     if !signature::is_usable(parsed.public_key()) {
-        return Err(unusable(chain::Error::Own(Flaw::Key).to_string()));
+        return Err(unusable(chain::Error::Leaf(Defect::Key).to_string()));
     }
     let setting = pair.certificate.setting.to_string();
-    if !own.iter().any(|known| known.setting == setting) {
+    if !local.iter().any(|known| known.setting == setting) {
         let certificate = Certificate::read(first).map_err(|error| unusable(error.to_string()))?;
-        let end = ChainEnd::of(&chain, trusted).expect("the certificate was parsed above");
-        own.push(OwnCertificate { setting, certificate, end });
+        let expiry = ChainExpiry::of(&chain, trusted).expect("the certificate was parsed above");
+        local.push(LocalCertificate { setting, certificate, expiry });
     }
     let signer = match provider.key_provider.load_private_key(files::key(&pair.key)?) {
         Ok(signer) => signer,
@@ -328,10 +347,10 @@ fn trusted(config: &TlsConfig) -> Result<TrustedCas, Error> {
         }
         return Ok(trusted);
     };
-    for (place, certificate) in files::certificates(file)?.into_iter().enumerate() {
+    for (index, certificate) in files::certificates(file)?.into_iter().enumerate() {
         trusted.add(certificate).map_err(|error| Error::Certificate {
             file: file.to_string(),
-            number: place + 1,
+            number: index + 1,
             reason: error.to_string(),
         })?;
     }
@@ -352,11 +371,11 @@ fn revoked(file: Option<&NamedFile>) -> Result<std::collections::BTreeSet<Vec<u8
 }
 
 fn file_versions(config: &TlsConfig) -> Vec<FileVersion> {
-    let own = match &config.identity {
+    let identity = match &config.identity {
         CertificateSource::Files(pair) => Some(pair),
         CertificateSource::None | CertificateSource::SelfSigned { .. } => None,
     };
-    let pairs = own.into_iter().chain(&config.outgoing).flat_map(|pair| [&pair.certificate, &pair.key]);
+    let pairs = identity.into_iter().chain(&config.outgoing).flat_map(|pair| [&pair.certificate, &pair.key]);
     let files = pairs.chain(&config.trusted_ca).chain(&config.revoked);
     let file_version = |file: &NamedFile| {
         let found = fs::metadata(&file.path).ok()?;

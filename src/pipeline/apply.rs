@@ -58,7 +58,7 @@ impl From<mvcc::Error> for Failure {
         match error {
             mvcc::Error::Compacted => Self::Rejected(Rejection::Compacted),
             mvcc::Error::FutureRevision => Self::Rejected(Rejection::FutureRevision),
-            fault => Self::Fatal(fault),
+            fatal => Self::Fatal(fatal),
         }
     }
 }
@@ -105,7 +105,7 @@ impl Applier {
     /// `position` is the last entry that the recovered state includes.
     pub fn new(state: ReplicatedState, position: LogPosition) -> Self {
         let ReplicatedState { keyspace, tables } = state;
-        tables.begin_sums(position.index);
+        tables.start_checksums(position.index);
         let needed_release = tables.needed_release();
         Self {
             keyspace,
@@ -134,9 +134,9 @@ impl Applier {
         &mut self,
         position: LogPosition,
         data: &Bytes,
-        applied: &mut dyn FnMut(&'static str, &CommandResult),
+        on_result: &mut dyn FnMut(&'static str, &CommandResult),
     ) -> Result<Vec<CommandResult>, Error> {
-        self.apply_observed(position, data, applied)
+        self.apply_observed(position, data, on_result)
     }
 
     /// Like `apply`, with an observer that also sees the commands.
@@ -156,8 +156,8 @@ impl Applier {
                 Some(command) => {
                     observer.before(position.index, MemberId(batch.proposer), &command);
                     let name = command::name(&command);
-                    let done = self.etcd_command(position, proposer, command)?;
-                    self.finish_command(name, done, &mut outcomes, observer)?;
+                    let result = self.apply_etcd_command(position, proposer, command)?;
+                    self.finish_command(name, result, &mut outcomes, observer)?;
                 }
                 None => self.report_v2_write(data),
             }
@@ -165,7 +165,7 @@ impl Applier {
             self.apply_commands(position, batch, &mut outcomes, observer)?;
         }
         self.position = position;
-        self.note_entry();
+        self.record_entry();
         Ok(outcomes)
     }
 
@@ -181,8 +181,8 @@ impl Applier {
             observer.before(position.index, MemberId(batch.proposer), &command);
             let name = command::name(&command);
             let is_stale = command.only_in_term != 0 && command.only_in_term != position.term.0;
-            let done = if is_stale { Err(Rejection::OtherTerm.into()) } else { self.command(command) };
-            self.finish_command(name, done, outcomes, observer)?;
+            let result = if is_stale { Err(Rejection::OtherTerm.into()) } else { self.command(command) };
+            self.finish_command(name, result, outcomes, observer)?;
         }
         Ok(())
     }
@@ -192,16 +192,16 @@ impl Applier {
     fn finish_command(
         &mut self,
         name: &'static str,
-        done: Result<Outcome, Failure>,
+        result: Result<Outcome, Failure>,
         outcomes: &mut Vec<CommandResult>,
         observer: &mut (impl CommandObserver + ?Sized),
     ) -> Result<(), mvcc::Error> {
-        let outcome = match done {
+        let outcome = match result {
             Ok(outcome) => Ok(outcome),
             Err(Failure::Rejected(rejection)) => Err(rejection),
-            Err(Failure::Fatal(fault)) => return Err(fault),
+            Err(Failure::Fatal(fatal)) => return Err(fatal),
         };
-        self.note_command();
+        self.record_command();
         observer.after(name, &outcome);
         outcomes.push(outcome);
         Ok(())
@@ -237,7 +237,7 @@ impl Applier {
     /// Same as `publish`, for a caller that calls `prune` itself.
     pub fn publish_unpruned(&mut self) -> Published {
         let publication = self.keyspace.publish();
-        self.note_changes(&publication.stored);
+        self.record_changes(&publication.stored);
         let mut tables = publication.tables;
         tables.append(&mut self.rows);
         tables.append(&mut self.tables.take_rows());
@@ -285,7 +285,7 @@ impl Applier {
         let ReceivedSnapshot { state, store_swap } = received;
         self.keyspace.replace(state.keyspace);
         self.tables.replace(&state.tables);
-        self.tables.begin_sums(position.index);
+        self.tables.start_checksums(position.index);
         self.needed_release = self.tables.needed_release();
         self.position = position;
         store_swap
@@ -293,8 +293,8 @@ impl Applier {
 
     /// About the number of rows that the next publication gives to the store. Only those of leases can be many. With a
     /// backup or an audit log, they leave their table after each command.
-    pub(crate) fn changed_rows(&self) -> usize {
-        self.rows.len() + self.tables.leases.changed_rows()
+    pub(crate) fn changed_row_count(&self) -> usize {
+        self.rows.len() + self.tables.leases.changed_row_count()
     }
 
     /// The revision that readers see.
@@ -361,7 +361,7 @@ impl Applier {
                 let is_login = matches!(change.kind, Some(auth_change::Kind::Login(_)));
                 self.tables.auth.apply(change).map_err(Rejection::Auth)?;
                 if !is_login {
-                    self.tables.auth.note_sum(self.current_entry());
+                    self.tables.auth.record_checksum(self.current_entry());
                 }
                 self.needed_release = self.tables.needed_release();
                 Ok(Outcome::Auth)

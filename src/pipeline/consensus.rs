@@ -3,11 +3,11 @@
 //! is bound to a term, and which lease it grants or revokes. `apply` interprets everything else.
 //! `docs/internals/consensus.md` defines the words, and lists the invariants.
 
-mod additions;
 mod connections;
 mod disk_fault;
 mod entry_checksum;
 mod event_loop;
+mod extensions;
 mod handle;
 mod health;
 mod lease_changes;
@@ -31,16 +31,16 @@ use crate::state::command::Rejection;
 use crate::state::members::Membership;
 use crate::state::snapshot::ReceivedSnapshot;
 
-pub(crate) use additions::adapt_for_etcd;
 pub use connections::{ConnectionGuard, Connections};
 pub(crate) use disk_fault::DiskFault;
 pub(crate) use event_loop::DirectApply;
 #[cfg(test)]
 pub(crate) use event_loop::tests::idle_loop;
 pub use event_loop::{Committed, Loop, LoopOptions, LoopParts, Stopper, Transport};
+pub(crate) use extensions::adapt_for_etcd;
 pub use handle::{Handle, SubmittedCommand};
-pub(crate) use health::OtherLeader;
-pub(crate) use log::check_fit;
+pub(crate) use health::RemoteLeader;
+pub(crate) use log::check_wal_matches_store;
 pub use log::{BEGINNING, FinishedLogRead, LogRead, LogTimers, RaftLog};
 pub(crate) use message::is_vote;
 pub use message::{BadMessage, from_wire, to_wire};
@@ -51,7 +51,7 @@ pub use read_index::{GrantedReads, ReadReply};
 pub use recovery::{
     NeededSnapshot, changes_after, force_new_cluster, needed_snapshot, removed_after, restart_after,
 };
-pub(crate) use recovery::{begin_after, continue_alone, last_client_write, logged_members};
+pub(crate) use recovery::{begin_after, continue_alone, last_client_write, memberships_in_wal};
 
 /// Entries that may be committed but not yet applied. Above this number, proposals are refused, as in etcd.
 pub const MAX_APPLY_BACKLOG: u64 = 5000;

@@ -30,15 +30,15 @@ const MIN_COMPACTION_PAUSE: Duration = Duration::from_millis(1);
 const COMPACTION_PAUSE_DIVISOR: u32 = 4;
 /// After a batch, a compaction may take as long as the batch took, up to this time. With a single slice after each
 /// batch, it would fall ever further behind busy writers.
-const MAX_COMPACTION_TURN: Duration = Duration::from_millis(500);
+const MAX_COMPACTION_BURST: Duration = Duration::from_millis(500);
 /// Clients count as writing for this time after a batch.
 const RECENT_WRITE_TIME: Duration = Duration::from_secs(1);
 /// The pause between two steps of the verification after a start. It is longer during writes, because both need the
 /// disk and the store's thread.
-const VERIFYING_PAUSE: Duration = Duration::from_millis(10);
-const VERIFYING_PAUSE_DURING_WRITES: Duration = Duration::from_millis(50);
+const VERIFY_PAUSE: Duration = Duration::from_millis(10);
+const VERIFY_PAUSE_DURING_WRITES: Duration = Duration::from_millis(50);
 /// The interval at which a blocked compaction looks for its readers again.
-const READERS_PAUSE: Duration = Duration::from_millis(50);
+const PIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A compaction that is still blocked after this time is reported.
 const LONG_COMPACTION_TIME: Duration = Duration::from_secs(60);
 /// Cached data that is not read for this time is evicted, at the latest after twice the time.
@@ -110,24 +110,24 @@ pub struct Persist {
     /// `None` while a received snapshot is about to replace the store.
     digester: Option<StoreDigester>,
     /// When to verify more of the values that the start did not read, if there are any.
-    next_verifying: Option<Instant>,
+    next_verification: Option<Instant>,
     scrub: Scrub,
     compaction: Option<Compaction>,
     /// The newest compaction, while an earlier one runs. If it replaced that one, slow compactions would never end.
     next_compaction: Option<Revision>,
-    began_compaction: Instant,
+    compaction_start: Instant,
     /// When a blocked compaction was last reported.
-    reported_wait: Instant,
+    last_blocked_warning: Instant,
     /// The revision of the last sweep.
-    removed_through: watch::Sender<Revision>,
+    swept_through: watch::Sender<Revision>,
     leftovers: Option<sweeps::Leftovers>,
     /// The current compaction only completes an earlier one, after a startup or a partial compaction.
     is_resumed: bool,
     /// With this many bytes in use, every compaction is a sweep.
-    sweep_from_bytes: u64,
-    defragmenting: Vec<DefragmentReply>,
+    sweep_threshold_bytes: u64,
+    defrag_callers: Vec<DefragmentReply>,
     /// Callers whose defragmentation has not begun, each with the revision that was compacted when it asked.
-    next_defragmenting: Vec<(Revision, DefragmentReply)>,
+    queued_defrags: Vec<(Revision, DefragmentReply)>,
     /// The pause before the next slice of the work between batches.
     slice_pause: Duration,
     /// The cleaner may have more to do.
@@ -151,27 +151,27 @@ impl Persist {
         let PersistParts { store, reader, write_buffer, progress, metrics } = parts;
         let compaction = compaction_is_open.then(|| Compaction::begin(&reader));
         let removed = if compaction_is_open { Revision(-1) } else { reader.compacted() };
-        let (removed_through, removed) = watch::channel(removed);
+        let (swept_through, removed) = watch::channel(removed);
         progress.set_flushed(store.applied().index);
         progress.set_store_bytes(store.sizes().in_use);
         let this = Self {
-            digester: StoreDigester::of(&reader, &store),
+            digester: StoreDigester::for_store(&reader, &store),
             store,
             reader,
             write_buffer,
             progress,
-            next_verifying: Some(Instant::now() + VERIFYING_PAUSE),
+            next_verification: Some(Instant::now() + VERIFY_PAUSE),
             scrub: Scrub::new(),
             compaction,
             next_compaction: None,
-            began_compaction: Instant::now(),
-            reported_wait: Instant::now(),
-            removed_through,
+            compaction_start: Instant::now(),
+            last_blocked_warning: Instant::now(),
+            swept_through,
             leftovers: None,
             is_resumed: compaction_is_open,
-            sweep_from_bytes: 0,
-            defragmenting: Vec::new(),
-            next_defragmenting: Vec::new(),
+            sweep_threshold_bytes: 0,
+            defrag_callers: Vec::new(),
+            queued_defrags: Vec::new(),
             slice_pause: Duration::ZERO,
             is_cleaning: false,
             last_write: None,
@@ -215,7 +215,7 @@ impl Persist {
         if let Some(mut compaction) = Compaction::begin_at(&self.reader, &self.store, revision) {
             self.plan_compaction(&mut compaction);
             self.compaction = Some(compaction);
-            self.began_compaction = Instant::now();
+            self.compaction_start = Instant::now();
         }
     }
 
@@ -232,15 +232,15 @@ impl Persist {
             (staged_store.store.clone(), write_buffer.clone(), None);
         (self.next_compaction, self.leftovers) = (None, None);
         // The data was just written.
-        self.next_verifying = None;
-        self.digester = StoreDigester::of(&self.reader, &self.store);
+        self.next_verification = None;
+        self.digester = StoreDigester::for_store(&self.reader, &self.store);
         self.store.note_verified(None);
-        self.defragmenting.extend(self.next_defragmenting.drain(..).map(|(_, reply)| reply));
-        self.answer_defragment(&Ok(()));
+        self.defrag_callers.extend(self.queued_defrags.drain(..).map(|(_, reply)| reply));
+        self.finish_defragment(&Ok(()));
         if store_swap.compaction_is_open {
             self.begin_compaction(*compacted);
         } else {
-            self.removed_through.send_replace(*compacted);
+            self.swept_through.send_replace(*compacted);
         }
         self.progress.set_flushed(position.index);
         tracing::info!(
@@ -263,17 +263,17 @@ impl Persist {
             return Ok(());
         };
         if compaction.waits() {
-            if self.began_compaction.max(self.reported_wait).elapsed() >= LONG_COMPACTION_TIME {
-                self.reported_wait = Instant::now();
+            if self.compaction_start.max(self.last_blocked_warning).elapsed() >= LONG_COMPACTION_TIME {
+                self.last_blocked_warning = Instant::now();
                 tracing::warn!(
                     "the compaction frees no space until a snapshot, a full backup or a long read finishes"
                 );
             }
             return Ok(());
         }
-        let began = Instant::now();
+        let started = Instant::now();
         let more = compaction.step(limit)?;
-        let took = began.elapsed();
+        let took = started.elapsed();
         self.metrics.slice_milliseconds.observe(took.as_secs_f64() * 1e3);
         if more {
             let pause =
@@ -286,7 +286,7 @@ impl Persist {
             (compaction.revision(), compaction.removed(), compaction.is_partial());
         self.store.write(&StoreBatch { applied: self.store.applied(), changes: Vec::new(), tables })?;
         self.compaction = None;
-        let took = self.began_compaction.elapsed();
+        let took = self.compaction_start.elapsed();
         self.metrics.compaction_milliseconds.observe(took.as_secs_f64() * 1e3);
         self.metrics.compacted_keys.inc_by(removed);
         self.metrics.last_compaction.set(unix_seconds());
@@ -303,14 +303,14 @@ impl Persist {
     ///
     /// # Errors
     /// `Damaged`; I/O errors.
-    fn step_verifying(&mut self) -> Result<(), storage::Error> {
-        let pause = if self.has_recent_writes() { VERIFYING_PAUSE_DURING_WRITES } else { VERIFYING_PAUSE };
-        let due = self.next_verifying.take_if(|due| *due <= Instant::now());
+    fn step_verification(&mut self) -> Result<(), storage::Error> {
+        let pause = if self.has_recent_writes() { VERIFY_PAUSE_DURING_WRITES } else { VERIFY_PAUSE };
+        let due = self.next_verification.take_if(|due| *due <= Instant::now());
         let Some(digester) = due.and(self.digester.as_mut()) else {
             return Ok(());
         };
-        self.next_verifying = digester.verify_part()?.then(|| Instant::now() + pause);
-        if self.next_verifying.is_none() {
+        self.next_verification = digester.verify_part()?.then(|| Instant::now() + pause);
+        if self.next_verification.is_none() {
             tracing::info!("verified all data in the store");
         }
         Ok(())
@@ -322,32 +322,34 @@ impl Persist {
     /// I/O errors, except a full disk.
     pub fn run(&mut self, mailbox: &Mailbox, options: &PersistOptions) -> Result<(), Error> {
         self.progress.store_thread.register();
-        self.progress.store_thread.begin_piece();
+        self.progress.store_thread.start_task();
         self.update_disk_full(0)?;
         // The time of the next eviction of unread data.
         let mut next_eviction = Instant::now() + EVICTION_INTERVAL;
         loop {
             mailbox.set_nearly_full(self.store.is_nearly_full());
-            let busy = self.is_compacting() || self.has_slices();
+            let busy = self.is_compacting() || self.has_background_work();
             let full_disk_pause = self.progress.disk_full().then_some(FULL_DISK_PAUSE);
-            let slice_pause = if self.has_slices() {
-                self.pace(options).compaction_pause.max(self.slice_pause)
+            let slice_pause = if self.has_background_work() {
+                self.paced_options(options).compaction_pause.max(self.slice_pause)
             } else {
-                READERS_PAUSE
+                PIN_POLL_INTERVAL
             };
-            let until_upkeep = next_eviction.min(self.scrub.due).saturating_duration_since(Instant::now());
-            let until_upkeep = until_upkeep.min(MAX_IDLE_TIME);
-            let verifies = self.next_verifying.map(|due| due.saturating_duration_since(Instant::now()));
+            let until_maintenance =
+                next_eviction.min(self.scrub.due).saturating_duration_since(Instant::now());
+            let until_maintenance = until_maintenance.min(MAX_IDLE_TIME);
+            let until_verify =
+                self.next_verification.map(|due| due.saturating_duration_since(Instant::now()));
             let timeout =
-                busy.then_some(slice_pause).or(full_disk_pause).or(verifies).unwrap_or(until_upkeep);
+                busy.then_some(slice_pause).or(full_disk_pause).or(until_verify).unwrap_or(until_maintenance);
             // Each batch costs syncs, so fewer of them leave more time for a compaction.
             let batch_interval =
                 if self.is_removing() { options.small_batch_interval } else { options.batch_interval };
-            self.progress.store_thread.rest();
+            self.progress.store_thread.set_idle();
             let Some(work) = mailbox.take(&PersistOptions { batch_interval, ..*options }, timeout) else {
                 return Ok(());
             };
-            self.progress.store_thread.begin_piece();
+            self.progress.store_thread.start_task();
             self.request_defragment(work.defragment);
             if let Some(store_swap) = work.install
                 && self.retry_until_space(mailbox, options, |this| this.install(&store_swap))?
@@ -359,11 +361,11 @@ impl Persist {
             }
             let mut write_time = Duration::ZERO;
             if let Some(batch) = work.batch {
-                let began = *self.last_write.insert(Instant::now());
+                let started = *self.last_write.insert(Instant::now());
                 self.update_disk_full(mailbox::bytes_of(&batch) as u64)?;
                 yielding::yield_cpu();
                 match self.retry_until_space(mailbox, options, |this| this.write(&batch))? {
-                    WriteOutcome::Written => write_time = began.elapsed(),
+                    WriteOutcome::Written => write_time = started.elapsed(),
                     WriteOutcome::Stopping => return Ok(()),
                     WriteOutcome::Superseded => continue,
                 }
@@ -377,7 +379,7 @@ impl Persist {
                 let has_more = self.store.evict_unread();
                 next_eviction = Instant::now() + if has_more { EVICTION_PAUSE } else { EVICTION_INTERVAL };
             }
-            self.run_background_turn(mailbox, options, write_time.min(MAX_COMPACTION_TURN))?;
+            self.run_background_burst(mailbox, options, write_time.min(MAX_COMPACTION_BURST))?;
         }
     }
 
@@ -401,7 +403,7 @@ impl Persist {
                 );
             }
             (Ok(()), false) | (Err(storage::Error::Full { .. }), true) => {}
-            (Err(fault), _) => return Err(fault.into()),
+            (Err(error), _) => return Err(error.into()),
         }
         Ok(())
     }
@@ -414,13 +416,13 @@ impl Persist {
         options: &PersistOptions,
         mut write: impl FnMut(&mut Self) -> Result<(), storage::Error>,
     ) -> Result<WriteOutcome, Error> {
-        let mut report = Some(Instant::now() + LONG_WAIT_FOR_SPACE);
+        let mut report_at = Some(Instant::now() + LONG_WAIT_FOR_SPACE);
         loop {
-            self.progress.store_thread.begin_piece();
+            self.progress.store_thread.start_task();
             match write(self) {
                 Ok(()) => return Ok(WriteOutcome::Written),
                 Err(storage::Error::Full { path }) => {
-                    if report.take_if(|due| *due <= Instant::now()).is_some() {
+                    if report_at.take_if(|due| *due <= Instant::now()).is_some() {
                         tracing::error!(
                             %path,
                             "the disk has no space for writes that are already committed, and no new compaction \
@@ -429,7 +431,7 @@ impl Persist {
                     }
                     self.progress.set_disk_full(true);
                 }
-                Err(fault) => return Err(fault.into()),
+                Err(error) => return Err(error.into()),
             }
             if mailbox.is_closed() {
                 return Ok(WriteOutcome::Stopping);

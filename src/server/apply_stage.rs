@@ -60,15 +60,15 @@ impl ApplyStage {
     pub fn with_audit(mut self, observers: &Observers, member: MemberId) -> Self {
         if let Some(log) = &observers.audit {
             log.begin(member, self.applier.revision());
-            self.applier.keep_effects();
+            self.applier.start_recording_effects();
             self.observer.audit =
                 Some(Box::new(AppliedChanges::new(log.clone(), member, self.replayed_through)));
         }
         self
     }
 
-    fn next_turn(&mut self, more_is_queued: bool) -> (ApplyTurn<'_>, &mut StageObserver) {
-        let turn = ApplyTurn {
+    fn next_batch(&mut self, more_is_queued: bool) -> (ApplyTurn<'_>, &mut StageObserver) {
+        let batch = ApplyTurn {
             applier: &mut self.applier,
             mailbox: &self.mailbox,
             hub: &mut self.hub,
@@ -78,23 +78,23 @@ impl ApplyStage {
             format: Some(&self.format),
             more_is_queued,
         };
-        (turn, &mut self.observer)
+        (batch, &mut self.observer)
     }
 
     fn install(&mut self, install: Install) {
         let (index, before) = (install.position.index.0, self.applier.revision());
-        self.next_turn(false).0.install(install);
+        self.next_batch(false).0.install(install);
         self.observer.installed(before, &self.applier);
         tracing::info!(index, "installed a received snapshot");
     }
 
-    fn turn(&mut self, entries: Vec<CommittedEntry>, more_is_queued: bool) -> Result<(), Error> {
-        let (began, commands) = (Instant::now(), entries.len());
-        self.observer.begin_turn(began, &self.applier);
-        let (turn, observer) = self.next_turn(more_is_queued);
-        turn.apply_observed(entries, observer)?;
-        self.observer.end_turn(&mut self.applier);
-        let took = began.elapsed();
+    fn apply_batch(&mut self, entries: Vec<CommittedEntry>, more_is_queued: bool) -> Result<(), Error> {
+        let (started, commands) = (Instant::now(), entries.len());
+        self.observer.start_batch(started, &self.applier);
+        let (batch, observer) = self.next_batch(more_is_queued);
+        batch.apply_observed(entries, observer)?;
+        self.observer.finish_batch(&mut self.applier);
+        let took = started.elapsed();
         if took > self.warn_after && commands > 0 {
             self.metrics.slow_applies.inc();
             tracing::warn!(?took, entries = commands, "apply request took too long");
@@ -113,7 +113,7 @@ fn capture_time(bytes: u64) -> Duration {
 
 /// Gives a snapshot to a member that asked for one. A capture takes time and delays compactions, so a cancelled request
 /// gets none.
-fn give_snapshot<T>(reply: oneshot::Sender<T>, capture: impl FnOnce() -> T) {
+fn send_snapshot<T>(reply: oneshot::Sender<T>, capture: impl FnOnce() -> T) {
     if !reply.is_closed() {
         // The request may also be cancelled at this moment.
         drop(reply.send(capture()));
@@ -132,13 +132,13 @@ mod tests {
 
     #[test]
     fn no_snapshot_is_captured_for_a_cancelled_request() {
-        let (reply, mut answer) = oneshot::channel();
-        give_snapshot(reply, || 1);
-        assert_eq!(answer.try_recv(), Ok(1));
-        let (reply, answer) = oneshot::channel();
-        drop(answer);
+        let (reply, mut response) = oneshot::channel();
+        send_snapshot(reply, || 1);
+        assert_eq!(response.try_recv(), Ok(1));
+        let (reply, response) = oneshot::channel();
+        drop(response);
         let mut captured = false;
-        give_snapshot(reply, || captured = true);
+        send_snapshot(reply, || captured = true);
         assert!(!captured);
     }
 }

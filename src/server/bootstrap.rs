@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use super::Error;
 use crate::base::ids::MemberId;
 use crate::cluster::peers::{self, KnownCluster};
-use crate::cluster::start::{FirstStart, Wait};
+use crate::cluster::start::{FixedClusterState, Wait};
 use crate::config::{self, Config, InitialMember, MemberConfig, Url};
 use crate::net::Tls;
 use crate::state::command::MemberChange;
@@ -26,18 +26,22 @@ const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 /// # Errors
 /// `FirstStart` when the cluster does not know this member, or knows that it had data before. `Removed`.
-pub async fn new_identity(config: &Config, first: FirstStart, tls: &Tls) -> Result<MemberIdentity, Error> {
+pub async fn new_identity(
+    config: &Config,
+    cluster_state: FixedClusterState,
+    tls: &Tls,
+) -> Result<MemberIdentity, Error> {
     let MemberConfig { id, cluster_id, initial, .. } = &config.member;
-    let others = initial.iter().filter(|member| member.id != *id).flat_map(|member| &member.peer_urls);
-    let others: Vec<_> = others.map(ToString::to_string).collect();
-    match first {
-        FirstStart::Rejoin => return rejoin(config, &others, tls).await,
-        FirstStart::Existing => return join(config, &ask(&others, tls).await?),
-        FirstStart::New => {}
+    let other_urls = initial.iter().filter(|member| member.id != *id).flat_map(|member| &member.peer_urls);
+    let other_urls: Vec<_> = other_urls.map(ToString::to_string).collect();
+    match cluster_state {
+        FixedClusterState::Rejoin => return rejoin(config, &other_urls, tls).await,
+        FixedClusterState::Existing => return join(config, &fetch_cluster(&other_urls, tls).await?),
+        FixedClusterState::New => {}
     }
     // Without an answer, the others have most likely not started yet. A member that has met this one before refuses it
     // later.
-    if let Ok(known) = peers::ask_members(&others, tls).await {
+    if let Ok(known) = peers::ask_members(&other_urls, tls).await {
         check_new(config, &known)?;
     }
     Ok(MemberIdentity {
@@ -51,14 +55,14 @@ pub async fn new_identity(config: &Config, first: FirstStart, tls: &Tls) -> Resu
 }
 
 /// Asks for the cluster that this member joins. One late answer from a busy host must not end the start.
-async fn ask(others: &[String], tls: &Tls) -> Result<KnownCluster, Error> {
+async fn fetch_cluster(other_urls: &[String], tls: &Tls) -> Result<KnownCluster, Error> {
     let mut attempt = 1;
     loop {
-        match peers::ask_members(others, tls).await {
-            Err(error) if attempt < JOIN_ATTEMPTS && !others.is_empty() => {
+        match peers::ask_members(other_urls, tls).await {
+            Err(error) if attempt < JOIN_ATTEMPTS && !other_urls.is_empty() => {
                 tracing::info!(%error, attempt, "still waiting for the member list");
             }
-            answer => return answer.map_err(|error| Error::FirstStart(error.to_string())),
+            result => return result.map_err(|error| Error::FirstStart(error.to_string())),
         }
         attempt += 1;
         tokio::time::sleep(RETRY_PAUSE).await;
@@ -67,28 +71,28 @@ async fn ask(others: &[String], tls: &Tls) -> Result<KnownCluster, Error> {
 
 /// Replaces the member that has the same peer URLs. That member is removed, because its votes are forgotten, and a
 /// learner is added. An earlier start may have done this already. Fails when no other member answers.
-async fn rejoin(config: &Config, others: &[String], tls: &Tls) -> Result<MemberIdentity, Error> {
-    let mut known = ask(others, tls).await?;
-    let own = own_urls(config);
-    let before = find(&known, config).cloned();
-    let before = before.as_ref();
+async fn rejoin(config: &Config, other_urls: &[String], tls: &Tls) -> Result<MemberIdentity, Error> {
+    let mut known = fetch_cluster(other_urls, tls).await?;
+    let local_urls = local_peer_urls(config);
+    let old_member = find_local_member(&known, config).cloned();
+    let old_member = old_member.as_ref();
     let is_added = |member: &pb::Member| member.is_learner && !has_started(&known, member);
-    if !before.is_some_and(is_added) {
-        before.map_or(Ok(()), |before| check_role(config, before))?;
-        before.map_or(Ok(()), |before| check_others_suffice(&known, before))?;
+    if !old_member.is_some_and(is_added) {
+        old_member.map_or(Ok(()), |old_member| check_role(config, old_member))?;
+        old_member.map_or(Ok(()), |old_member| check_peers_have_quorum(&known, old_member))?;
         // A member that then cannot start would have cost the cluster a voter.
         datadir::prepare_first_start(config)?;
-        if let Some(before) = before {
-            tracing::warn!(member = %format!("{:x}", before.id), "this member's data is lost; removing its old ID");
-            let listed = before.peer_ur_ls.iter().map(String::as_str).collect();
-            change((others, tls), &listed, Change::Remove(before.id)).await?;
+        if let Some(old_member) = old_member {
+            tracing::warn!(member = %format!("{:x}", old_member.id), "this member's data is lost; removing its old ID");
+            let listed = old_member.peer_ur_ls.iter().map(String::as_str).collect();
+            change((other_urls, tls), &listed, Change::Remove(old_member.id)).await?;
         }
-        let peer_ur_ls: Vec<String> = own.iter().map(ToString::to_string).collect();
+        let peer_ur_ls: Vec<String> = local_urls.iter().map(ToString::to_string).collect();
         let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
         let id = config::new_member_id(&peer_ur_ls, now).0;
         tracing::info!(member = %format!("{id:x}"), "rejoining as a learner");
         let learner = pb::Member { id, peer_ur_ls, is_learner: true, ..pb::Member::default() };
-        known = change((others, tls), &own, Change::Add(learner)).await?;
+        known = change((other_urls, tls), &local_urls, Change::Add(learner)).await?;
     }
     join(config, &known)
 }
@@ -103,12 +107,12 @@ fn check_role(config: &Config, listed: &pb::Member) -> Result<(), Error> {
 
 /// Refuses `--rejoin` in a cluster of two voters. Only a leader can change the members, and one voter alone cannot
 /// lead.
-fn check_others_suffice(known: &KnownCluster, own: &pb::Member) -> Result<(), Error> {
+fn check_peers_have_quorum(known: &KnownCluster, local: &pb::Member) -> Result<(), Error> {
     let voters = known.members.iter().filter(|member| !member.is_learner).count();
-    if own.is_learner || voters != 2 {
+    if local.is_learner || voters != 2 {
         return Ok(());
     }
-    let others: Vec<_> = known.members.iter().filter(|member| member.id != own.id).collect();
+    let others: Vec<_> = known.members.iter().filter(|member| member.id != local.id).collect();
     let other = others.iter().find(|member| !member.is_learner).map_or("", |member| member.name.as_str());
     Err(Error::FirstStart(format!(
         "--rejoin needs a leader, but {other:?} cannot lead alone in a two-voter cluster. Start {other:?} \
@@ -120,17 +124,17 @@ fn check_others_suffice(known: &KnownCluster, own: &pb::Member) -> Result<(), Er
 /// report are asked in turn, until the leader accepts. An answer can be lost, so each attempt first checks whether the
 /// change has been made.
 async fn change(
-    (others, tls): (&[String], &Tls),
-    own: &BTreeSet<&str>,
+    (other_urls, tls): (&[String], &Tls),
+    local_urls: &BTreeSet<&str>,
     change: Change,
 ) -> Result<KnownCluster, Error> {
     let change = MemberChange { kind: Some(change), ..MemberChange::default() };
     let deadline = Instant::now() + REJOIN_TIMEOUT;
     let mut logged = String::new();
     loop {
-        let failed = match peers::ask_members(others, tls).await {
-            Ok(known) if is_made(&known, &change) => return Ok(known),
-            Ok(known) => peers::request_change((&known, own), &change, tls).await.err(),
+        let failed = match peers::ask_members(other_urls, tls).await {
+            Ok(known) if is_applied(&known, &change) => return Ok(known),
+            Ok(known) => peers::request_change((&known, local_urls), &change, tls).await.err(),
             Err(error) => Some(error),
         };
         if let Some(error) = failed.as_ref().map(ToString::to_string).filter(|error| *error != logged) {
@@ -147,36 +151,37 @@ async fn change(
 }
 
 /// Whether a removal or an addition has been made.
-fn is_made(known: &KnownCluster, change: &MemberChange) -> bool {
-    let is_there = |id: u64| known.members.iter().any(|member| member.id == id);
+fn is_applied(known: &KnownCluster, change: &MemberChange) -> bool {
+    let is_listed = |id: u64| known.members.iter().any(|member| member.id == id);
     match &change.kind {
-        Some(Change::Remove(id)) => !is_there(*id),
-        Some(Change::Add(member)) => is_there(member.id),
+        Some(Change::Remove(id)) => !is_listed(*id),
+        Some(Change::Add(member)) => is_listed(member.id),
         _ => false,
     }
 }
 
 /// This member's peer URLs in `--initial-cluster`.
-fn own_urls(config: &Config) -> BTreeSet<&str> {
+fn local_peer_urls(config: &Config) -> BTreeSet<&str> {
     let MemberConfig { id, initial, .. } = &config.member;
-    let own = initial.iter().filter(|member| member.id == *id).flat_map(|member| &member.peer_urls);
-    own.map(String::as_str).collect()
+    let urls = initial.iter().filter(|member| member.id == *id).flat_map(|member| &member.peer_urls);
+    urls.map(String::as_str).collect()
 }
 
 /// Finds this member by its URLs, as etcd does: by their texts, or else by their addresses. Several names may share an
 /// address. So an address must fit only one member, which `--initial-cluster` does not list as another one.
-fn find<'a>(known: &'a KnownCluster, config: &Config) -> Option<&'a pb::Member> {
+fn find_local_member<'a>(known: &'a KnownCluster, config: &Config) -> Option<&'a pb::Member> {
     let urls = |member: &'a pb::Member| member.peer_ur_ls.iter().map(String::as_str).collect::<BTreeSet<_>>();
-    let own = own_urls(config);
-    if let Some(member) = known.members.iter().find(|member| urls(member) == own) {
+    let local_urls = local_peer_urls(config);
+    if let Some(member) = known.members.iter().find(|member| urls(member) == local_urls) {
         return Some(member);
     }
     let listed = config.member.initial.iter().flat_map(|member| &member.peer_urls).map(String::as_str);
-    let of_others: BTreeSet<_> = listed.filter(|url| !own.contains(url)).collect();
-    let own = resolved(&own);
-    let is_own =
-        |member: &&'a pb::Member| urls(member).is_disjoint(&of_others) && resolved(&urls(member)) == own;
-    match known.members.iter().filter(is_own).collect::<Vec<_>>()[..] {
+    let other_urls: BTreeSet<_> = listed.filter(|url| !local_urls.contains(url)).collect();
+    let local_urls = resolved(&local_urls);
+    let is_local = |member: &&'a pb::Member| {
+        urls(member).is_disjoint(&other_urls) && resolved(&urls(member)) == local_urls
+    };
+    match known.members.iter().filter(is_local).collect::<Vec<_>>()[..] {
         [member] => Some(member),
         _ => None,
     }
@@ -197,13 +202,13 @@ fn has_started(known: &KnownCluster, member: &pb::Member) -> bool {
 }
 
 fn join(config: &Config, known: &KnownCluster) -> Result<MemberIdentity, Error> {
-    let Some(member) = find(known, config) else {
-        let urls = own_urls(config).into_iter().collect::<Vec<_>>().join(",");
-        let theirs: Vec<_> = known.members.iter().map(|member| member.peer_ur_ls.join(",")).collect();
+    let Some(member) = find_local_member(known, config) else {
+        let urls = local_peer_urls(config).into_iter().collect::<Vec<_>>().join(",");
+        let listed_urls: Vec<_> = known.members.iter().map(|member| member.peer_ur_ls.join(",")).collect();
         return Err(Error::FirstStart(format!(
             "the cluster has no member with the peer URLs {urls}; its members have {}. Correct this member's URLs \
              in --initial-cluster, or add it first with etcdctl member add",
-            theirs.join(" and ")
+            listed_urls.join(" and ")
         )));
     };
     if has_started(known, member) {
@@ -239,7 +244,7 @@ pub fn new_incarnation() -> Incarnation {
 fn check_new(config: &Config, known: &KnownCluster) -> Result<(), Error> {
     let MemberConfig { id, cluster_id, .. } = &config.member;
     if known.id != *cluster_id {
-        let is_added = find(known, config).is_some_and(|member| !has_started(known, member));
+        let is_added = find_local_member(known, config).is_some_and(|member| !has_started(known, member));
         let remedy =
             if is_added { "; to join them, start with --initial-cluster-state=existing" } else { "" };
         return Err(Error::FirstStart(format!(

@@ -8,7 +8,7 @@ use tokio::task::spawn_blocking;
 use super::open::ServerTls;
 use crate::base::ticks;
 use crate::net::Tls;
-use crate::net::tls::ChainEnd;
+use crate::net::tls::ChainExpiry;
 use crate::state::auth::Auth;
 use crate::telemetry::metrics::Metrics;
 
@@ -28,23 +28,23 @@ pub async fn run(server_tls: ServerTls, metrics: Metrics) {
     let mut server_tls: Vec<_> = watched.map(|tls| (tls, None)).collect();
     loop {
         ticks.tick().await;
-        for (tls, fault) in &mut server_tls {
-            let looked = tls.clone();
+        for (tls, reload_error) in &mut server_tls {
+            let to_reload = tls.clone();
             // The files may be on a slow disk.
-            let reloaded = spawn_blocking(move || looked.reload()).await;
+            let reloaded = spawn_blocking(move || to_reload.reload()).await;
             match reloaded {
                 // Files are often written one after the other. An error is logged only if the next check finds no
                 // further change.
                 Ok(Ok(false)) => {
-                    if let Some(error) = fault.take() {
+                    if let Some(error) = reload_error.take() {
                         tracing::error!(%error, "changed certificate files cannot be used; the old ones stay in use");
                     }
                 }
                 Ok(Ok(true)) => {
-                    *fault = None;
+                    *reload_error = None;
                     tracing::info!("changed certificate files are in use");
                 }
-                Ok(Err(error)) => *fault = Some(error),
+                Ok(Err(error)) => *reload_error = Some(error),
                 Err(error) => tracing::error!(%error, "cannot check certificate files"),
             }
             check_expiry(tls, &metrics, &mut warned);
@@ -69,7 +69,7 @@ pub async fn warn_about_peer_port(
             tracing::warn!("{warning}");
         }
         let (clients, peers) = (clients.clone(), peers.clone());
-        if spawn_blocking(move || peers.accepts_callers_of(&clients)).await.unwrap_or(false) {
+        if spawn_blocking(move || peers.may_accept_clients_of(&clients)).await.unwrap_or(false) {
             break;
         }
         tokio::time::sleep(CA_INTERVAL).await;
@@ -82,12 +82,12 @@ pub async fn warn_about_peer_port(
 
 fn check_expiry(tls: &Tls, metrics: &Metrics, warned: &mut BTreeMap<String, u64>) {
     let now = SystemTime::now();
-    for (name, ChainEnd { time, issuer }) in tls.own_ends() {
+    for (name, ChainExpiry { time, issuer }) in tls.local_expiries() {
         let since_1970 =
             |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
-        let (end, today) = (since_1970(time), since_1970(now) / DAY);
+        let (expiry, today) = (since_1970(time), since_1970(now) / DAY);
         let name = name.trim_start_matches('-').to_owned();
-        metrics.certificate_end.with_label_values(&[&name]).set(i64::try_from(end).unwrap_or(i64::MAX));
+        metrics.certificate_end.with_label_values(&[&name]).set(i64::try_from(expiry).unwrap_or(i64::MAX));
         let left = time.duration_since(now).unwrap_or_default();
         if left < WARN_BEFORE && warned.insert(name.clone(), today) != Some(today) {
             let days = left.as_secs() / DAY;

@@ -7,7 +7,7 @@ use std::path::Path;
 use crate::config::{self, BackupLocation, CertificateSource, Config, Invocation};
 use crate::storage::datadir::{self, PathUse};
 
-const HERE: &str = ".";
+const CURRENT_DIR: &str = ".";
 
 /// Like `config::load`, for the program that was started as `program`. In an image, it changes to the working directory
 /// of earlier images, if the relative paths of the configuration lead to more there.
@@ -15,27 +15,27 @@ const HERE: &str = ".";
 /// # Errors
 /// See `config::Error`.
 pub fn configure(
-    program: &Path,
+    binary: &Path,
     args: &[OsString],
     env: &[(OsString, OsString)],
 ) -> Result<Invocation, config::Error> {
-    let default_directory = |name: &str| datadir::default_directory(program, Path::new(HERE), name);
+    let default_directory = |name: &str| datadir::default_directory(binary, Path::new(CURRENT_DIR), name);
     let load = || config::load_with(args.to_vec(), env, &datadir::is_initialised, &default_directory);
-    let here = load();
+    let from_current = load();
     let (Some(former), Ok(current)) = (datadir::former_working_directory(env), std::env::current_dir())
     else {
-        return here;
+        return from_current;
     };
-    let found_here = evidence(&here);
-    if matches!(here, Ok(Invocation::Print(_))) || std::env::set_current_dir(former).is_err() {
-        return here;
+    let current_evidence = evidence(&from_current);
+    if matches!(from_current, Ok(Invocation::Print(_))) || std::env::set_current_dir(former).is_err() {
+        return from_current;
     }
-    let mut there = load();
+    let mut from_former = load();
     // A user who may not enter the image's working directory has no files in it either.
-    if evidence(&there) <= found_here && std::env::set_current_dir(&current).is_ok() {
-        return here;
+    if evidence(&from_former) <= current_evidence && std::env::set_current_dir(&current).is_ok() {
+        return from_current;
     }
-    if let Ok(Invocation::Serve(config)) = &mut there {
+    if let Ok(Invocation::Serve(config)) = &mut from_former {
         config.warnings.push(format!(
             "relative paths are resolved against {}, as in earlier images, because the member's files are \
              there and not in {}; use absolute paths, including for --data-dir",
@@ -43,14 +43,14 @@ pub fn configure(
             current.display()
         ));
     }
-    there
+    from_former
 }
 
 /// How well the working directory fits a configuration: the state of the data directory, and then the number of other
 /// paths that exist.
 fn evidence(loaded: &Result<Invocation, config::Error>) -> Option<(PathUse, usize)> {
     let Ok(Invocation::Serve(config)) = loaded else { return None };
-    let use_of = |path: &Path| PathUse::of(Path::new(HERE), path);
+    let use_of = |path: &Path| PathUse::of(Path::new(CURRENT_DIR), path);
     let others = other_paths(config).into_iter().filter(|path| path.is_relative());
     Some((use_of(&config.data_dir), others.filter(|path| use_of(path) != PathUse::None).count()))
 }
@@ -61,8 +61,8 @@ fn other_paths(config: &Config) -> Vec<&Path> {
     paths.extend(config.member.features.telemetry.audit.iter().map(|audit| Path::new(&audit.output)));
     if let Some(backup) = &config.member.features.backup {
         paths.extend(backup.key_file.as_deref());
-        if let BackupLocation::Folder(folder) = &backup.location {
-            paths.push(folder);
+        if let BackupLocation::Directory(dir) = &backup.location {
+            paths.push(dir);
         }
     }
     for tls in [&config.client_tls, &config.peer_tls] {

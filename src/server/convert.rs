@@ -13,10 +13,10 @@ pub(crate) use import::import;
 
 use crate::config::Config;
 use crate::pipeline::apply::{self, EtcdSettings};
-use crate::state::etcd_files::{self, DirectoryError, EtcdLog};
+use crate::state::etcd_files::{self, DirectoryError, EtcdWal};
 use crate::state::mvcc::{self, HashKv};
 use crate::state::snapshot;
-use crate::storage::datadir::{self, Exchange, Program, V2DataMark};
+use crate::storage::datadir::{self, Exchange, ServerKind, V2DataMark};
 use crate::storage::{self, EtcdVersions};
 
 /// The time between two lines about the progress of a step.
@@ -107,8 +107,8 @@ pub(super) fn take_over(config: &Config) -> Result<(), Error> {
 }
 
 pub(super) fn is_fresh_from_restore(config: &Config) -> bool {
-    let folder = config.wal_dir.clone().unwrap_or_else(|| config.data_dir.join("member/wal"));
-    EtcdLog::read(&folder).is_ok_and(|log| log.is_fresh_from_restore())
+    let wal_dir = config.wal_dir.clone().unwrap_or_else(|| config.data_dir.join("member/wal"));
+    EtcdWal::read(&wal_dir).is_ok_and(|log| log.is_fresh_from_restore())
 }
 
 /// The settings of a server with this store, for entries of etcd.
@@ -135,12 +135,12 @@ impl Conversion<'_> {
     /// Locks the directory, and runs `convert` if it holds data of `from`.
     fn run(
         &self,
-        from: Program,
+        from: ServerKind,
         convert: impl FnOnce(&mut Exchange) -> Result<(), Error>,
     ) -> Result<Converted, Error> {
         let root: &Path = &self.config.data_dir;
         let mut exchange = Exchange::lock(root, self.config.wal_dir.as_deref(), from)?;
-        let is_needed = Program::of(root)?.ok_or_else(|| Error::NoMember(root.to_owned()))? == from;
+        let is_needed = ServerKind::of(root)?.ok_or_else(|| Error::NoMember(root.to_owned()))? == from;
         if is_needed {
             convert(&mut exchange)?;
         }
@@ -155,9 +155,9 @@ impl Conversion<'_> {
     fn replace(
         &self,
         exchange: &Exchange,
-        write: impl FnOnce(&datadir::Places) -> Result<(), Error>,
+        write: impl FnOnce(&datadir::DataDirPaths) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let written = exchange.begin().map_err(Error::from).and_then(|places| write(&places));
+        let written = exchange.begin().map_err(Error::from).and_then(|paths| write(&paths));
         let replaced = written.and_then(|()| Ok(exchange.commit()?));
         if replaced.is_err()
             && let Err(error) = exchange.discard()
@@ -168,7 +168,7 @@ impl Conversion<'_> {
     }
 
     /// Reports the begin of the copy. The returned function takes the bytes so far.
-    fn copying(&self, bytes: u64) -> impl FnMut(u64) + '_ {
+    fn report_copy(&self, bytes: u64) -> impl FnMut(u64) + '_ {
         let total = bytes.div_ceil(MEBIBYTE);
         (self.report)(&format!("copying {total} MiB"));
         let mut reported = Instant::now();
@@ -180,7 +180,7 @@ impl Conversion<'_> {
         }
     }
 
-    fn compare(&self, old: HashKv, new: HashKv) -> Result<(), Error> {
+    fn check_hashes(&self, old: HashKv, new: HashKv) -> Result<(), Error> {
         if old != new {
             return Err(Error::Hash { old, new });
         }

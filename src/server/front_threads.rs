@@ -27,7 +27,7 @@ pub fn begin<Q, F>(
 where
     F: Future<Output = ()> + Send + 'static,
 {
-    let begin = |(number, queue)| {
+    let start_thread = |(number, queue)| {
         let (serve, mut stopping) = (serve(queue), stopping.clone());
         // Tasks that other threads woke run first, so all replies of a batch are ready before a connection writes them.
         let runtime =
@@ -43,5 +43,5 @@ where
             });
         })
     };
-    queues.into_iter().enumerate().map(begin).collect()
+    queues.into_iter().enumerate().map(start_thread).collect()
 }

@@ -8,23 +8,23 @@ use tokio::sync::oneshot;
 
 use crate::backup::Archive;
 use crate::config::{BackupConfig, BackupLocation, Config};
-use crate::storage::datadir::{self, MemberIdentity, Places};
+use crate::storage::datadir::{self, DataDirPaths, MemberIdentity};
 
 /// The start waits this long for the searches. A slower one logs its result later.
 const MAX_WAIT: Duration = Duration::from_millis(500);
 
 /// Runs after the data directory is created, and before this member writes to its backup.
-pub(super) async fn announce(config: &Config, own: MemberIdentity) {
+pub(super) async fn log_bootstrap(config: &Config, identity: MemberIdentity) {
     let data_dir = absolute(&config.data_dir).unwrap_or_else(|_no_working_directory| config.data_dir.clone());
     tracing::info!(data_dir = %data_dir.display(), "beginning a new, empty cluster");
-    let places = Places::of(&data_dir, config.wal_dir.as_deref());
+    let paths = DataDirPaths::of(&data_dir, config.wal_dir.as_deref());
     let backup = config.member.features.backup.clone();
-    let backup_folder = backup.as_ref().and_then(|backup| match &backup.location {
-        BackupLocation::Folder(folder) => Some(folder.clone()),
+    let backup_dir = backup.as_ref().and_then(|backup| match &backup.location {
+        BackupLocation::Directory(dir) => Some(dir.clone()),
         BackupLocation::S3 { .. } => None,
     });
     let searches = [
-        in_background(move || warn_about_files(&places, &own, backup_folder)),
+        in_background(move || warn_about_files(&paths, &identity, backup_dir)),
         in_background(move || backup.iter().for_each(warn_about_backup)),
     ];
     if tokio::time::timeout(MAX_WAIT, futures_util::future::join_all(searches)).await.is_err() {
@@ -34,7 +34,7 @@ pub(super) async fn announce(config: &Config, own: MemberIdentity) {
 
 /// The receiver completes when the search has ended, or could not begin. No part of the server waits for the thread.
 fn in_background(search: impl FnOnce() + Send + 'static) -> oneshot::Receiver<()> {
-    let (running, ended) = oneshot::channel();
+    let (running, finished) = oneshot::channel();
     let spawned = std::thread::Builder::new().name("nearby".to_owned()).spawn(move || {
         search();
         drop(running);
@@ -42,14 +42,14 @@ fn in_background(search: impl FnOnce() + Send + 'static) -> oneshot::Receiver<()
     if let Err(error) = spawned {
         tracing::debug!(%error, "cannot search for nearby data");
     }
-    ended
+    finished
 }
 
-fn warn_about_files(places: &Places, own: &MemberIdentity, backup_folder: Option<PathBuf>) {
-    let found = datadir::find_nearby(places, own, backup_folder.as_deref());
+fn warn_about_files(paths: &DataDirPaths, identity: &MemberIdentity, backup_dir: Option<PathBuf>) {
+    let found = datadir::find_nearby(paths, identity, backup_dir.as_deref());
     if !found.is_empty() {
         tracing::warn!(
-            data_dir = %places.root.display(),
+            data_dir = %paths.root.display(),
             found = found.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "),
             hint = "if that data belongs to this cluster, stop the server before clients write. Then correct \
                     --data-dir or the volume, or restore the data",

@@ -17,11 +17,11 @@ pub(super) fn open(server: &Config) -> Result<Observers, Error> {
     let audit = config.audit.as_ref().map(|audit| {
         AuditLog::open(audit, config.rotation, datadir::is_initialised(&server.data_dir)).map_err(|error| {
             let reason = format!("cannot open the --audit-log file {}: {error}", audit.output);
-            Error::of_start(reason)
+            Error::startup_refused(reason)
         })
     });
     let traces = config.tracing.as_ref().map(Traces::start).transpose().map_err(|error| {
-        Error::of_start(format!("cannot send traces: {error}; check the OTEL_ variables"))
+        Error::startup_refused(format!("cannot send traces: {error}; check the OTEL_ variables"))
     })?;
     Ok(Observers { slow_calls: SlowCalls::new(config.slow_request), audit: audit.transpose()?, traces })
 }
@@ -65,9 +65,9 @@ pub(super) fn log_protections(config: &Config) {
     let peer_tls = is_secure(&config.listen.peer);
     tracing::info!(
         client_tls,
-        client_certificates = client_tls && config.client_tls.asks_for_certificates(),
+        client_certificates = client_tls && config.client_tls.requires_client_certificates(),
         peer_tls,
-        peer_certificates = peer_tls && config.peer_tls.asks_for_certificates(),
+        peer_certificates = peer_tls && config.peer_tls.requires_client_certificates(),
         auto_compaction = config.auto_compaction.is_some(),
         backup = config.member.features.backup.is_some(),
         "protections"

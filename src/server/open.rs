@@ -107,18 +107,18 @@ pub fn listeners(
     let all: Vec<_> = addresses.keys().cloned().collect();
     let options = BindOptions { all: &all, reuse_port: config.reuse_port };
     let listeners = addresses.into_iter().map(|(address, (serves, security))| {
-        let is_its = |socket: &mut Listener| {
+        let matches_address = |socket: &mut Listener| {
             socket.address().ok().flatten().map(BindAddress::Tcp).as_ref() == Some(&address)
         };
-        let socket = bound.take_if(is_its).map_or_else(|| bind(&address, options), Ok);
-        let socket = socket.map_err(|source| unbound(address, &all, source))?;
+        let socket = bound.take_if(matches_address).map_or_else(|| bind(&address, options), Ok);
+        let socket = socket.map_err(|source| bind_error(address, &all, source))?;
         Ok(ServiceListener { socket, serves, security })
     });
     listeners.collect()
 }
 
-fn unbound(address: BindAddress, all: &[BindAddress], source: io::Error) -> Error {
-    let includes_it = |other: &&BindAddress| match (other, &address) {
+fn bind_error(address: BindAddress, all: &[BindAddress], source: io::Error) -> Error {
+    let covers_address = |other: &&BindAddress| match (other, &address) {
         (BindAddress::Tcp(other), BindAddress::Tcp(address)) => {
             other.port() == address.port() && other.ip().is_unspecified()
         }
@@ -126,7 +126,7 @@ fn unbound(address: BindAddress, all: &[BindAddress], source: io::Error) -> Erro
     };
     // Sockets are opened in this order, so only an earlier one can be in the way.
     let mut before = all.iter().take_while(|other| **other != address);
-    match before.find(includes_it).filter(|_| source.kind() == io::ErrorKind::AddrInUse) {
+    match before.find(covers_address).filter(|_| source.kind() == io::ErrorKind::AddrInUse) {
         Some(all) => Error::ListenTwice { address, all: all.clone() },
         None => Error::Listen { address, source },
     }
@@ -149,16 +149,16 @@ pub struct OpenedStore {
 impl OpenedLog {
     /// # Errors
     /// `DataDir`, `Log`, `Store`.
-    pub fn open(config: &Config, first: Option<MemberIdentity>) -> Result<Self, Error> {
-        let mut data_dir = DataDir::open(config, first)?;
+    pub fn open(config: &Config, new_identity: Option<MemberIdentity>) -> Result<Self, Error> {
+        let mut data_dir = DataDir::open(config, new_identity)?;
         if data_dir.log_is_missing() {
-            single_member::check_without_log(&data_dir)?;
+            single_member::check_store_has_data(&data_dir)?;
         }
-        let disk = RealDisk::new(data_dir.log()).map_err(Error::of_log)?;
-        let disk = Arc::new(if config.member.skips_log_flushes { disk.without_flushes() } else { disk });
+        let disk = RealDisk::new(data_dir.log()).map_err(Error::from_wal)?;
+        let disk = Arc::new(if config.member.skips_wal_fsync { disk.without_flushes() } else { disk });
         let owner = Owner { member: data_dir.member(), cluster: data_dir.cluster() };
         let (wal, content) =
-            Wal::open_unchanged(disk, owner, WalOptions::default()).map_err(Error::of_log)?;
+            Wal::open_unchanged(disk, owner, WalOptions::default()).map_err(Error::from_wal)?;
         data_dir.mark_log_created()?;
         Ok(Self { data_dir, wal, content })
     }
@@ -184,11 +184,12 @@ impl OpenedLog {
     /// # Errors
     /// `Store`, `StoreBehind`, `Keyspace`, `Removed`.
     pub fn open_store(&mut self) -> Result<OpenedStore, Error> {
-        let place = self.data_dir.store();
+        let store_path = self.data_dir.store();
         let (options, begins_after) = (DiskStoreOptions::for_this_machine(), self.content.begins_after);
         let mut recovery = Recovery::default();
-        let store =
-            DiskStore::open_unchanged(&place, &options, begins_after, &mut |change| recovery.add(change))?;
+        let store = DiskStore::open_unchanged(&store_path, &options, begins_after, &mut |change| {
+            recovery.add(change)
+        })?;
         let store: Arc<dyn Store> = Arc::new(store);
         if let Some(initial) = self.data_dir.initial() {
             bootstrap(&membership_of(initial), &mut self.wal, &mut self.content, &*store)?;
@@ -197,11 +198,11 @@ impl OpenedLog {
         if let Some(needed) = consensus::needed_snapshot(&self.content)
             && applied < needed.at_least
         {
-            let path = place.display().to_string();
+            let path = store_path.display().to_string();
             return Err(Error::StoreBehind { path, applied, first: LogIndex(needed.at_least.0 + 1) });
         }
         let recovered = recovery.finish_index(store.clone())?;
-        let (state, compaction_is_open) = ReplicatedState::of_index(recovered, &*store)?;
+        let (state, compaction_is_open) = ReplicatedState::from_index(recovered, &*store)?;
         if state.tables.members.now().is_removed(self.data_dir.member()) {
             return Err(Error::Removed(self.data_dir.member()));
         }
@@ -225,7 +226,7 @@ impl OpenedLog {
     /// The same, but the loss of a store that no other member can replace is `LostAlone`.
     pub async fn open_replaceable_store(&mut self) -> Result<OpenedStore, Error> {
         match self.open_store_when_unlocked().await {
-            Err(lost) if lost.is_lost_store() && self.others()?.is_empty() => {
+            Err(lost) if lost.is_lost_store() && self.other_members()?.is_empty() => {
                 Err(Error::LostAlone(Box::new(lost)))
             }
             opened => opened,
@@ -236,21 +237,21 @@ impl OpenedLog {
     ///
     /// # Errors
     /// `DataDir`, `Log`.
-    pub fn others(&self) -> Result<Vec<InitialMember>, Error> {
+    pub fn other_members(&self) -> Result<Vec<InitialMember>, Error> {
         let mut members = membership_of(&self.data_dir.remembered());
-        for change in consensus::changes_after(&self.content, LogIndex(0)).map_err(Error::of_log)? {
+        for change in consensus::changes_after(&self.content, LogIndex(0)).map_err(Error::from_wal)? {
             if let Err(rejection) = members.apply(&change) {
                 tracing::debug!(%rejection, "this membership change was already known");
             }
         }
-        let own = self.data_dir.member();
-        let others = members.list().into_iter().filter(|member| member.id != own.0);
-        Ok(others.map(|member| to_initial_member(&member)).collect())
+        let local_id = self.data_dir.member();
+        let other_members = members.list().into_iter().filter(|member| member.id != local_id.0);
+        Ok(other_members.map(|member| to_initial_member(&member)).collect())
     }
 
     /// # Errors
     /// `Consensus`, `Log`.
-    pub fn begin(
+    pub fn finish_opening(
         self,
         config: &Config,
         opened: OpenedStore,
@@ -260,8 +261,8 @@ impl OpenedLog {
         let OpenedStore { store, state, compaction_is_open } = opened;
         let membership = Membership::clone(&state.tables.members.now());
         let importer = snapshot_importer(&data_dir)?;
-        let removed =
-            consensus::removed_after(&content, store.applied().index, &membership).map_err(Error::of_log)?;
+        let removed = consensus::removed_after(&content, store.applied().index, &membership)
+            .map_err(Error::from_wal)?;
         if !removed.is_empty() {
             tracing::info!(count = removed.len(), "the WAL removes members that are still in the store");
         }
@@ -269,7 +270,7 @@ impl OpenedLog {
         // Nothing refuses this data any more, so the files of the store may change. On a full disk, reads still work.
         match store.check_space(0) {
             Ok(()) | Err(storage::Error::Full { .. }) => {}
-            Err(fault) => return Err(fault.into()),
+            Err(error) => return Err(error.into()),
         }
         Ok(OpenedDataDir { data_dir, store, state, compaction_is_open, node, importer, metrics, removed })
     }
@@ -281,10 +282,10 @@ impl OpenedLog {
 /// See `Error`.
 pub async fn open(
     config: &Config,
-    first: Option<MemberIdentity>,
+    new_identity: Option<MemberIdentity>,
     tls: &Tls,
 ) -> Result<(OpenedLog, OpenedStore), Error> {
-    let mut log = OpenedLog::open(config, first)?;
+    let mut log = OpenedLog::open(config, new_identity)?;
     log.check_votes(0)?;
     let opened = open_or_replace_store(&mut log, tls).await?;
     Ok((log, opened))
@@ -303,12 +304,12 @@ pub fn snapshot_importer(data_dir: &DataDir) -> Result<Importer, Error> {
 ///
 /// # Errors
 /// `Store`.
-pub fn importer_at(place: &Path) -> Result<Importer, Error> {
-    let (place, options) = (place.to_owned(), DiskStoreOptions::for_this_machine());
-    if !place.join("CURRENT").exists() {
-        drop(DiskStore::open(&place, &options)?);
+pub fn importer_at(path: &Path) -> Result<Importer, Error> {
+    let (path, options) = (path.to_owned(), DiskStoreOptions::for_this_machine());
+    if !path.join("CURRENT").exists() {
+        drop(DiskStore::open(&path, &options)?);
     }
-    Ok(Importer::new(move || Ok(Arc::new(DiskStore::create_staged(&place, &options)?))))
+    Ok(Importer::new(move || Ok(Arc::new(DiskStore::create_staged(&path, &options)?))))
 }
 
 /// Writes the initial state of a new cluster, which is the same on every member. Does nothing when there already is a
@@ -327,7 +328,7 @@ pub fn bootstrap(
         return Ok(());
     }
     if is_new {
-        RaftLog::bootstrap(wal).map_err(Error::of_log)?;
+        RaftLog::bootstrap(wal).map_err(Error::from_wal)?;
         content.hard_state = HardState { term: BEGINNING.term.0, vote: 0, commit: BEGINNING.index.0 };
     }
     let tables = initial.rows();
@@ -358,7 +359,7 @@ fn node(
     }
     let entries = content.entries.len();
     tracing::info!(entries, applied = applied.index.0, "opened the WAL");
-    let log = RaftLog::new(wal, content, applied, &members, metrics.log_timers()).map_err(Error::of_log)?;
+    let log = RaftLog::new(wal, content, applied, &members, metrics.log_timers()).map_err(Error::from_wal)?;
     let ticks = config.raft.election_timeout.as_millis() / config.raft.heartbeat.as_millis().max(1);
     let options = NodeOptions {
         id,

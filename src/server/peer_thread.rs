@@ -37,7 +37,7 @@ impl PeerThread {
     }
 
     /// Starts the thread. It runs until `stopping` becomes true.
-    pub fn begin(self, serving: PeerServing) -> io::Result<JoinHandle<()>> {
+    pub fn start(self, serving: PeerServing) -> io::Result<JoinHandle<()>> {
         let body = move || {
             let PeerServing { listeners, dispatcher, options, connection_limits, stopping } = serving;
             self.0.block_on(async {
@@ -51,10 +51,10 @@ impl PeerThread {
                 for queue in queues {
                     tokio::spawn(listener::serve(queue, dispatcher.clone(), options, stopping.clone()));
                 }
-                let mut told = stopping;
+                let mut shutdown = stopping;
                 // Also ends when the sender is gone. Open streams of members are cut, because they never end by
                 // themselves.
-                drop(told.wait_for(|stopping| *stopping).await);
+                drop(shutdown.wait_for(|stopping| *stopping).await);
             });
         };
         std::thread::Builder::new().name("peers".to_owned()).spawn(body)

@@ -32,7 +32,7 @@ pub fn use_small_pages() {
 /// The lowest usable limit of open files. Below it, the runtime that waits for signals panics.
 const MIN_OPEN_FILES: usize = 8;
 /// macOS reports no maximum, but may refuse more than this, its `OPEN_MAX`. Linux always has a maximum.
-const MAX_OPEN_FILES_OF_MACOS: u64 = 10_240;
+const MACOS_MAX_OPEN_FILES: u64 = 10_240;
 
 /// Raises the limit of open files to the maximum, and returns it. Many systems start with 1024, and every connection
 /// needs one.
@@ -41,7 +41,7 @@ const MAX_OPEN_FILES_OF_MACOS: u64 = 10_240;
 /// If the limit is too low for a start.
 pub fn use_all_files() -> std::io::Result<usize> {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    let wanted = maximum.unwrap_or(MAX_OPEN_FILES_OF_MACOS);
+    let wanted = maximum.unwrap_or(MACOS_MAX_OPEN_FILES);
     if current.is_some_and(|current| current < wanted)
         && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum })
     {
@@ -85,9 +85,9 @@ impl StopSignals {
 pub fn start_again() -> std::io::Error {
     use std::os::unix::process::CommandExt;
     // An upgrade may have replaced the file.
-    let program = std::env::current_exe().ok().filter(|path| path.exists());
+    let binary = std::env::current_exe().ok().filter(|path| path.exists());
     let mut args = std::env::args_os();
-    let mut command = std::process::Command::new(program.unwrap_or_else(system::running_program));
+    let mut command = std::process::Command::new(binary.unwrap_or_else(system::running_binary));
     command.arg0(args.next().unwrap_or_default()).args(args).exec()
 }
 

@@ -19,7 +19,7 @@ const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const MAX_PAUSE: Duration = Duration::from_secs(2);
 
 /// The id and the peer URLs of another member.
-type Other = (MemberId, Vec<String>);
+type PeerAddress = (MemberId, Vec<String>);
 
 /// Opens the store of a member without `auto`, or replaces it. A store that must stay is tried again.
 ///
@@ -28,13 +28,13 @@ type Other = (MemberId, Vec<String>);
 pub async fn open_or_replace_store(log: &mut OpenedLog, tls: &Tls) -> Result<OpenedStore, Error> {
     let mut logged = String::new();
     loop {
-        let began = Instant::now();
+        let started = Instant::now();
         let lost = match log.open_replaceable_store().await {
             Err(lost) if lost.is_lost_store() => lost,
             opened => return opened,
         };
         // An attempt may read all values, so the disk rests at least as long.
-        let (cause, pause) = (lost.to_string(), began.elapsed().max(MAX_PAUSE));
+        let (cause, pause) = (lost.to_string(), started.elapsed().max(MAX_PAUSE));
         let Some(reason) = reason_to_keep_store(log, lost.store_is_empty(), tls).await? else {
             set_store_aside(log, &cause, lost.store_is_empty())?;
             fetch_store(log, tls).await?;
@@ -58,14 +58,14 @@ pub async fn reason_to_keep_store(
     is_empty: bool,
     tls: &Tls,
 ) -> Result<Option<String>, Error> {
-    let Some(wanted) = wanted_snapshot(log).filter(|_| !is_empty) else { return Ok(None) };
-    let others: Vec<Other> = log.others()?.iter().map(to_other).collect();
+    let Some(request) = snapshot_request(log).filter(|_| !is_empty) else { return Ok(None) };
+    let sources: Vec<PeerAddress> = log.other_members()?.iter().map(to_peer_address).collect();
     let mut failed = Vec::new();
-    for (id, urls) in current_members(&wanted, &others, tls).await? {
+    for (id, urls) in current_members(&request, &sources, tls).await? {
         for url in urls {
-            match wanted.try_source(id, &url, tls).await {
+            match request.try_source(id, &url, tls).await {
                 Ok(()) => return Ok(None),
-                Err(FetchError::Removed) => return Err(Error::Removed(wanted.member)),
+                Err(FetchError::Removed) => return Err(Error::Removed(request.member)),
                 Err(error) => failed.push(error.to_string()),
             }
         }
@@ -78,7 +78,7 @@ pub async fn reason_to_keep_store(
 }
 
 /// `None` if the log has all entries.
-fn wanted_snapshot(log: &OpenedLog) -> Option<SnapshotFetch> {
+fn snapshot_request(log: &OpenedLog) -> Option<SnapshotFetch> {
     let NeededSnapshot { at_least, confirmed } = consensus::needed_snapshot(&log.content)?;
     let (cluster, member) = (log.data_dir.cluster(), log.data_dir.member());
     Some(SnapshotFetch { cluster, member, incarnation: log.data_dir.incarnation(), at_least, confirmed })
@@ -100,20 +100,20 @@ pub fn set_store_aside(log: &OpenedLog, lost: &str, is_empty: bool) -> Result<()
 /// # Errors
 /// `Removed`; errors of the disk; a log that contradicts the snapshot.
 pub async fn fetch_store(log: &mut OpenedLog, tls: &Tls) -> Result<(), Error> {
-    let Some(wanted) = wanted_snapshot(log) else {
+    let Some(request) = snapshot_request(log) else {
         return Ok(());
     };
     // On a full disk, this frees the kept segments.
-    log.wal.repair().map_err(Error::of_log)?;
+    log.wal.repair().map_err(Error::from_wal)?;
     let importer = snapshot_importer(&log.data_dir)?;
-    let others: Vec<Other> = log.others()?.iter().map(to_other).collect();
+    let sources: Vec<PeerAddress> = log.other_members()?.iter().map(to_peer_address).collect();
     let (mut logged, mut pause) = (String::new(), FIRST_PAUSE);
     loop {
-        match ask_all(&wanted, &others, &importer, tls).await? {
+        match fetch_from_any(&request, &sources, &importer, tls).await? {
             Ok(received) => return install_snapshot(log, received),
-            Err(why) if why != logged => {
-                tracing::warn!(%why, "no other member can provide a snapshot yet; retrying. If none ever can, run decklog rescue");
-                logged = why;
+            Err(reason) if reason != logged => {
+                tracing::warn!(why = %reason, "no other member can provide a snapshot yet; retrying. If none ever can, run decklog rescue");
+                logged = reason;
             }
             Err(_already_logged) => {}
         }
@@ -122,24 +122,24 @@ pub async fn fetch_store(log: &mut OpenedLog, tls: &Tls) -> Result<(), Error> {
     }
 }
 
-fn to_other(member: &InitialMember) -> Other {
+fn to_peer_address(member: &InitialMember) -> PeerAddress {
     (member.id, member.peer_urls.iter().map(ToString::to_string).collect())
 }
 
 /// Asks each member, at each of its URLs, for a snapshot. The inner error says why all of them failed.
-async fn ask_all(
-    wanted: &SnapshotFetch,
-    remembered: &[Other],
+async fn fetch_from_any(
+    request: &SnapshotFetch,
+    remembered: &[PeerAddress],
     importer: &Importer,
     tls: &Tls,
 ) -> Result<Result<ReceivedSnapshot, String>, Error> {
     let mut failed = BTreeSet::new();
-    for (id, urls) in current_members(wanted, remembered, tls).await? {
+    for (id, urls) in current_members(request, remembered, tls).await? {
         for url in urls {
-            match wanted.fetch(id, &url, (importer, tls)).await {
+            match request.fetch(id, &url, (importer, tls)).await {
                 Ok(received) => return Ok(Ok(received)),
-                Err(FetchError::Removed) => return Err(Error::Removed(wanted.member)),
-                Err(FetchError::Store(snapshot::Error::Store(fault))) if is_own(&fault) => {
+                Err(FetchError::Removed) => return Err(Error::Removed(request.member)),
+                Err(FetchError::Store(snapshot::Error::Store(fault))) if is_local_fault(&fault) => {
                     return Err(Error::Store(fault));
                 }
                 Err(error) => drop(failed.insert(error.to_string())),
@@ -150,35 +150,35 @@ async fn ask_all(
 }
 
 /// Whether the fault is in this member's disk, and not in the received data.
-fn is_own(fault: &storage::Error) -> bool {
+fn is_local_fault(fault: &storage::Error) -> bool {
     !matches!(fault, storage::Error::Damaged { .. })
 }
 
 /// The other members, as the first of them to answer lists them. Without an answer, the remembered ones.
 async fn current_members(
-    wanted: &SnapshotFetch,
-    remembered: &[Other],
+    request: &SnapshotFetch,
+    remembered: &[PeerAddress],
     tls: &Tls,
-) -> Result<Vec<Other>, Error> {
+) -> Result<Vec<PeerAddress>, Error> {
     let urls: Vec<String> = remembered.iter().flat_map(|(_, urls)| urls.clone()).collect();
     let known = match peers::ask_members(&urls, tls).await {
-        Ok(known) if known.id == wanted.cluster => known,
+        Ok(known) if known.id == request.cluster => known,
         _ => return Ok(remembered.to_vec()),
     };
     let KnownCluster { mut members, removed, .. } = known;
-    if removed.contains(&wanted.member) {
-        return Err(Error::Removed(wanted.member));
+    if removed.contains(&request.member) {
+        return Err(Error::Removed(request.member));
     }
     // A standby is the last choice, because it may be distant, and the voters do not check its data.
     members.sort_by_key(|member| member.is_standby());
-    let others = members.into_iter().filter(|member| member.id != wanted.member.0);
-    Ok(others.map(|member| (MemberId(member.id), member.peer_ur_ls)).collect())
+    let sources = members.into_iter().filter(|member| member.id != request.member.0);
+    Ok(sources.map(|member| (MemberId(member.id), member.peer_ur_ls)).collect())
 }
 
 fn install_snapshot(log: &mut OpenedLog, received: ReceivedSnapshot) -> Result<(), Error> {
     let position = received.position();
     consensus::restart_after(&mut log.wal, &mut log.content, position, || received.keep_files())
-        .map_err(Error::of_log)?;
+        .map_err(Error::from_wal)?;
     received.store_swap.staged_store.activate()?;
     tracing::info!(index = position.index.0, "restored the lost store from another member's snapshot");
     Ok(())

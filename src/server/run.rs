@@ -13,7 +13,7 @@ use crate::server::{self, process, startup};
 use crate::telemetry::logging;
 
 /// Enough for the runtime to deliver a signal that has arrived.
-const SIGNAL_TIME: Duration = Duration::from_millis(10);
+const SIGNAL_DELIVERY_TIME: Duration = Duration::from_millis(10);
 /// Follows any advice to use `--rejoin`, which needs a leader that runs Decklog.
 const REATTACH_STANDBY: &str = ". If the voters run etcd, --rejoin does not work: detach and reattach this standby \
                                 instead (docs/standby-etcd.md#detach-the-standby)";
@@ -21,20 +21,20 @@ const REATTACH_STANDBY: &str = ". If the voters run etcd, --rejoin does not work
 /// Runs the server until a signal or an error stops it. An error is printed.
 #[must_use]
 pub fn run(config: Config) -> ExitCode {
-    let (log_is_elsewhere, is_standby) = (config.log.has_other_outputs(), config.member.is_standby);
+    let (has_other_log_outputs, is_standby) = (config.log.has_other_outputs(), config.member.is_standby);
     match serve(config) {
         Ok(()) => {
             logging::finish();
             ExitCode::SUCCESS
         }
         Err(error) => {
-            logging::claim_last_lines();
+            logging::silence_other_threads();
             let mut error = with_remedy(&*error);
             if is_standby && error.contains("--rejoin") {
                 error += REATTACH_STANDBY;
             }
             // The reason for the exit is printed on stderr in any case.
-            if log_is_elsewhere {
+            if has_other_log_outputs {
                 tracing::error!(%error, "decklog cannot continue");
             }
             logging::print_exit_reason(&format!("decklog: {error}"));
@@ -60,7 +60,7 @@ fn serve(config: Config) -> Result<(), Box<dyn std::error::Error>> {
     if cfg!(portable) {
         tracing::warn!("outside Linux, Decklog is only for development and tests; see docs/macos.md");
     }
-    if config.member.skips_log_flushes {
+    if config.member.skips_wal_fsync {
         tracing::warn!("--unsafe-no-fsync is set: a power failure can destroy the data");
     }
     for warning in &config.warnings {
@@ -68,11 +68,11 @@ fn serve(config: Config) -> Result<(), Box<dyn std::error::Error>> {
     }
     let notify_socket = config.notify_socket.clone();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let mut early_stop = Some(EarlyStop::begin()?);
-    let ended = runtime.block_on(async {
+    let mut early_stop = Some(EarlyStop::start()?);
+    let result = runtime.block_on(async {
         let mut signals = process::StopSignals::listen()?;
         let mut running = match server::start(config.clone(), max_open_files).await {
-            Err(server::Error::Removed(_)) if server::note_removal(&config)? => return wait_for_a_cluster(),
+            Err(server::Error::Removed(_)) if server::note_removal(&config)? => return restart_to_rejoin(),
             started => started?,
         };
         early_stop = None;
@@ -95,15 +95,15 @@ fn serve(config: Config) -> Result<(), Box<dyn std::error::Error>> {
             }
             failed = running.failed() => {
                 // A new start may follow, which must not swallow a stop signal.
-                early_stop = config.member.auto.as_ref().and_then(|_| EarlyStop::begin().ok());
+                early_stop = config.member.auto.as_ref().and_then(|_| EarlyStop::start().ok());
                 return Err(failed.into());
             }
         };
         running.stop().await?;
         if is_removed && server::note_removal(&config)? {
             // A stop signal may have arrived meanwhile.
-            if tokio::time::timeout(SIGNAL_TIME, signals.wait()).await.is_err() {
-                return wait_for_a_cluster();
+            if tokio::time::timeout(SIGNAL_DELIVERY_TIME, signals.wait()).await.is_err() {
+                return restart_to_rejoin();
             }
         }
         tracing::info!("stopped");
@@ -111,14 +111,14 @@ fn serve(config: Config) -> Result<(), Box<dyn std::error::Error>> {
     });
     // No task writes the notes after this.
     drop(runtime);
-    let error = ended.as_ref().err().and_then(|error| error.downcast_ref::<server::Error>());
-    let may_heal = error.is_some_and(|error| startup::note_damage(&config, error));
+    let error = result.as_ref().err().and_then(|error| error.downcast_ref::<server::Error>());
+    let can_repair = error.is_some_and(|error| startup::record_damage(&config, error));
     let is_stopping = early_stop.is_none();
-    if may_heal && !is_stopping { start_again() } else { ended }
+    if can_repair && !is_stopping { start_again() } else { result }
 }
 
 /// With `--initial-cluster-state=auto`, a removed member does not exit.
-fn wait_for_a_cluster() -> Result<(), Box<dyn std::error::Error>> {
+fn restart_to_rejoin() -> Result<(), Box<dyn std::error::Error>> {
     tracing::info!("this member must not serve clients; restarting to wait until it can join a cluster");
     start_again()
 }
@@ -131,26 +131,26 @@ fn start_again() -> Result<(), Box<dyn std::error::Error>> {
 /// Ends the process at a stop signal, until this is dropped. It has its own thread, because opening the data blocks the
 /// main one. The start may end at any point, as it may in a crash.
 struct EarlyStop {
-    _until: oneshot::Sender<()>,
+    _cancel: oneshot::Sender<()>,
 }
 
 impl EarlyStop {
-    fn begin() -> std::io::Result<Self> {
+    fn start() -> std::io::Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
         let mut signals = {
             let _context = runtime.enter();
             process::StopSignals::listen()?
         };
-        let (until, started) = oneshot::channel();
+        let (cancel, cancelled) = oneshot::channel();
         let watch = async move {
             tokio::select! {
                 biased;
-                _ = started => {}
+                _ = cancelled => {}
                 signal = signals.wait() => Self::stop(signal),
             }
         };
         std::thread::Builder::new().name("signals".to_owned()).spawn(move || runtime.block_on(watch))?;
-        Ok(Self { _until: until })
+        Ok(Self { _cancel: cancel })
     }
 
     fn stop(signal: &str) {

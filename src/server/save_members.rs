@@ -15,12 +15,12 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Runs until it is dropped.
 pub async fn run(members: Members, known: Arc<KnownMembers>) {
     let mut ticks = ticks::every(CHECK_INTERVAL);
-    let mut noted: Option<Arc<Membership>> = None;
+    let mut saved: Option<Arc<Membership>> = None;
     let warnings = RecentWarnings::new();
     loop {
         ticks.tick().await;
         let now = members.now();
-        if noted.as_ref().is_some_and(|noted| Arc::ptr_eq(noted, &now)) {
+        if saved.as_ref().is_some_and(|saved| Arc::ptr_eq(saved, &now)) {
             continue;
         }
         let list = now.list();
@@ -29,7 +29,7 @@ pub async fn run(members: Members, known: Arc<KnownMembers>) {
             known.set_members(list.iter().map(to_initial_member).collect())
         });
         match written.await {
-            Ok(Ok(())) => noted = Some(now),
+            Ok(Ok(())) => saved = Some(now),
             Ok(Err(error)) if warnings.admit(error.to_string()) => {
                 tracing::warn!(%error, "cannot save the member list")
             }
@@ -44,9 +44,9 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_lasting_failure_is_not_logged_at_each_attempt() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let (root, log) = (folder.path().join("missing"), tempfile::NamedTempFile::new().expect("a file"));
+    async fn a_persistent_failure_is_logged_only_once() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let (root, log) = (dir.path().join("missing"), tempfile::NamedTempFile::new().expect("a file"));
         let known = Arc::new(KnownMembers::of(&root).expect("a missing file counts as empty"));
         let output = Arc::new(log.reopen().expect("opened"));
         let _logging =

@@ -2,10 +2,10 @@
 
 mod corruption;
 mod missing_members;
-mod presence;
 mod readiness;
 mod root_user;
 mod services;
+mod serving_state;
 mod standby;
 mod standby_faults;
 mod threads;
@@ -27,16 +27,16 @@ use super::open::{OpenedDataDir, ServerTls, membership_of};
 use super::peer_thread::{PeerServing, PeerThread};
 use super::save_members;
 use super::startup::Startup;
-use super::stop::{FrontEnd, RunningServer, StageEnd};
+use super::stop::{FrontEnd, RunningServer, StageExit};
 use super::tuning::{
     budget, connection_options, hub_options, loop_options, persist_metrics, persist_options,
 };
 use super::vote_recorder::VoteRecorder;
-use crate::api::front::absence::Presence;
 use crate::api::front::connection_limits::ConnectionLimits;
 use crate::api::front::dispatch::Observers;
 use crate::api::front::in_flight::InFlight;
 use crate::api::front::listener::{self, ServiceListener, Workers};
+use crate::api::front::not_serving::ServingState;
 use crate::api::front::startup_probes::StartupProbes;
 use crate::api::rpc;
 use crate::base::budget::Budget;
@@ -82,7 +82,7 @@ pub struct Stages {
     importer: Importer,
     watches: HubHandle,
     mailbox: Arc<Mailbox>,
-    removed_through: watch::Receiver<Revision>,
+    swept_through: watch::Receiver<Revision>,
     /// A permit for each snapshot that clients may download at once.
     snapshots: Arc<Semaphore>,
     tokens: Tokens,
@@ -92,7 +92,7 @@ pub struct Stages {
     observers: Observers,
     status: StartStatus,
     threads: Vec<JoinHandle<()>>,
-    ended: mpsc::Receiver<StageEnd>,
+    exits: mpsc::Receiver<StageExit>,
 }
 
 /// The handles and counters for the calls of one thread. Cores that share a counter wait for each other's caches.
@@ -104,10 +104,10 @@ struct PerThread {
 
 /// The signals that end long-lived streams.
 #[derive(Clone)]
-struct StopSignals {
+struct StreamSignals {
     stopping: watch::Receiver<bool>,
     leaderless: watch::Receiver<bool>,
-    presence: Presence,
+    serving_state: ServingState,
 }
 
 /// Starts consensus, apply, store and watch.
@@ -134,8 +134,8 @@ pub(super) fn start(
     let (hub, hub_input, watches) = watching::connect(reader.clone(), hub_options(config));
     let mailbox = Arc::new(Mailbox::default());
     let parts = persist_parts(store, &state.keyspace, &progress, &metrics);
-    let (persist, removed_through) = Persist::new(parts, compaction_is_open);
-    let persist = persist.with_log(data_dir.log()).with_partial_compactions(config.limits.quota_bytes);
+    let (persist, swept_through) = Persist::new(parts, compaction_is_open);
+    let persist = persist.with_wal_dir(data_dir.log()).with_partial_compactions(config.limits.quota_bytes);
     let alarm_log = AlarmLog::new(tables.alarms.clone(), reader.clone(), config.limits.quota_bytes);
     let apply = ApplyStage {
         applier: Applier::new(state, applied)
@@ -155,13 +155,14 @@ pub(super) fn start(
     let apply = apply.with_backup(backup, &data_dir)?.with_audit(&observers, data_dir.member());
     let apply = ApplyThread::new(apply, committed);
     let raft_thread = raft_thread.with_direct_apply(apply.direct_apply());
-    let (options, rounds, (ends, ended)) = (persist_options(config), mailbox.clone(), mpsc::channel(4));
-    let stages = StageThreads { ends, is_auto: startup.status.is_auto() };
+    let (options, store_queue, (exit_sender, exits)) =
+        (persist_options(config), mailbox.clone(), mpsc::channel(4));
+    let stages = StageThreads { exits: exit_sender, is_auto: startup.status.is_auto() };
     let threads = vec![
         stages.start("consensus", raft_thread, |consensus| consensus.run())?,
         stages.start("apply", apply, |apply| apply.run())?,
         stages.start("watch", hub, |hub| hub.run())?,
-        stages.start("store", persist, move |persist| persist.run(&rounds, &options))?,
+        stages.start("store", persist, move |persist| persist.run(&store_queue, &options))?,
     ];
     Ok(Stages {
         data_dir,
@@ -176,7 +177,7 @@ pub(super) fn start(
         importer,
         watches,
         mailbox,
-        removed_through,
+        swept_through,
         snapshots: Arc::new(Semaphore::new(rpc::MAX_SNAPSHOTS)),
         tokens,
         passwords: Passwords::new(config.auth.bcrypt_cost),
@@ -185,7 +186,7 @@ pub(super) fn start(
         observers,
         status: startup.status.clone(),
         threads,
-        ended,
+        exits,
     })
 }
 
@@ -215,19 +216,19 @@ fn consensus(
     let peer_thread = PeerThread::new()?;
     let (runtime, tables) = (peer_thread.handle(), tables.clone());
     let peers = Peers::new(data_dir, removed, runtime, tables, (metrics.clone(), tls.clone()));
-    startup.take_charge_of(&peers);
+    startup.update_trusted_peers(&peers);
     if config.member.mixes_with_untested_etcd {
         peers.allow_untested_etcd();
     }
-    let found = membership_of(data_dir.found());
+    let members_at_join = membership_of(data_dir.found());
     let seconds = metrics.request_seconds.clone();
     let record_votes = || VoteRecorder::start(data_dir.vote_file(), config.raft.heartbeat);
     let has_vote_file = data_dir.vote_file().read().is_some();
     let recorder = has_vote_file.then(record_votes).transpose()?;
     let (consensus_loop, parts) = Loop::new(node, loop_options(config), seconds, |consensus| {
-        let outbound = Box::new(peers.outbound(consensus, found));
+        let outbound = Box::new(peers.outbound(consensus, members_at_join));
         match recorder {
-            Some(recorder) => recorder.before(outbound),
+            Some(recorder) => recorder.wrap_transport(outbound),
             None => outbound,
         }
     });
@@ -259,8 +260,9 @@ impl Stages {
         (startup, client_probes): (Startup, StartupProbes),
     ) -> Result<RunningServer, Error> {
         let (stop, stopping) = watch::channel(false);
-        let (tell_leaderless, leaderless) = watch::channel(false);
-        let ends = StopSignals { stopping: stopping.clone(), leaderless, presence: Presence::default() };
+        let (leaderless_sender, leaderless) = watch::channel(false);
+        let signals =
+            StreamSignals { stopping: stopping.clone(), leaderless, serving_state: ServingState::default() };
         let options = connection_options(config);
         let (for_peers, listeners): (Vec<_>, Vec<_>) =
             listeners.into_iter().partition(|listener| listener.serves.peer && !listener.serves.grpc);
@@ -268,9 +270,9 @@ impl Stages {
         let for_members = PerThread { consensus, metrics, in_flight: InFlight::default() };
         let mut in_flight = vec![for_members.in_flight.clone()];
         let (stop_peers, peers_stopping) = watch::channel(false);
-        let for_members = Arc::new(self.dispatcher(config, for_members, ends.clone()));
-        let keep_presence = presence::run(ends.clone(), for_members.http.clone(), self.peers.clone());
-        let peer_thread = self.peer_thread.take().expect("serve is called once").begin(PeerServing {
+        let for_members = Arc::new(self.dispatcher(config, for_members, signals.clone()));
+        let track_state = serving_state::run(signals.clone(), for_members.http.clone(), self.peers.clone());
+        let peer_thread = self.peer_thread.take().expect("serve is called once").start(PeerServing {
             listeners: for_peers,
             dispatcher: for_members,
             options,
@@ -281,16 +283,16 @@ impl Stages {
         let (for_probes, for_clients): (Vec<_>, Vec<_>) =
             listeners.into_iter().partition(|listener| listener.serves.is_for_probes());
         let (mut client_workers, mut queues) = Workers::new(front_threads::count());
-        client_workers.presence = ends.presence.clone();
+        client_workers.serving_state = signals.serving_state.clone();
         // Probes have a thread of their own, so that no load from clients delays them.
         let (probe_workers, probe_queues) = Workers::new(usize::from(!for_probes.is_empty()));
         queues.extend(probe_queues);
-        let mut jobs = self.begin_early_jobs(config, startup);
+        let mut jobs = self.start_early_jobs(config, startup);
         let threads = front_threads::begin(queues, &stopping, |queue| {
-            let own = self.for_one_thread();
-            in_flight.push(own.in_flight.clone());
-            let dispatcher = Arc::new(self.dispatcher(config, own, ends.clone()));
-            jobs.spawn(dispatcher.connections.clone().cut_when_blocked(config.raft.request_timeout()));
+            let handles = self.for_one_thread();
+            in_flight.push(handles.in_flight.clone());
+            let dispatcher = Arc::new(self.dispatcher(config, handles, signals.clone()));
+            jobs.spawn(dispatcher.connections.clone().disconnect_when_blocked(config.raft.request_timeout()));
             listener::serve(queue, dispatcher, options, stopping.clone())
         })?;
         let accept = |listeners: Vec<ServiceListener>, workers: Workers| {
@@ -302,13 +304,13 @@ impl Stages {
         // As in etcd, probes and scrapers are served while the member waits for the others. Clients are not.
         accept(for_probes, probe_workers);
         self.become_ready(config).await?;
-        let differs = self.begin_corruption_checks(config, &mut jobs).await?;
+        let corruption = self.start_corruption_checks(config, &mut jobs).await?;
         tracing::info!(users = self.tables.auth.is_enabled(), "protections");
         drop(client_probes);
-        self.status.begin_to_serve(self.reader.revision().0);
-        tokio::spawn(keep_presence);
+        self.status.mark_serving(self.reader.revision().0);
+        tokio::spawn(track_state);
         accept(for_clients, client_workers);
-        self.begin_jobs(&mut jobs, config, tell_leaderless);
+        self.start_jobs(&mut jobs, config, leaderless_sender);
         let front = FrontEnd { stop, in_flight, threads, addresses, jobs };
         Ok(RunningServer {
             front,
@@ -316,7 +318,7 @@ impl Stages {
             consensus: self.consensus,
             removed: self.peers.removed(),
             lost_data: self.peers.lost_data(),
-            differs,
+            corruption,
             stop_peers,
             peer_thread,
             stopper: self.stopper,
@@ -326,12 +328,12 @@ impl Stages {
             reader: self.reader,
             observers: self.observers,
             threads: self.threads,
-            ended: self.ended,
+            exits: self.exits,
         })
     }
 
     /// The jobs that also run while this member waits for the others.
-    fn begin_early_jobs(&self, config: &Config, startup: Startup) -> JoinSet<()> {
+    fn start_early_jobs(&self, config: &Config, startup: Startup) -> JoinSet<()> {
         let mut jobs = JoinSet::new();
         jobs.spawn(MissingMembers::of(self).run());
         if config.member.is_standby {
@@ -343,17 +345,17 @@ impl Stages {
             jobs.spawn(StandbyFaults::of(self).run());
         }
         jobs.spawn(certificates::run(self.server_tls.clone(), self.metrics.clone()));
-        jobs.spawn(startup.watch(self.reporter(config, &self.consensus), self.peers.clone()));
+        jobs.spawn(startup.monitor(self.reporter(config, &self.consensus), self.peers.clone()));
         jobs
     }
 
-    fn begin_jobs(&self, jobs: &mut JoinSet<()>, config: &Config, tell_leaderless: watch::Sender<bool>) {
+    fn start_jobs(&self, jobs: &mut JoinSet<()>, config: &Config, leaderless_sender: watch::Sender<bool>) {
         let (consensus, election_timeout) = (self.consensus.clone(), config.raft.election_timeout);
-        jobs.spawn(background::leader::run(consensus, election_timeout, tell_leaderless));
+        jobs.spawn(background::leader::run(consensus, election_timeout, leaderless_sender));
         let (peers, members) = (self.peers.clone(), self.tables.members.clone());
-        jobs.spawn(background::hanging_loop::run(self.consensus.clone(), peers, members));
+        jobs.spawn(background::stalled_loop::run(self.consensus.clone(), peers, members));
         let leader = self.leader(config, (&self.consensus, &self.metrics));
-        jobs.spawn(leader.clone().keep_wanted_size());
+        jobs.spawn(leader.clone().enforce_desired_size());
         jobs.spawn(background::leases::run(
             self.tables.leases.clone(),
             self.consensus.clone(),
@@ -365,7 +367,7 @@ impl Stages {
         jobs.spawn(certificates::warn_about_peer_port(
             self.server_tls.clone(),
             self.tables.auth.clone(),
-            config.open_peer_port(),
+            config.open_peer_port_warning(),
         ));
         jobs.spawn(save_members::run(self.tables.members.clone(), self.data_dir.known().clone()));
         let prefix = config.member.features.metrics_prefix.clone();
@@ -378,12 +380,12 @@ impl Stages {
                 members: self.tables.members.clone(),
                 member: self.data_dir.member(),
                 quota_bytes,
-                disarms: config.member.features.clears_nospace_alarm,
+                auto_disarm: config.member.features.clears_nospace_alarm,
             };
             jobs.spawn(monitor.run());
-            if let Some(keep) = config.member.features.kept_when_full {
+            if let Some(keep) = config.member.features.retention_when_full {
                 let (reader, consensus, removed) =
-                    (self.reader.clone(), self.consensus.clone(), self.removed_through.clone());
+                    (self.reader.clone(), self.consensus.clone(), self.swept_through.clone());
                 jobs.spawn(background::auto_compact::run_when_full(
                     keep,
                     quota_bytes,
@@ -400,11 +402,11 @@ impl Stages {
             jobs.spawn(background::auto_compact::run(keep, self.reader.clone(), self.consensus.clone()));
         }
         if config.member.promote_when_ready {
-            let (leader, own) =
+            let (leader, local_id) =
                 (self.leader_client(config, (&self.consensus, &self.metrics)), self.data_dir.member());
             let promote = move || {
                 let leader = leader.clone();
-                async move { leader.promote(own).await }
+                async move { leader.promote(local_id).await }
             };
             jobs.spawn(background::promote::run(self.consensus.clone(), promote));
         }

@@ -7,10 +7,10 @@ mod directory;
 mod flags;
 mod ignored_list;
 mod membership;
-mod notes_file;
+mod monitor;
 mod probes;
 mod standby;
-mod watch;
+mod state_file;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,19 +20,19 @@ use tokio::task::spawn_blocking;
 use super::open::{self, OpenedDataDir, OpenedLog, OpenedStore, ServerTls};
 use super::{Error, bootstrap, certificates, convert, new_cluster};
 use crate::cluster::start::{
-    self, BackupEnd, Decider, Directory, DiskRoom, Force, NextStep, OwnMember, PeerAnswer, Questions,
-    StartNotes, StartRound, StartStatus, WaitLog, stored_view, unix_millis,
+    self, BackupEnd, Decider, Directory, DiskSpace, ForcedRecovery, LocalMember, NextStep, PeerResponse,
+    PersistedState, PollRequest, RoundInput, StartStatus, WaitLog, stored_view, unix_millis,
 };
 use crate::config::Config;
 use crate::net::Tls;
-use crate::storage::datadir::{MemberIdentity, VacantDirectory};
+use crate::storage::datadir::{MemberIdentity, UnopenedDir};
 use crate::telemetry::metrics::Metrics;
 use backup::BackupReader;
 use damage::FoundDamage;
-pub(super) use damage::note_damage;
+pub(super) use damage::record_damage;
 pub use directory::note_removal;
-pub(super) use directory::note_restore;
-pub(super) use probes::EarlyAnswers;
+pub(super) use directory::record_restore;
+pub(super) use probes::EarlyResponders;
 pub(super) use standby::check_standby_flag;
 
 /// The pause between two rounds grows while nothing changes.
@@ -40,7 +40,7 @@ const MIN_PAUSE: Duration = Duration::from_millis(200);
 const MAX_PAUSE: Duration = Duration::from_secs(2);
 /// The advice after a lost majority waits this long for the backup, and reads it again after the other time.
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(5);
-const BACKUP_END_AGE: Duration = Duration::from_secs(10);
+const BACKUP_END_MAX_AGE: Duration = Duration::from_secs(10);
 const SPLIT_BRAIN_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(super) struct Startup {
@@ -48,29 +48,29 @@ pub(super) struct Startup {
     tls: Tls,
     decider: Decider,
     pub status: StartStatus,
-    began: Instant,
+    started_at: Instant,
     /// The notes that the directory has.
-    stored: Option<StartNotes>,
+    stored_state: Option<PersistedState>,
     /// Keeps a second process out while this one decides.
-    lock: Option<VacantDirectory>,
+    lock: Option<UnopenedDir>,
     /// The result of the step `Examine`. It counts while the lock does.
-    examined: Option<OwnMember>,
+    inspected: Option<LocalMember>,
     damage: Option<FoundDamage>,
     backup: BackupReader,
     backup_end: Option<(BackupEnd, Instant)>,
     metrics: Metrics,
     /// When the present split brain was last logged.
-    split_logged: Option<Instant>,
-    log: WaitLog,
+    split_logged_at: Option<Instant>,
+    wait_log: WaitLog,
 }
 
 /// The last step before a member serves.
 enum Opening {
-    AsItIs,
+    Existing,
     /// With the time at which the log was last written before.
     Opened(Box<(OpenedLog, OpenedStore)>, u64),
     New(MemberIdentity),
-    Forced(Force),
+    Recover(ForcedRecovery),
 }
 
 impl Startup {
@@ -78,7 +78,7 @@ impl Startup {
         let flags = flags::of(config);
         // `decklog doctor` cannot read flags, so it learns of these from the metrics.
         metrics.internal().max_learners.set(i64::try_from(config.member.max_learners).unwrap_or(i64::MAX));
-        metrics.internal().unsafe_no_fsync.set(config.member.skips_log_flushes.into());
+        metrics.internal().unsafe_no_fsync.set(config.member.skips_wal_fsync.into());
         metrics.internal().standby.set(config.member.is_standby.into());
         Self {
             status: StartStatus::new(&flags),
@@ -86,15 +86,15 @@ impl Startup {
             backup: BackupReader::new(config),
             config: Arc::new(config.clone()),
             tls: tls.clone(),
-            began: Instant::now(),
-            stored: None,
+            started_at: Instant::now(),
+            stored_state: None,
             lock: None,
-            examined: None,
+            inspected: None,
             damage: None,
             backup_end: None,
             metrics,
-            split_logged: None,
-            log: WaitLog::default(),
+            split_logged_at: None,
+            wait_log: WaitLog::default(),
         }
     }
 
@@ -116,47 +116,47 @@ impl Startup {
             decided = self.until_decided() => decided?,
             () = certificates::run(tls.clone(), metrics.clone()) => unreachable!("it runs until it is dropped"),
         };
-        (self.lock, self.examined, self.damage) = (None, None, None);
+        (self.lock, self.inspected, self.damage) = (None, None, None);
         self.status.end_wait();
         let written_at = match opening {
             Opening::Opened(_, time) => time,
-            _ => directory::log_written_at(config),
+            _ => directory::wal_written_at(config),
         };
-        let (log, store) = match opening {
+        let (wal, store) = match opening {
             Opening::Opened(opened, _) => *opened,
-            Opening::AsItIs => match restored {
+            Opening::Existing => match restored {
                 Some(store) => (OpenedLog::open(config, None)?, store),
                 None => open::open(config, None, &self.tls).await?,
             },
-            Opening::Forced(force) => self.force(force).await?,
-            Opening::New(first) => {
-                let opened = open::open(config, Some(first.clone()), &self.tls).await?;
-                if !first.joins {
-                    new_cluster::announce(config, first).await;
+            Opening::Recover(recovery) => self.recover(recovery).await?,
+            Opening::New(identity) => {
+                let opened = open::open(config, Some(identity.clone()), &self.tls).await?;
+                if !identity.joins {
+                    new_cluster::log_bootstrap(config, identity).await;
                 }
                 opened
             }
         };
-        self.refuse_spent_code(&log, &store).await?;
-        ignored_list::warn_if_contradicted(config, &log, &store);
-        self.decider.begin_to_run(stored_view(log.data_dir.identity(), log.data_dir.known()));
-        self.decider.notes.own.note_last_write(directory::last_write(&log, &store, written_at));
+        self.refuse_spent_code(&wal, &store).await?;
+        ignored_list::warn_if_contradicted(config, &wal, &store);
+        self.decider.mark_running(stored_view(wal.data_dir.identity(), wal.data_dir.known()));
+        self.decider.persisted.member.record_last_write(directory::last_write(&wal, &store, written_at));
         if self.status.is_auto() {
-            self.begin_vote_file(&log.data_dir).await;
+            self.create_vote_file(&wal.data_dir).await;
         }
         self.status.publish(self.decider.report());
-        log.begin(config, store, metrics)
+        wal.finish_opening(config, store, metrics)
     }
 
     async fn until_decided(&mut self) -> Result<Opening, Error> {
-        let mut answers = None;
+        let mut responses = None;
         loop {
-            let (directory, room) = self.read_directory()?;
-            let step = self.decide(&directory, self.stored.clone(), &room, answers.take());
-            if matches!(step, NextStep::Ask(_)) {
+            let (directory, space) = self.read_directory()?;
+            let step = self.decide(&directory, self.stored_state.clone(), &space, responses.take());
+            if matches!(step, NextStep::Poll(_)) {
                 self.locked()?;
             }
-            self.store_notes_before(&step).await?;
+            self.save_state_before(&step).await?;
             if !matches!(directory, Directory::Etcd { .. } | Directory::Importing | Directory::Unreadable) {
                 self.status.publish(self.decider.report());
             }
@@ -166,15 +166,17 @@ impl Startup {
                         return Ok(opening);
                     }
                 }
-                NextStep::RepairStore { cause, room } => self.repair_store(&cause, room).await?,
-                NextStep::Serve => return Ok(Opening::AsItIs),
+                NextStep::RepairStore { cause, needed_bytes: space } => {
+                    self.repair_store(&cause, space).await?
+                }
+                NextStep::Serve => return Ok(Opening::Existing),
                 NextStep::Refuse(why) => {
                     return Err(Error::Stage { stage: "startup", reason: why.to_string() });
                 }
                 NextStep::Wait(reason) => self.wait(&reason.to_string()).await,
                 NextStep::Repeat | NextStep::Stop => tokio::time::sleep(MIN_PAUSE).await,
-                NextStep::Ask(questions) => answers = Some(self.ask(&questions).await),
-                NextStep::Examine => self.examine(directory).await?,
+                NextStep::Poll(poll) => responses = Some(self.poll(&poll).await),
+                NextStep::Inspect => self.inspect(directory).await?,
                 NextStep::ReadBackup => self.backup.read().await,
                 NextStep::ReadBackupEnd(cluster) => self.read_backup_end(cluster).await,
                 NextStep::TakeOver => {
@@ -184,19 +186,21 @@ impl Startup {
                         reason: error.to_string(),
                     })?;
                 }
-                NextStep::Bootstrap(first) => {
-                    return bootstrap::new_identity(&self.config, first, &self.tls).await.map(Opening::New);
+                NextStep::InitFromFlags(fixed_state) => {
+                    return bootstrap::new_identity(&self.config, fixed_state, &self.tls)
+                        .await
+                        .map(Opening::New);
                 }
-                NextStep::Found(plan) => match self.found(&plan).await? {
+                NextStep::Bootstrap(plan) => match self.bootstrap(&plan).await? {
                     Some(opening) => return Ok(opening),
                     None => tokio::time::sleep(MAX_PAUSE).await,
                 },
-                NextStep::DiscardRestore => VacantDirectory::discard_restore(&self.config)?,
-                NextStep::Request(view, request) => self.request(&view, request).await,
-                NextStep::Enter(view) => return Ok(Opening::New(self.enter(&view))),
-                NextStep::Force(force) => return Ok(Opening::Forced(force)),
+                NextStep::DiscardRestore => UnopenedDir::discard_restore(&self.config)?,
+                NextStep::RequestChange(view, request) => self.request_change(&view, request).await,
+                NextStep::Join(view) => return Ok(Opening::New(self.prepare_join(&view))),
+                NextStep::Recover(recovery) => return Ok(Opening::Recover(recovery)),
                 NextStep::SetAside { covered_by } => self.set_aside(covered_by)?,
-                NextStep::Delete(member) => self.locked()?.delete_aside(member)?,
+                NextStep::DeleteSetAside(member) => self.locked()?.delete_set_aside(member)?,
             }
         }
     }
@@ -204,57 +208,57 @@ impl Startup {
     fn decide(
         &mut self,
         directory: &Directory,
-        notes: Option<StartNotes>,
-        room: &DiskRoom,
-        answers: Option<Vec<PeerAnswer>>,
+        persisted: Option<PersistedState>,
+        space: &DiskSpace,
+        responses: Option<Vec<PeerResponse>>,
     ) -> NextStep {
         // A member that has called during the survey must be asked before a founding.
         self.decider.add_callers(self.status.take_callers());
         // Only a round with answers uses the backup, and a reading stays until one has.
-        let backup = answers.as_ref().and_then(|_| self.backup.content());
+        let backup = responses.as_ref().and_then(|_| self.backup.content());
         let backup_end = match self.config.member.features.backup {
             Some(_) => self.backup_end.map(|(end, _)| end),
             None => Some(BackupEnd::default()),
         };
-        self.backup_end.take_if(|(_, read)| answers.is_some() && read.elapsed() > BACKUP_END_AGE);
-        let step = self.decider.decide(&StartRound {
+        self.backup_end.take_if(|(_, read)| responses.is_some() && read.elapsed() > BACKUP_END_MAX_AGE);
+        let step = self.decider.decide(&RoundInput {
             directory,
-            notes: notes.as_ref(),
-            room,
+            persisted: persisted.as_ref(),
+            space,
             damage: self.damage.as_ref().map(|found| &found.damage),
-            answers: answers.as_deref(),
+            responses: responses.as_deref(),
             backup: backup.as_ref(),
             backup_end,
-            uptime: self.began.elapsed(),
+            uptime: self.started_at.elapsed(),
             clock: unix_millis(),
             random: new_id(),
         });
-        for remark in self.decider.remarks.drain(..) {
-            tracing::warn!("{remark}");
+        for warning in self.decider.warnings.drain(..) {
+            tracing::warn!("{warning}");
         }
         self.report_split_brain();
         step
     }
 
     fn report_split_brain(&mut self) {
-        let text = self.decider.memory.split_brain.as_deref();
-        let is_split = text.is_some() || self.decider.notes.own.yielded_to.is_some();
+        let text = self.decider.volatile.split_brain.as_deref();
+        let is_split = text.is_some() || self.decider.persisted.member.fenced_by.is_some();
         self.metrics.internal().split_brain.set(is_split.into());
-        self.split_logged.take_if(|time| text.is_none() || time.elapsed() > SPLIT_BRAIN_LOG_INTERVAL);
-        if let (Some(text), None) = (text, self.split_logged) {
+        self.split_logged_at.take_if(|time| text.is_none() || time.elapsed() > SPLIT_BRAIN_LOG_INTERVAL);
+        if let (Some(text), None) = (text, self.split_logged_at) {
             tracing::error!("{text}");
-            self.split_logged = Some(Instant::now());
+            self.split_logged_at = Some(Instant::now());
         }
     }
 
-    async fn ask(&self, questions: &Questions) -> Vec<PeerAnswer> {
+    async fn poll(&self, request: &PollRequest) -> Vec<PeerResponse> {
         let service = self.config.member.auto.as_ref().and_then(|auto| auto.service.as_ref());
-        start::survey(questions, service, &self.tls).await
+        start::poll_peers(request, service, &self.tls).await
     }
 
     async fn wait(&mut self, reason: &str) {
         self.status.wait_because(reason);
-        let unchanged = self.log.note(reason);
+        let unchanged = self.wait_log.log(reason);
         tokio::time::sleep((unchanged / 10).clamp(MIN_PAUSE, MAX_PAUSE)).await;
         self.damage.take_if(|found| found.retry_at <= Instant::now());
     }

@@ -27,7 +27,7 @@ const REQUEST_GRACE: Duration = Duration::from_secs(5);
 /// the shutdown, or never send the rest of a request.
 const CONNECTION_GRACE: Duration = Duration::from_millis(500);
 /// How long another member may take to become the leader.
-const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(1);
+const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The parts of the front end that a shutdown needs.
@@ -42,15 +42,15 @@ pub struct FrontEnd {
 
 /// How a stage ended.
 #[derive(Debug)]
-pub struct StageEnd {
+pub struct StageExit {
     pub(super) stage: &'static str,
     pub(super) result: Result<(), Error>,
 }
 
-impl StageEnd {
+impl StageExit {
     /// The error for the first stage that ended. `None` means that no stage is left to report one.
-    pub(super) fn why(end: Option<Self>) -> Error {
-        let Some(Self { stage, result }) = end else {
+    pub(super) fn error_for(exit: Option<Self>) -> Error {
+        let Some(Self { stage, result }) = exit else {
             return Error::Stage { stage: "every stage", reason: "they exited unexpectedly".to_owned() };
         };
         result.err().unwrap_or_else(|| Error::Stage { stage, reason: "it exited unexpectedly".to_owned() })
@@ -70,7 +70,7 @@ pub struct RunningServer {
     /// Becomes true when another member reports that this one has lost its data.
     pub(super) lost_data: watch::Receiver<bool>,
     /// Gets the error if the data of this member differs from that of the others.
-    pub(super) differs: mpsc::Receiver<Error>,
+    pub(super) corruption: mpsc::Receiver<Error>,
     pub(super) stop_peers: watch::Sender<bool>,
     pub(super) peer_thread: JoinHandle<()>,
     pub(super) stopper: Stopper,
@@ -80,7 +80,7 @@ pub struct RunningServer {
     pub(super) reader: Reader,
     pub(super) observers: Observers,
     pub(super) threads: Vec<JoinHandle<()>>,
-    pub(super) ended: mpsc::Receiver<StageEnd>,
+    pub(super) exits: mpsc::Receiver<StageExit>,
 }
 
 impl RunningServer {
@@ -96,12 +96,12 @@ impl RunningServer {
     /// Waits until a stage fails, or other members show that this one has lost or wrong data. The server must not answer
     /// any more then, and the process must end.
     pub async fn failed(&mut self) -> Error {
-        let own = self.data_dir.member().0;
+        let local_id = self.data_dir.member().0;
         tokio::select! {
             biased;
-            end = self.ended.recv() => StageEnd::why(end),
-            Some(error) = self.differs.recv() => error,
-            Ok(_) = self.lost_data.wait_for(|reborn| *reborn) => Error::FirstStart(already_bootstrapped(own)),
+            exit = self.exits.recv() => StageExit::error_for(exit),
+            Some(error) = self.corruption.recv() => error,
+            Ok(_) = self.lost_data.wait_for(|is_lost| *is_lost) => Error::FirstStart(already_bootstrapped(local_id)),
         }
     }
 
@@ -116,7 +116,7 @@ impl RunningServer {
     }
 
     /// Transfers the leadership before the stop, so that clients need not wait for an election.
-    async fn hand_over(&self) {
+    async fn transfer_leadership(&self) {
         let has_others = self.members.now().voters().len() > 1;
         if !has_others || !self.consensus.status().is_leader {
             return;
@@ -127,7 +127,7 @@ impl RunningServer {
             let status = self.consensus.status();
             !status.is_leader && status.leader.0 != 0
         };
-        wait(HAND_OVER_TIMEOUT, has_successor).await;
+        wait(LEADERSHIP_TRANSFER_TIMEOUT, has_successor).await;
     }
 
     /// Ends the remaining stages after `failed`, in a process that continues.
@@ -155,7 +155,7 @@ impl RunningServer {
         self.front.stop.send_replace(true);
         self.front.jobs.shutdown().await;
         wait(REQUEST_GRACE, || self.front.in_flight.iter().all(|open| open.count() == 0)).await;
-        self.hand_over().await;
+        self.transfer_leadership().await;
         self.stopper.stop();
         let [consensus, apply, watch, store] = <[JoinHandle<()>; 4]>::try_from(self.threads)
             .unwrap_or_else(|_| unreachable!("four stages were started"));
@@ -167,17 +167,17 @@ impl RunningServer {
         // Apply ends after consensus, and the watch hub after apply.
         join(vec![consensus, apply, watch, store]).await?;
         self.stop_peers.send_replace(true);
-        let mut fronts = self.front.threads;
-        fronts.push(self.peer_thread);
-        let have_ended = || fronts.iter().all(JoinHandle::is_finished);
-        wait(CONNECTION_GRACE, have_ended).await;
+        let mut serving_threads = self.front.threads;
+        serving_threads.push(self.peer_thread);
+        let have_exited = || serving_threads.iter().all(JoinHandle::is_finished);
+        wait(CONNECTION_GRACE, have_exited).await;
         // This cuts the remaining connections.
         drop(self.front.stop);
-        wait(CONNECTION_GRACE, have_ended).await;
+        wait(CONNECTION_GRACE, have_exited).await;
         observers::finish(self.observers, self.reader.revision()).await;
-        while let Ok(end) = self.ended.try_recv() {
-            if end.result.is_err() {
-                return Err(StageEnd::why(Some(end)));
+        while let Ok(exit) = self.exits.try_recv() {
+            if exit.result.is_err() {
+                return Err(StageExit::error_for(Some(exit)));
             }
         }
         drop(self.data_dir);
@@ -186,9 +186,9 @@ impl RunningServer {
 }
 
 async fn wait(limit: Duration, done: impl Fn() -> bool) {
-    let began = Instant::now();
+    let started = Instant::now();
     let mut ticks = tokio::time::interval(CHECK_INTERVAL);
-    while !done() && began.elapsed() < limit {
+    while !done() && started.elapsed() < limit {
         ticks.tick().await;
     }
 }

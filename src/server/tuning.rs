@@ -31,7 +31,7 @@ pub fn budget(metrics: &Metrics) -> Arc<Budget> {
         closed_connections: metrics.memory_closed_connections.clone(),
     };
     let budget = Budget::new(memory::part(1, usize::MAX / 2), Some(counters));
-    metrics.show_budget(&budget);
+    metrics.set_budget(&budget);
     budget
 }
 

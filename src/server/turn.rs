@@ -80,9 +80,9 @@ impl ApplyTurn<'_> {
         observer: &mut (impl CommandObserver + ?Sized),
     ) -> Result<(), Error> {
         let is_idle = entries.len() == 1 && !self.more_is_queued;
-        let mut answers: Vec<(Replies, Vec<CommandResult>)> = Vec::with_capacity(entries.len());
-        for (place, entry) in entries.into_iter().enumerate() {
-            if place > 0 && self.applier.changed_rows() >= MAX_CHANGED_ROWS {
+        let mut pending_replies: Vec<(Replies, Vec<CommandResult>)> = Vec::with_capacity(entries.len());
+        for (index, entry) in entries.into_iter().enumerate() {
+            if index > 0 && self.applier.changed_row_count() >= MAX_CHANGED_ROWS {
                 self.publish_early()?;
             }
             if entry.replies.are_closed() {
@@ -90,14 +90,14 @@ impl ApplyTurn<'_> {
                 continue;
             }
             let outcomes = self.applier.apply_observed(entry.position, &entry.data, observer)?;
-            answers.push((entry.replies, outcomes));
+            pending_replies.push((entry.replies, outcomes));
         }
         let (revision, changes) = self.publish()?;
         let mut undelivered = Some(changes).filter(|changes| !changes.is_empty());
         if let Some(changes) = undelivered.take_if(|changes| !is_idle || changes.len() > MAX_DIRECT_CHANGES) {
             self.hub.publish(revision, changes);
         }
-        for (replies, outcomes) in answers {
+        for (replies, outcomes) in pending_replies {
             replies.answer(outcomes, self.outbox);
         }
         self.progress.answer_granted(self.outbox);
@@ -123,9 +123,9 @@ impl ApplyTurn<'_> {
     /// watchers.
     fn publish(&mut self) -> Result<(Revision, Vec<Change>), Error> {
         if self.applier.is_pruning() {
-            let began = Instant::now();
+            let started = Instant::now();
             self.applier.prune();
-            let took = began.elapsed().as_secs_f64() * 1e3;
+            let took = started.elapsed().as_secs_f64() * 1e3;
             self.metrics.index_compaction_pause_milliseconds.observe(took);
         }
         let published = self.applier.publish_unpruned();
@@ -155,15 +155,15 @@ mod tests {
     use crate::wire::etcdserverpb::LeaseGrantRequest;
 
     #[test]
-    fn a_turn_gives_many_leases_to_the_store_in_parts() {
-        let with_backup: fn(&mut Applier) = Applier::keep_effects;
+    fn many_leases_are_split_into_several_store_batches() {
+        let with_backup: fn(&mut Applier) = Applier::start_recording_effects;
         for prepare in [|_: &mut Applier| (), with_backup] {
-            assert_eq!(parts(prepare), [(2, 1000), (4, 1000), (5, 500)]);
+            assert_eq!(store_batches(prepare), [(2, 1000), (4, 1000), (5, 500)]);
         }
     }
 
     /// Applies five entries with 500 grants each. Returns the last entry and the number of rows of each store batch.
-    fn parts(prepare: fn(&mut Applier)) -> Vec<(u64, usize)> {
+    fn store_batches(prepare: fn(&mut Applier)) -> Vec<(u64, usize)> {
         let (state, _) = ReplicatedState::recover(Arc::new(MemoryStore::new())).expect("recovered");
         let options = HubOptions { progress_interval: Duration::from_secs(600), limits: HubLimits::DEFAULT };
         let (_thread, mut hub, _handle) = connect(state.keyspace.reader(), options);
@@ -174,10 +174,10 @@ mod tests {
             let position = LogPosition { index: LogIndex(index.cast_unsigned()), term: Term(1) };
             CommittedEntry { position, data, replies: Replies::default() }
         };
-        let (mailbox, mut parts) = (Mailbox::default(), Vec::new());
+        let (mailbox, mut store_batches) = (Mailbox::default(), Vec::new());
         let mut applier = Applier::new(state, LogPosition::default());
         prepare(&mut applier);
-        let turn = ApplyTurn {
+        let apply_batch = ApplyTurn {
             applier: &mut applier,
             mailbox: &mailbox,
             hub: &mut hub,
@@ -188,10 +188,11 @@ mod tests {
             more_is_queued: false,
         };
         let mut take = || {
-            parts.extend(mailbox.take_now().batch.map(|batch| (batch.applied.index.0, batch.tables.len())))
+            store_batches
+                .extend(mailbox.take_now().batch.map(|batch| (batch.applied.index.0, batch.tables.len())))
         };
-        turn.apply((1..=5).map(entry).collect(), &mut |_, _| take()).expect("applied");
+        apply_batch.apply((1..=5).map(entry).collect(), &mut |_, _| take()).expect("applied");
         take();
-        parts
+        store_batches
     }
 }

@@ -14,7 +14,7 @@ pub(super) struct VoteRecorder {
     terms: SyncSender<(u64, SyncSender<()>)>,
     last_term: u64,
     /// How long a vote waits for the file.
-    patience: Duration,
+    timeout: Duration,
 }
 
 struct RecordingTransport {
@@ -24,7 +24,7 @@ struct RecordingTransport {
 
 impl VoteRecorder {
     /// The thread ends when this is dropped.
-    pub fn start(file: VoteFile, patience: Duration) -> io::Result<Self> {
+    pub fn start(file: VoteFile, timeout: Duration) -> io::Result<Self> {
         let (terms, requests) = sync_channel::<(u64, SyncSender<()>)>(1);
         std::thread::Builder::new().name("votes".to_owned()).spawn(move || {
             for (term, confirmation) in requests {
@@ -35,18 +35,17 @@ impl VoteRecorder {
                 }
             }
         })?;
-        Ok(Self { terms, last_term: 0, patience })
+        Ok(Self { terms, last_term: 0, timeout })
     }
 
-    pub fn before(self, inner: Box<dyn Transport>) -> Box<dyn Transport> {
+    pub fn wrap_transport(self, inner: Box<dyn Transport>) -> Box<dyn Transport> {
         Box::new(RecordingTransport { recorder: self, inner })
     }
 
     fn record(&mut self, term: u64) {
         self.last_term = term;
         let (confirmation, confirmed) = sync_channel(1);
-        if self.terms.try_send((term, confirmation)).is_err()
-            || confirmed.recv_timeout(self.patience).is_err()
+        if self.terms.try_send((term, confirmation)).is_err() || confirmed.recv_timeout(self.timeout).is_err()
         {
             tracing::info!(term, "sending a vote that is so far recorded only in the WAL");
         }

@@ -3,13 +3,13 @@
 //! Passwords and tokens are checked before a command enters the log. Permissions are checked there and again in
 //! `apply`.
 
+mod checksum;
 mod directory;
 mod etcd;
 pub mod jwt;
 mod passwords;
 mod permissions;
 mod sessions;
-mod sum;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,7 +20,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::base::ids::LeaseId;
-use crate::base::recent_sums::RecentSums;
+use crate::base::recent_checksums::RecentChecksums;
 pub use crate::state::command::AuthError;
 use crate::state::command::{AuthChange, Command, Kind};
 use crate::state::lease::Leases;
@@ -68,7 +68,7 @@ pub struct Auth {
     rows: Arc<Mutex<Vec<TableWrite>>>,
     sessions: Sessions,
     /// `apply` writes them, and the checks among members read them.
-    sums: Arc<Mutex<RecentSums>>,
+    checksums: Arc<Mutex<RecentChecksums>>,
 }
 
 /// The result of a check of a simple token.
@@ -142,16 +142,16 @@ impl Auth {
     /// The violated rule. Nothing is changed then.
     pub fn apply(&self, change: AuthChange) -> Result<(), AuthError> {
         let Some(change) = change.kind else { return Err(AuthError::InvalidManagement) };
-        let now = self.directory.load();
+        let current = self.directory.load();
         if let Change::Login(login) = change {
-            if !now.is_enabled() {
+            if !current.is_enabled() {
                 return Err(AuthError::NotEnabled);
             }
-            now.user(&login.user).ok_or(AuthError::Failed)?;
+            current.user(&login.user).ok_or(AuthError::Failed)?;
             self.sessions.begin(login.token, login.user);
             return Ok(());
         }
-        let mut changed = UserDirectory::clone(&now);
+        let mut changed = UserDirectory::clone(&current);
         let rows = changed.apply(&change)?;
         match &change {
             Change::Disable(_) => self.sessions.end_all(),
@@ -236,11 +236,11 @@ impl Authorizer<'_> {
     }
 
     fn put(&self, put: &pb::PutRequest) -> Result<(), AuthError> {
-        let one = Bytes::new();
-        self.keys(&put.key, &one, Access::Write)?;
+        let no_range_end = Bytes::new();
+        self.keys(&put.key, &no_range_end, Access::Write)?;
         // Revoking a lease deletes all its keys. Attaching a key therefore needs write access to all of them.
         self.lease(put.lease, Access::Write)?;
-        if put.prev_kv { self.keys(&put.key, &one, Access::Read) } else { Ok(()) }
+        if put.prev_kv { self.keys(&put.key, &no_range_end, Access::Read) } else { Ok(()) }
     }
 
     fn delete(&self, delete: &pb::DeleteRangeRequest) -> Result<(), AuthError> {
@@ -273,11 +273,11 @@ impl Authorizer<'_> {
     /// See `check`.
     pub fn lease(&self, id: i64, access: Access) -> Result<(), AuthError> {
         self.users.check_user(self.identity)?;
-        self.keys_of_lease(id, access)
+        self.check_lease_keys(id, access)
     }
 
     /// Same as `lease`, but an old revision matters only if there is a key to check.
-    pub(crate) fn keys_of_lease(&self, id: i64, access: Access) -> Result<(), AuthError> {
+    pub(crate) fn check_lease_keys(&self, id: i64, access: Access) -> Result<(), AuthError> {
         if id == 0 || self.users.check_admin(self.identity).is_ok() {
             return Ok(());
         }

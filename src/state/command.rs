@@ -39,25 +39,25 @@ pub struct UndecodableEntry {
 }
 
 /// The beginning of the cause, for an entry of etcd.
-const ETCD_WROTE_IT: &str = "etcd wrote it, and ";
+const ETCD_CAUSE_PREFIX: &str = "etcd wrote it, and ";
 
 impl UndecodableEntry {
     /// For an entry whose effect in etcd is unknown.
-    pub(crate) fn of_etcd(index: u64, why: &str) -> Self {
+    pub(crate) fn for_etcd_entry(index: u64, reason: &str) -> Self {
         #[expect(deprecated, reason = "prost has no other error with a text")]
-        let source = prost::DecodeError::new(format!("{ETCD_WROTE_IT}{why}"));
+        let source = prost::DecodeError::new(format!("{ETCD_CAUSE_PREFIX}{reason}"));
         Self { index, source }
     }
 
     /// The text for such an entry has its own remedy.
-    pub(crate) fn is_of_etcd(&self) -> bool {
-        self.source.to_string().contains(ETCD_WROTE_IT)
+    pub(crate) fn is_etcd_entry(&self) -> bool {
+        self.source.to_string().contains(ETCD_CAUSE_PREFIX)
     }
 
     fn text(&self) -> String {
         let (index, source) = (self.index, self.source.to_string());
-        match source.split_once(ETCD_WROTE_IT) {
-            Some((_, why)) => format!("cannot apply log entry {index}: {ETCD_WROTE_IT}{why}"),
+        match source.split_once(ETCD_CAUSE_PREFIX) {
+            Some((_, reason)) => format!("cannot apply log entry {index}: {ETCD_CAUSE_PREFIX}{reason}"),
             None => format!("cannot decode log entry {index}: {source}"),
         }
     }
@@ -72,10 +72,10 @@ pub fn decode(index: u64, data: &Bytes) -> Result<Batch, UndecodableEntry> {
         None => Batch::decode(data.clone()).map_err(|source| UndecodableEntry { index, source }),
         Some((kind, data)) => match etcd::commands(kind, data) {
             Ok(commands) => Ok(Batch { commands, ..Batch::default() }),
-            Err(why) => Err(UndecodableEntry::of_etcd(
+            Err(reason) => Err(UndecodableEntry::for_etcd_entry(
                 index,
                 &format!(
-                    "{why}; use decklog export to roll the member back to etcd, which can apply the entry"
+                    "{reason}; use decklog export to roll the member back to etcd, which can apply the entry"
                 ),
             )),
         },
@@ -90,7 +90,10 @@ pub(crate) enum LeaseChange {
 }
 
 impl LeaseChange {
-    fn of(grant: Option<pb::LeaseGrantRequest>, revocation: Option<pb::LeaseRevokeRequest>) -> Option<Self> {
+    fn from_requests(
+        grant: Option<pb::LeaseGrantRequest>,
+        revocation: Option<pb::LeaseRevokeRequest>,
+    ) -> Option<Self> {
         let grant = grant.map(|request| Self::Grant(LeaseId(request.id)));
         grant.or(revocation.map(|request| Self::Revocation(LeaseId(request.id))))
     }
@@ -115,7 +118,10 @@ struct CommandLeaseChange {
 pub(crate) fn lease_changes(data: &Bytes) -> impl Iterator<Item = LeaseChange> + use<> {
     // An entry that cannot be decoded changes nothing, because `apply` stops at it.
     let batch = BatchLeaseChanges::decode(&data[..]).unwrap_or_default();
-    let native = batch.commands.into_iter().filter_map(|it| LeaseChange::of(it.lease_grant, it.lease_revoke));
+    let native = batch
+        .commands
+        .into_iter()
+        .filter_map(|command| LeaseChange::from_requests(command.lease_grant, command.lease_revoke));
     native.chain(etcd::lease_change(data))
 }
 
@@ -137,12 +143,12 @@ pub fn name(command: &Command) -> &'static str {
         Some(Kind::ClusterVersion(_)) => "ClusterVersionSet",
         Some(Kind::MemberChange(_)) => "MemberChange",
         Some(Kind::Downgrade(_)) => "DowngradeInfoSet",
-        Some(Kind::Auth(change)) => name_of_auth(change),
+        Some(Kind::Auth(change)) => auth_command_name(change),
         None => "Unknown",
     }
 }
 
-fn name_of_auth(change: &AuthChange) -> &'static str {
+fn auth_command_name(change: &AuthChange) -> &'static str {
     use log::auth_change::Kind;
     match change.kind {
         Some(Kind::Enable(_)) => "AuthEnable",
@@ -177,7 +183,9 @@ pub fn allowed_when_full(command: &Command) -> bool {
         ) => true,
         Some(Kind::Txn(txn)) => txn_allowed_when_full(txn),
         // A renewal clears the checkpoint of its lease. That happens once, because new checkpoints are refused.
-        Some(Kind::LeaseCheckpoint(request)) => request.checkpoints.iter().all(|one| one.remaining_ttl == 0),
+        Some(Kind::LeaseCheckpoint(request)) => {
+            request.checkpoints.iter().all(|checkpoint| checkpoint.remaining_ttl == 0)
+        }
         Some(Kind::Put(_) | Kind::LeaseGrant(_) | Kind::ClusterVersion(_)) | None => false,
     }
 }

@@ -20,7 +20,7 @@ use std::path::Path;
 
 pub(crate) use bbolt::database_bytes;
 pub(crate) use cluster::minor_version;
-pub(crate) use directory::{DirectoryError, StoppedEtcd, unwrapped, write_member};
+pub(crate) use directory::{DirectoryError, StoppedEtcd, unwrap_entry, write_member};
 pub use export::Export;
 pub(crate) use export::STORAGE_VERSION;
 pub(crate) use hash::hash_kv;
@@ -28,7 +28,7 @@ pub use restore::Restore;
 pub use status::{SnapshotStatus, check_digest};
 pub(crate) use status::{check_digest_with_progress, checked_digest};
 pub(crate) use v2_store::{has_v2_keys, members_in_v2_store, snapshot_metadata, v2_store};
-pub(crate) use wal::EtcdLog;
+pub(crate) use wal::EtcdWal;
 
 /// An error in a file of etcd.
 #[derive(Debug, thiserror::Error)]

@@ -2,8 +2,8 @@
 //! `apply` changes the state, the lease service renews leases, and the expiry job asks for expired ones. Deadlines are
 //! not replicated. They start again after a restart and on a new leader, and never end earlier than promised.
 
+mod checksum;
 mod deadlines;
-mod sum;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 
 use crate::base::capacity::shrink_if_sparse;
 use crate::base::ids::{LeaseId, Term};
-use crate::base::recent_sums::RecentSums;
+use crate::base::recent_checksums::RecentChecksums;
 use crate::state::command::Rejection;
 use crate::state::mvcc::{Attachment, LeasedKeys};
 use crate::storage::{Error, Store, Table, TableWrite};
@@ -35,8 +35,8 @@ struct Inner {
     leases: HashMap<LeaseId, Lease>,
     keys: LeasedKeys,
     /// The checksums that the module `sum` maintains. They are valid from `begin_sums` on.
-    sum: u64,
-    sums: RecentSums,
+    checksum: u64,
+    checksums: RecentChecksums,
     /// Changed rows that `take_rows` has not returned yet.
     rows: Vec<TableWrite>,
     deadlines: Deadlines,
@@ -100,7 +100,7 @@ impl Leases {
     /// # Errors
     /// A disk error, an invalid row, or a key with an unknown lease.
     pub fn recover(store: &dyn Store, attachments: &[Attachment]) -> Result<Self, Error> {
-        Self::with_keys(store, LeasedKeys::of(attachments))
+        Self::with_keys(store, LeasedKeys::from_attachments(attachments))
     }
 
     /// See `recover`.
@@ -153,7 +153,7 @@ impl Leases {
         inner.rows.push(row(id, Some(&lease)));
         inner.leases.insert(id, lease);
         inner.deadlines.add(id);
-        inner.sum = inner.sum.wrapping_add(sum::share(id, ttl));
+        inner.checksum = inner.checksum.wrapping_add(checksum::contribution(id, ttl));
         Ok(ttl)
     }
 
@@ -164,7 +164,7 @@ impl Leases {
     pub fn revoke(&self, id: LeaseId) -> Result<Vec<Bytes>, Rejection> {
         let mut inner = self.0.lock();
         let lease = inner.leases.remove(&id).ok_or(Rejection::LeaseNotFound)?;
-        inner.sum = inner.sum.wrapping_sub(sum::share(id, lease.ttl));
+        inner.checksum = inner.checksum.wrapping_sub(checksum::contribution(id, lease.ttl));
         inner.rows.push(row(id, None));
         inner.deadlines.remove(id);
         shrink_if_sparse(&mut inner.leases);
@@ -186,7 +186,7 @@ impl Leases {
     pub fn checkpoint(&self, id: LeaseId, remaining: i64) {
         let mut inner = self.0.lock();
         if remaining != 0 {
-            inner.checkpoint_applied(id);
+            inner.remove_pending_checkpoint(id);
         }
         let Some(lease) = inner.leases.get_mut(&id) else {
             return;
@@ -222,7 +222,7 @@ impl Leases {
     }
 
     /// The number of rows that `take_rows` would return.
-    pub(crate) fn changed_rows(&self) -> usize {
+    pub(crate) fn changed_row_count(&self) -> usize {
         self.0.lock().rows.len()
     }
 
@@ -249,7 +249,7 @@ impl Leases {
         inner.pending_checkpoints.clear();
         inner.deadlines.start(&inner.leases, now);
         for (id, lease) in &inner.leases {
-            inner.deadlines.set(*id, now + lease.initial_time() + extension);
+            inner.deadlines.set(*id, now + lease.initial_ttl() + extension);
         }
         true
     }
@@ -264,7 +264,7 @@ impl Leases {
         let inner = &mut *self.0.lock();
         let lease = inner.leases.get(&id)?;
         inner.deadlines.start(&inner.leases, now);
-        if inner.deadlines.of(id)? <= now {
+        if inner.deadlines.get(id)? <= now {
             return None;
         }
         inner.deadlines.set(id, now + seconds(lease.ttl));
@@ -277,7 +277,7 @@ impl Leases {
         let inner = &mut *self.0.lock();
         let lease = inner.leases.get(&id)?;
         inner.deadlines.start(&inner.leases, now);
-        let left = inner.deadlines.of(id)?.saturating_duration_since(now);
+        let left = inner.deadlines.get(id)?.saturating_duration_since(now);
         let keys = if keys { inner.keys.keys(id) } else { Vec::new() };
         Some(TimeToLive { remaining: whole_seconds(left), granted: lease.ttl, keys })
     }
@@ -329,7 +329,7 @@ impl Leases {
     /// Forgets a proposed checkpoint that was refused and will never be applied.
     pub fn checkpoint_refused(&self, ids: &[LeaseId]) {
         let inner = &mut *self.0.lock();
-        ids.iter().for_each(|id| inner.checkpoint_applied(*id));
+        ids.iter().for_each(|id| inner.remove_pending_checkpoint(*id));
     }
 
     /// The number of leases, and the number of keys attached to them.
@@ -344,13 +344,13 @@ impl Inner {
     /// early.
     fn seconds_to_checkpoint(&self, id: LeaseId, now: Instant) -> Option<i64> {
         let lease = self.leases.get(&id)?;
-        let left = self.deadlines.of(id)?.saturating_duration_since(now);
+        let left = self.deadlines.get(id)?.saturating_duration_since(now);
         let left = whole_seconds(left).saturating_add(1).min(lease.ttl);
         let checkpointed = if lease.remaining == 0 { lease.ttl } else { lease.remaining };
         (left < checkpointed).then_some(left)
     }
 
-    fn checkpoint_applied(&mut self, id: LeaseId) {
+    fn remove_pending_checkpoint(&mut self, id: LeaseId) {
         if let Some(pending_checkpoints) = self.pending_checkpoints.get_mut(&id) {
             *pending_checkpoints -= 1;
             if *pending_checkpoints == 0 {
@@ -362,7 +362,7 @@ impl Inner {
 
 impl Lease {
     /// Time to live after a restart or on a new leader.
-    fn initial_time(&self) -> Duration {
+    fn initial_ttl(&self) -> Duration {
         seconds(if self.remaining > 0 { self.remaining } else { self.ttl })
     }
 }
@@ -472,12 +472,12 @@ mod tests {
         let store = crate::storage::MemoryStore::new();
         let tables = leases.take_rows();
         store.write(&crate::storage::StoreBatch { tables, ..Default::default() }).expect("written");
-        let again = Leases::recover(&store, &[]).expect("recovered");
+        let recovered = Leases::recover(&store, &[]).expect("recovered");
         assert_eq!(
-            again.time_to_live(LeaseId(7), false, now).map(|t| (t.remaining, t.granted)),
+            recovered.time_to_live(LeaseId(7), false, now).map(|t| (t.remaining, t.granted)),
             Some((600, 1000))
         );
-        assert!(again.renew(LeaseId(7), now).is_some_and(|renewed| renewed.is_checkpointed));
+        assert!(recovered.renew(LeaseId(7), now).is_some_and(|renewed| renewed.is_checkpointed));
     }
 
     /// Otherwise every later renewal would write to the log.

@@ -66,7 +66,7 @@ impl Membership {
     /// # Errors
     /// A fault of the disk, or a row that cannot be decoded.
     pub fn of_store(store: &dyn Store) -> Result<Self, Error> {
-        let mut found = Self::default();
+        let mut membership = Self::default();
         for (key, value) in store.table(Table::Member)? {
             let damaged = |detail: String| {
                 let place = format!("the member table, row {key:02x?}");
@@ -75,18 +75,19 @@ impl Membership {
             if key == DOWNGRADE || key == MIXED {
                 let version =
                     String::from_utf8(value.to_vec()).map_err(|error| damaged(error.to_string()))?;
-                *(if key == MIXED { &mut found.mixed } else { &mut found.downgrade }) = Some(version);
+                *(if key == MIXED { &mut membership.mixed } else { &mut membership.downgrade }) =
+                    Some(version);
                 continue;
             }
             if key == SIZE_KEY {
                 let bytes = <[u8; 4]>::try_from(&*value).map_err(|error| damaged(error.to_string()))?;
-                found.size = Some(u32::from_be_bytes(bytes)).filter(|size| *size > 0);
+                membership.size = Some(u32::from_be_bytes(bytes)).filter(|size| *size > 0);
                 continue;
             }
             if let [REMOVED, id @ ..] = key.as_ref()
                 && let Ok(id) = <[u8; 8]>::try_from(id)
             {
-                found.removed.insert(MemberId(u64::from_be_bytes(id)));
+                membership.removed.insert(MemberId(u64::from_be_bytes(id)));
                 continue;
             }
             let member = Member::decode(value).map_err(|source| damaged(source.to_string()))?;
@@ -96,9 +97,9 @@ impl Membership {
             if key != member.id.to_be_bytes().as_slice() {
                 return Err(damaged("it belongs to another member".to_owned()));
             }
-            found.members.insert(MemberId(member.id), member);
+            membership.members.insert(MemberId(member.id), member);
         }
-        Ok(found)
+        Ok(membership)
     }
 
     /// The whole membership as rows of the member table.
@@ -198,7 +199,7 @@ impl Membership {
             }
         };
         match &change.kind {
-            Some(kind) if size::set_by(kind).is_some() && self.mixed.is_none() => Ok(()),
+            Some(kind) if size::size_in_change(kind).is_some() && self.mixed.is_none() => Ok(()),
             Some(Change::Add(member)) if member.id == NO_MEMBER || self.is_removed(MemberId(member.id)) => {
                 Err(Rejection::MemberNotFound)
             }
@@ -206,7 +207,7 @@ impl Membership {
             Some(Change::Add(member)) => {
                 urls_are_free(member)?;
                 let learners = self.learners().len() as u64;
-                let is_full = change.max_learners.is_some_and(|most| learners >= most);
+                let is_full = change.max_learners.is_some_and(|limit| learners >= limit);
                 if member.is_learner && is_full { Err(Rejection::TooManyLearners) } else { Ok(()) }
             }
             // Without a voter nothing could be committed. The check before the log does not see changes that are still
@@ -228,13 +229,13 @@ impl Membership {
     /// See `check`. Then nothing is changed.
     pub fn apply(&mut self, change: &MemberChange) -> Result<(), Rejection> {
         self.check(change)?;
-        if let Some(size) = change.kind.as_ref().and_then(size::set_by) {
+        if let Some(size) = change.kind.as_ref().and_then(size::size_in_change) {
             self.size = Some(size).filter(|size| *size > 0);
             return Ok(());
         }
         match &change.kind {
             Some(Change::Add(member)) => {
-                if self.is_before_log_of_etcd() {
+                if self.is_at_start_of_etcd_log() {
                     self.mixed = Some(FIRST_ETCD_VERSION.to_owned());
                 }
                 self.members.insert(MemberId(member.id), member.clone());
@@ -265,7 +266,7 @@ impl Membership {
     /// Whether an entry that adds a member is the first one of a log that etcd began, and so turns the mixed mode on.
     /// etcd adds its founders by entries, which a member that joins may replay. Decklog's founders precede its log, and
     /// the last voter cannot be removed. So no other membership that applies an entry is empty.
-    fn is_before_log_of_etcd(&self) -> bool {
+    fn is_at_start_of_etcd_log(&self) -> bool {
         self.members.is_empty()
     }
 
@@ -410,12 +411,12 @@ mod tests {
     }
 
     #[test]
-    fn only_a_first_member_begins_the_mixed_mode() {
+    fn only_adding_to_an_empty_membership_enables_mixed_mode() {
         let add = change(Change::Add(member(2, "http://b:1", false)));
-        let mut of_etcd = Membership::default();
-        assert_eq!((of_etcd.apply(&add), of_etcd.mixed()), (Ok(()), Some(FIRST_ETCD_VERSION)));
-        let mut founded = Membership::new(vec![member(1, "http://a:1", false)]);
-        assert_eq!((founded.apply(&add), founded.mixed()), (Ok(()), None));
+        let mut joining_etcd = Membership::default();
+        assert_eq!((joining_etcd.apply(&add), joining_etcd.mixed()), (Ok(()), Some(FIRST_ETCD_VERSION)));
+        let mut bootstrapped = Membership::new(vec![member(1, "http://a:1", false)]);
+        assert_eq!((bootstrapped.apply(&add), bootstrapped.mixed()), (Ok(()), None));
     }
 
     #[test]

@@ -29,7 +29,7 @@ mod write;
 
 use bytes::Bytes;
 
-pub(crate) use bump::{bump_mark, etcd_pair};
+pub(crate) use bump::{bump_marker, etcd_pair};
 pub use compact::Compaction;
 pub use compare::{Readable, all_hold};
 pub(crate) use digests::StoreDigester;
@@ -94,7 +94,7 @@ pub struct Change {
 
 impl Change {
     /// Converts a stored change for watchers.
-    fn of(stored: &storage::StoredChange) -> Result<Self, Error> {
+    fn from_stored(stored: &storage::StoredChange) -> Result<Self, Error> {
         let pair = decode(stored)?;
         if !stored.tombstone {
             let created = pair.version == 1;

@@ -57,7 +57,7 @@ pub enum Error {
 
 impl Error {
     /// The text for a member that has failed to receive a snapshot from the leader. The leader logs it, too.
-    pub(crate) fn for_receiver(&self) -> String {
+    pub(crate) fn receive_failure_message(&self) -> String {
         match self {
             // `etcdctl defrag` would not work, because a member serves no client before it has caught up.
             Self::Store(storage::Error::Full { .. }) => format!(
@@ -92,7 +92,7 @@ pub struct StagedStore {
 }
 
 impl StagedStore {
-    fn begin(
+    fn create(
         is_busy: &Arc<AtomicBool>,
         store: impl FnOnce() -> Result<Arc<dyn Store>, storage::Error>,
     ) -> Result<Self, Error> {

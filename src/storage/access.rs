@@ -17,30 +17,30 @@ pub(crate) const LOST_STORE_PREFIX: &str = "store.lost-";
 ///
 /// # Errors
 /// The first path without write access, and the reason.
-pub fn check_writable(path: &Path, is_ours: &dyn Fn(&str) -> bool) -> Result<(), (PathBuf, io::Error)> {
-    let refused = |source: io::Error| match source.kind() {
+pub fn check_writable(path: &Path, is_included: &dyn Fn(&str) -> bool) -> Result<(), (PathBuf, io::Error)> {
+    let to_error = |source: io::Error| match source.kind() {
         // The path does not exist, or another process has just removed it.
         io::ErrorKind::NotFound => Ok(()),
         _ => Err((path.to_owned(), source)),
     };
-    let wanted = match fs::metadata(path) {
-        Ok(found) if found.is_dir() => Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK,
+    let required = match fs::metadata(path) {
+        Ok(metadata) if metadata.is_dir() => Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK,
         Ok(_) => Access::READ_OK | Access::WRITE_OK,
-        Err(source) => return refused(source),
+        Err(source) => return to_error(source),
     };
-    if let Err(errno) = access(path, wanted) {
-        return refused(errno.into());
+    if let Err(errno) = access(path, required) {
+        return to_error(errno.into());
     }
-    if !wanted.contains(Access::EXEC_OK) {
+    if !required.contains(Access::EXEC_OK) {
         return Ok(());
     }
     let entries = match fs::read_dir(path) {
         Ok(entries) => entries,
-        Err(source) => return refused(source),
+        Err(source) => return to_error(source),
     };
     for entry in entries.flatten() {
         let name = entry.file_name();
-        if name != LOST_AND_FOUND && is_ours(&name.to_string_lossy()) {
+        if name != LOST_AND_FOUND && is_included(&name.to_string_lossy()) {
             check_writable(&entry.path(), &|_| true)?;
         }
     }

@@ -13,13 +13,13 @@ pub mod fuzzing;
 mod index;
 mod loading;
 mod opening;
-mod outline;
-mod pair_outline;
+mod pair_summary;
 mod read_ahead;
 mod recent;
 mod rows;
 pub(super) mod salvage;
 mod scrub;
+mod summary;
 #[cfg(test)]
 pub(super) mod tests;
 
@@ -42,7 +42,7 @@ pub use emptying::Emptying;
 use files::BlockFiles;
 pub use files::{Extent, FileUsage};
 pub use index::BlockIndex;
-pub use pair_outline::add_pair_outlines;
+pub use pair_summary::add_pair_summaries;
 use recent::RecentBlocks;
 
 /// Attempts to read a change while its block is being replaced.
@@ -121,14 +121,14 @@ impl Blocks {
             };
             // A missing block, or one without the change, may have been replaced since the index lookup.
             let block = if cached.is_some() { cached } else { self.read_uncached(found, at, true)? };
-            if let Some((place, block)) = block.as_ref().and_then(|block| Some((block.find(at)?, block))) {
-                return self.change(block.entry(place));
+            if let Some((position, block)) = block.as_ref().and_then(|block| Some((block.find(at)?, block))) {
+                return self.load_change(block.entry(position));
             }
             if block.is_some() && self.find_block(at) == Some(found) {
                 return Ok(None);
             }
         }
-        Err(self.missing(at))
+        Err(self.missing_block_error(at))
     }
 
     /// See `Store::scan`.
@@ -143,30 +143,31 @@ impl Blocks {
     ) -> Result<(), Error> {
         let (mut next, mut tries) = (from, 0);
         while next < to {
-            let Some(block_and_next) = self.block_and_next(next) else {
+            let Some(block_and_successor) = self.block_and_successor(next) else {
                 return Ok(());
             };
-            let block = self.load(block_and_next.0, |block| block.covers(next))?;
+            let block = self.load(block_and_successor.0, |block| block.covers(next))?;
             // The block may have been replaced since the index lookup. It may be gone, or may have
             // absorbed the next one.
-            let Some(block) = block.filter(|_| self.block_and_next(next) == Some(block_and_next)) else {
+            let Some(block) = block.filter(|_| self.block_and_successor(next) == Some(block_and_successor))
+            else {
                 tries += 1;
                 if tries == MAX_SCAN_TRIES {
-                    return Err(self.missing(next));
+                    return Err(self.missing_block_error(next));
                 }
                 continue;
             };
             tries = 0;
             yielding::yield_cpu();
-            for place in block.positions_from(next) {
-                let Some(change) = self.change(block.entry(place))? else {
+            for position in block.positions_from(next) {
+                let Some(change) = self.load_change(block.entry(position))? else {
                     continue;
                 };
                 if change.at >= to || visit(&change).is_break() {
                     return Ok(());
                 }
             }
-            let Some(following) = block_and_next.1 else {
+            let Some(following) = block_and_successor.1 else {
                 return Ok(());
             };
             next = following.max(block.last().successor());
@@ -198,20 +199,20 @@ impl Blocks {
             let index = self.index.read();
             let (first, indexed) = index.iter_from(rest).next().filter(|(first, _)| **first < end)?;
             rest = Bound::Excluded(*first);
-            Some((*first, indexed.place))
+            Some((*first, indexed.location))
         })
     }
 
     /// The block that may hold `at`, or else the first block after it. Also returns the first revision
     /// of the next block.
-    fn block_and_next(&self, at: FullRevision) -> Option<(IndexedBlock, Option<FullRevision>)> {
+    fn block_and_successor(&self, at: FullRevision) -> Option<(IndexedBlock, Option<FullRevision>)> {
         let index = self.index.read();
         let (first, indexed) = index.at_or_before(at).or_else(|| index.iter_from(Bound::Unbounded).next())?;
         let following = index.iter_from(Bound::Excluded(*first)).next().map(|(following, _)| *following);
-        Some(((*first, indexed.place), following))
+        Some(((*first, indexed.location), following))
     }
 
-    fn missing(&self, at: FullRevision) -> Error {
+    fn missing_block_error(&self, at: FullRevision) -> Error {
         let detail = "a block that the index names is missing".to_owned();
         Error::Damaged { place: format!("{}, revision {}", self.directory.display(), at.main), detail }
     }

@@ -9,20 +9,20 @@ use super::disk::allocate;
 use crate::base::system;
 
 /// Like `allocate`, for a file that is later shortened. btrfs frees only whole extents, and each call makes one.
-pub(super) fn allocate_in_pieces(file: &File, from: u64, bytes: u64) -> io::Result<()> {
-    const PIECE_BYTES: usize = 1 << 20;
-    let step = if bytes > PIECE_BYTES as u64 && system::is_on_btrfs(file) { PIECE_BYTES } else { usize::MAX };
+pub(super) fn allocate_in_chunks(file: &File, from: u64, bytes: u64) -> io::Result<()> {
+    const CHUNK_BYTES: usize = 1 << 20;
+    let step = if bytes > CHUNK_BYTES as u64 && system::is_on_btrfs(file) { CHUNK_BYTES } else { usize::MAX };
     (0..bytes).step_by(step).try_for_each(|done| allocate(file, from + done, (bytes - done).min(step as u64)))
 }
 
 /// Lets the files that are created in a folder from now on be overwritten in place.
-pub(super) fn overwrite_in_place(folder: &Path) {
+pub(super) fn disable_copy_on_write(directory: &Path) {
     let set = || -> io::Result<()> {
-        let folder = File::open(folder)?;
-        if system::is_on_btrfs(&folder) { system::turn_off_copy_on_write(&folder) } else { Ok(()) }
+        let directory = File::open(directory)?;
+        if system::is_on_btrfs(&directory) { system::turn_off_copy_on_write(&directory) } else { Ok(()) }
     };
     if let Err(error) = set() {
-        tracing::warn!(%error, path = %folder.display(), "cannot turn off copy-on-write, so a full disk may stop the server");
+        tracing::warn!(%error, path = %directory.display(), "cannot turn off copy-on-write, so a full disk may stop the server");
     }
 }
 

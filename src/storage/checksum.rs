@@ -11,11 +11,11 @@ pub(super) const CHECKSUM_BYTES: usize = 4;
 
 /// The checksum of these parts, one after the other.
 pub fn of(parts: &[&[u8]]) -> u32 {
-    parts.iter().fold(0, |sum, part| crc32c::crc32c_append(sum, part))
+    parts.iter().fold(0, |checksum, part| crc32c::crc32c_append(checksum, part))
 }
 
 /// Spreads the bits of a number as SplitMix64 does. In a sum of such numbers, two changes do not cancel each other.
-pub(crate) fn spread(number: u64) -> u64 {
+pub(crate) fn mix_bits(number: u64) -> u64 {
     let number = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let number = (number ^ (number >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     number ^ (number >> 31)
@@ -31,8 +31,8 @@ pub(super) fn seal(bytes: &[u8]) -> Vec<u8> {
 
 /// Seals without a copy. The first `CHECKSUM_BYTES` must be reserved for the checksum.
 pub(super) fn seal_in_place(reserved: &mut [u8]) {
-    let sum = of(&[&reserved[CHECKSUM_BYTES..]]);
-    reserved[..CHECKSUM_BYTES].copy_from_slice(&sum.to_le_bytes());
+    let checksum = of(&[&reserved[CHECKSUM_BYTES..]]);
+    reserved[..CHECKSUM_BYTES].copy_from_slice(&checksum.to_le_bytes());
 }
 
 /// Checks sealed bytes and returns a copy of what was sealed. `name` is for the error.
@@ -55,8 +55,8 @@ pub(super) fn check_owned(sealed: Bytes, name: impl FnOnce() -> String) -> Resul
 }
 
 fn unseal(sealed: &[u8]) -> Option<&[u8]> {
-    let (sum, bytes) = sealed.split_first_chunk::<CHECKSUM_BYTES>()?;
-    (u32::from_le_bytes(*sum) == of(&[bytes])).then_some(bytes)
+    let (checksum, bytes) = sealed.split_first_chunk::<CHECKSUM_BYTES>()?;
+    (u32::from_le_bytes(*checksum) == of(&[bytes])).then_some(bytes)
 }
 
 fn damaged(place: String) -> Error {
@@ -87,7 +87,7 @@ impl ChecksumSuffix {
     }
 
     /// The CRC32C of earlier bytes with the checksum `before`, followed by these.
-    pub fn after(self, before: u32) -> u32 {
+    pub fn append_to(self, before: u32) -> u32 {
         multiply(before, self.shift) ^ self.checksum
     }
 }
@@ -95,11 +95,11 @@ impl ChecksumSuffix {
 /// The product of two polynomials, modulo that of CRC32C.
 fn multiply(left: u32, right: u32) -> u32 {
     // Integers multiply like polynomials if only every fourth bit is set, because no carry reaches the next such bit.
-    let part = |of: u64, first_bit: u32| of & 0x1111_1111_1111_1111 << (first_bit % 4);
+    let part = |value: u64, first_bit: u32| value & 0x1111_1111_1111_1111 << (first_bit % 4);
     let mut product = 0;
     for (from_left, from_right) in (0..16).map(|pair| (pair / 4, pair % 4)) {
-        let of_parts = part(left.into(), from_left) * part(right.into(), from_right);
-        product ^= part(of_parts, from_left + from_right);
+        let partial = part(left.into(), from_left) * part(right.into(), from_right);
+        product ^= part(partial, from_left + from_right);
     }
     // The highest bit becomes the coefficient of x^0, so the lower half begins with x^32.
     product <<= 1;
@@ -136,7 +136,7 @@ mod tests {
         ) {
             let (before, after) = bytes.split_at(at.index(bytes.len() + 1));
             let suffix = ChecksumSuffix::new(crc32c::crc32c(after), after.len() as u64);
-            prop_assert_eq!(suffix.after(crc32c::crc32c(before)), crc32c::crc32c(&bytes));
+            prop_assert_eq!(suffix.append_to(crc32c::crc32c(before)), crc32c::crc32c(&bytes));
         }
 
         #[test]
@@ -146,8 +146,8 @@ mod tests {
             change in 1u8..,
         ) {
             let mut sealed = seal(&bytes);
-            let place = at.index(sealed.len());
-            sealed[place] ^= change;
+            let offset = at.index(sealed.len());
+            sealed[offset] ^= change;
             prop_assert!(check(&sealed, || "a row".to_owned()).is_err());
             prop_assert!(check_owned(sealed.into(), || "a row".to_owned()).is_err());
         }

@@ -12,8 +12,8 @@ mod lost_stores;
 mod nearby;
 mod ownership;
 mod restoring;
+mod unopened;
 mod v2_data;
-mod vacancy;
 mod votes;
 
 use std::fs;
@@ -29,24 +29,24 @@ use crate::base::version::{RELEASE, RELEASE_OF_USERS};
 use crate::base::whole_file;
 use crate::config::{Config, InitialMember};
 use crate::storage::checksum;
-use crate::storage::disk::{name_closed_folder, private_file};
+use crate::storage::disk::{explain_denied_path, private_file};
 
 use directory_lock::DirectoryLock;
 pub(crate) use diverged::DivergedMark;
-pub(crate) use exchange::{Exchange, Program};
+pub(crate) use exchange::{Exchange, ServerKind};
 pub(crate) use exported::{keep_incarnation, kept_incarnation};
 pub use known::KnownMembers;
-pub(crate) use layout::Places;
+pub(crate) use layout::DataDirPaths;
 pub(crate) use location::{
-    PathUse, default_directory, former_working_directory, full_path, has_name_of_etcd,
+    PathUse, default_directory, former_working_directory, full_path, is_named_like_etcd,
 };
 pub(crate) use nearby::find_nearby;
 pub(crate) use ownership::ServiceUser;
 pub(crate) use restoring::RestoreMark;
-pub(crate) use v2_data::V2DataMark;
-pub(crate) use vacancy::{
-    VacantDirectory, aside_folders, lacks_log, read_notes, room_for_member, write_notes,
+pub(crate) use unopened::{
+    UnopenedDir, lacks_wal, read_startup_state, set_aside_dirs, space_for_member, write_startup_state,
 };
+pub(crate) use v2_data::V2DataMark;
 pub(crate) use votes::VoteFile;
 
 /// The format of a new directory. Data that needs release N (`src/base/version.rs`) raises it by N.
@@ -135,10 +135,10 @@ pub struct MemberIdentity {
 /// An open data directory. It stays locked until this value is dropped.
 #[derive(Debug)]
 pub struct DataDir {
-    places: Places,
+    paths: DataDirPaths,
     /// The log was created but is missing now.
     log_is_missing: bool,
-    first: MemberIdentity,
+    identity: MemberIdentity,
     known: Arc<KnownMembers>,
     format: Format,
     /// Holds the lock.
@@ -167,19 +167,19 @@ impl Format {
     pub(crate) fn raise_for(&self, release: u32) -> Result<(), Error> {
         let current = &mut *self.current.lock();
         if *current < FORMAT + release {
-            let (first, _) = read_identity(&self.root.join(IDENTITY))?;
-            self.write_as(FORMAT + release, &first)?;
+            let (identity, _) = read_identity(&self.root.join(IDENTITY))?;
+            self.write_as(FORMAT + release, &identity)?;
             *current = FORMAT + release;
         }
         Ok(())
     }
 
-    fn write(&self, first: &MemberIdentity) -> Result<(), Error> {
-        self.write_as(*self.current.lock(), first)
+    fn write(&self, identity: &MemberIdentity) -> Result<(), Error> {
+        self.write_as(*self.current.lock(), identity)
     }
 
-    fn write_as(&self, format: u32, first: &MemberIdentity) -> Result<(), Error> {
-        let written = write_identity(&self.root, first, format);
+    fn write_as(&self, format: u32, identity: &MemberIdentity) -> Result<(), Error> {
+        let written = write_identity(&self.root, identity, format);
         written.map_err(|source| Error::Io { path: self.root.display().to_string(), source })
     }
 }
@@ -190,38 +190,38 @@ impl DataDir {
     ///
     /// # Errors
     /// See `Error`.
-    pub fn open(config: &Config, first: Option<MemberIdentity>) -> Result<Self, Error> {
-        let places = Places::of(&config.data_dir, config.wal_dir.as_deref());
-        let (home, identity) = (&places.home, places.identity());
-        RestoreMark::check(&places.root)?;
-        places.check()?;
+    pub fn open(config: &Config, initial: Option<MemberIdentity>) -> Result<Self, Error> {
+        let paths = DataDirPaths::of(&config.data_dir, config.wal_dir.as_deref());
+        let (member_dir, identity) = (&paths.member_dir, paths.identity());
+        RestoreMark::check(&paths.root)?;
+        paths.check()?;
         if !identity.exists() {
-            places.create_with_log()?;
+            paths.create_with_wal()?;
         }
-        let lock = lock(&places)?;
-        places.keep_etcd_out()?;
-        let (first, format) = if identity.exists() {
+        let lock = lock(&paths)?;
+        paths.keep_etcd_out()?;
+        let (initial, format) = if identity.exists() {
             read_identity(&identity)?
         } else {
-            let first = first.ok_or(Error::Vanished { path: places.root.display().to_string() })?;
-            write_identity(home, &first, FORMAT).map_err(|source| io_error(home, source))?;
-            (first, FORMAT)
+            let initial = initial.ok_or(Error::Vanished { path: paths.root.display().to_string() })?;
+            write_identity(member_dir, &initial, FORMAT).map_err(|source| io_error(member_dir, source))?;
+            (initial, FORMAT)
         };
-        warn_about_access(&places.root);
-        places.warn_about_unused_log();
-        places.make_private();
-        let log_is_missing = first.has_log && !places.has_segments();
+        warn_about_access(&paths.root);
+        paths.warn_about_unused_wal();
+        paths.make_private();
+        let log_is_missing = initial.has_log && !paths.has_segments();
         if log_is_missing && !config.member.force_new_cluster {
-            return Err(Error::LogGone { path: places.log.display().to_string() });
+            return Err(Error::LogGone { path: paths.wal_dir.display().to_string() });
         }
         let current = Arc::new(Mutex::new(format.max(FORMAT)));
-        let known_format = Format { root: home.clone(), current };
+        let known_format = Format { root: member_dir.clone(), current };
         if format < FORMAT {
             // Raised before new data is written, so that earlier versions refuse the directory.
-            known_format.write(&first)?;
+            known_format.write(&initial)?;
         }
-        let known = Arc::new(KnownMembers::of(home)?);
-        Ok(Self { places, log_is_missing, first, known, format: known_format, _lock: lock })
+        let known = Arc::new(KnownMembers::of(member_dir)?);
+        Ok(Self { paths, log_is_missing, identity: initial, known, format: known_format, _lock: lock })
     }
 
     /// Records that the log was created. From now on, it must exist.
@@ -229,10 +229,10 @@ impl DataDir {
     /// # Errors
     /// `Io`.
     pub fn mark_log_created(&mut self) -> Result<(), Error> {
-        if self.first.has_log {
+        if self.identity.has_log {
             return Ok(());
         }
-        self.first.has_log = true;
+        self.identity.has_log = true;
         self.write_identity()
     }
 
@@ -246,34 +246,34 @@ impl DataDir {
     /// # Errors
     /// `Io`.
     pub fn set_incarnation(&mut self, incarnation: Incarnation) -> Result<(), Error> {
-        self.first.incarnation = incarnation;
+        self.identity.incarnation = incarnation;
         self.write_identity()
     }
 
     fn write_identity(&self) -> Result<(), Error> {
-        self.format.write(&self.first)
+        self.format.write(&self.identity)
     }
 
     pub(crate) fn identity(&self) -> &MemberIdentity {
-        &self.first
+        &self.identity
     }
 
     pub fn member(&self) -> MemberId {
-        self.first.member
+        self.identity.member
     }
 
     pub fn cluster(&self) -> ClusterId {
-        self.first.cluster
+        self.identity.cluster
     }
 
     /// The first members of the cluster, or `None` for a member that joined later.
     pub fn initial(&self) -> Option<&[InitialMember]> {
-        (!self.first.joins).then_some(&*self.first.members)
+        (!self.identity.joins).then_some(&*self.identity.members)
     }
 
     /// The members that a joining member found. Empty for a first member.
     pub fn found(&self) -> &[InitialMember] {
-        if self.first.joins { &self.first.members } else { &[] }
+        if self.identity.joins { &self.identity.members } else { &[] }
     }
 
     /// Stored information about the other members.
@@ -283,7 +283,7 @@ impl DataDir {
 
     /// The last stored members of the cluster.
     pub fn remembered(&self) -> Vec<InitialMember> {
-        self.known.members().unwrap_or_else(|| self.first.members.clone())
+        self.known.members().unwrap_or_else(|| self.identity.members.clone())
     }
 
     pub fn format(&self) -> &Format {
@@ -291,21 +291,21 @@ impl DataDir {
     }
 
     pub fn incarnation(&self) -> Incarnation {
-        self.first.incarnation
+        self.identity.incarnation
     }
 
     pub fn root(&self) -> &Path {
-        &self.places.root
+        &self.paths.root
     }
 
     /// The directory of the raft log.
     pub fn log(&self) -> &Path {
-        &self.places.log
+        &self.paths.wal_dir
     }
 
     /// The directory of the store.
     pub fn store(&self) -> PathBuf {
-        self.places.store()
+        self.paths.store()
     }
 }
 
@@ -314,33 +314,33 @@ impl DataDir {
 ///
 /// # Errors
 /// `Io`.
-pub fn complete(root: &Path, first: &MemberIdentity, is_newest: bool) -> Result<(), Error> {
-    complete_for(root, first, if is_newest { RELEASE_OF_USERS } else { 0 })
+pub fn complete(root: &Path, identity: &MemberIdentity, is_newest: bool) -> Result<(), Error> {
+    complete_for(root, identity, if is_newest { RELEASE_OF_USERS } else { 0 })
 }
 
 /// The same for a log and a store that need this release.
-pub(crate) fn complete_for(root: &Path, first: &MemberIdentity, release: u32) -> Result<(), Error> {
-    write_identity(root, first, FORMAT + release)
+pub(crate) fn complete_for(root: &Path, identity: &MemberIdentity, release: u32) -> Result<(), Error> {
+    write_identity(root, identity, FORMAT + release)
         .map_err(|source| Error::Io { path: root.display().to_string(), source })
 }
 
 /// Makes the checks of a first start, and creates the empty folders. A caller does this before a step that cannot be
 /// undone.
 pub(crate) fn prepare_first_start(config: &Config) -> Result<(), Error> {
-    let places = Places::of(&config.data_dir, config.wal_dir.as_deref());
-    RestoreMark::check(&places.root)?;
-    places.check()?;
-    places.create_with_log()
+    let paths = DataDirPaths::of(&config.data_dir, config.wal_dir.as_deref());
+    RestoreMark::check(&paths.root)?;
+    paths.check()?;
+    paths.create_with_wal()
 }
 
 /// Whether a directory already belongs to a member, of Decklog or of etcd. Changes nothing.
 pub fn is_initialised(root: &Path) -> bool {
-    Places::of(root, None).identity().exists() || matches!(Program::of(root), Ok(Some(_)))
+    DataDirPaths::of(root, None).identity().exists() || matches!(ServerKind::of(root), Ok(Some(_)))
 }
 
 /// The user who owns the files of the member in a directory.
 pub(crate) fn owner(root: &Path) -> Option<u32> {
-    fs::metadata(Places::of(root, None).home).ok().map(|found| found.uid())
+    fs::metadata(DataDirPaths::of(root, None).member_dir).ok().map(|metadata| metadata.uid())
 }
 
 /// Reads the identity from a directory without opening it.
@@ -348,15 +348,15 @@ pub(crate) fn owner(root: &Path) -> Option<u32> {
 /// # Errors
 /// `Io`, `Damaged`, `Format`.
 pub fn identity(root: &Path) -> Result<MemberIdentity, Error> {
-    Ok(read_identity(&Places::of(root, None).identity())?.0)
+    Ok(read_identity(&DataDirPaths::of(root, None).identity())?.0)
 }
 
 fn io_error(path: &Path, source: io::Error) -> Error {
-    Error::Io { path: path.display().to_string(), source: name_closed_folder(path, source) }
+    Error::Io { path: path.display().to_string(), source: explain_denied_path(path, source) }
 }
 
-pub(crate) fn lock(Places { root, home, .. }: &Places) -> Result<DirectoryLock, Error> {
-    let path = home.join(LOCK);
+pub(crate) fn lock(DataDirPaths { root, member_dir, .. }: &DataDirPaths) -> Result<DirectoryLock, Error> {
+    let path = member_dir.join(LOCK);
     let fault = |source| Error::Io { path: path.display().to_string(), source };
     let file = private_file().open(&path).map_err(fault)?;
     match file.try_lock() {
@@ -430,8 +430,8 @@ fn initial_json(members: &[InitialMember]) -> serde_json::Value {
     members.iter().map(member).collect()
 }
 
-fn write_identity(root: &Path, first: &MemberIdentity, format: u32) -> io::Result<()> {
-    let MemberIdentity { member, cluster, members, joins, has_log, incarnation } = first;
+fn write_identity(root: &Path, identity: &MemberIdentity, format: u32) -> io::Result<()> {
+    let MemberIdentity { member, cluster, members, joins, has_log, incarnation } = identity;
     let (members, joined, log) = (initial_json(members), (*joins).into(), (*has_log).into());
     let mut text = serde_json::json!({
         "format": format,
@@ -455,9 +455,9 @@ fn replace_file(root: &Path, new: &str, name: &str, text: &str) -> io::Result<()
 
 /// Warns if other users can access or own the directory. The mode and the owner may be intended, so they stay.
 fn warn_about_access(root: &Path) {
-    let Ok(found) = fs::metadata(root) else { return };
-    let (path, owner) = (root.display(), found.uid());
-    let mode = found.permissions().mode() & 0o777;
+    let Ok(metadata) = fs::metadata(root) else { return };
+    let (path, owner) = (root.display(), metadata.uid());
+    let mode = metadata.permissions().mode() & 0o777;
     if mode & 0o077 != 0 {
         let mode = format!("{mode:o}");
         tracing::warn!(%path, mode, "other users can access the data directory; set its mode to 0700");

@@ -37,15 +37,15 @@ pub(super) struct SourceFile {
 
 impl SourceFile {
     pub fn open(path: &Path, from: ReadFrom) -> Result<Self, Error> {
-        let file = read_or_damage(path, || File::open(path))?;
+        let file = read_with_retries(path, || File::open(path))?;
         if from == ReadFrom::Device && system::read_directly(&file).is_err() {
-            forget_cached(path);
+            drop_page_cache(path);
         }
         Ok(Self { file, path: path.to_owned() })
     }
 
     pub fn length(&self) -> Result<u64, Error> {
-        Ok(read_or_damage(&self.path, || self.file.metadata())?.len())
+        Ok(read_with_retries(&self.path, || self.file.metadata())?.len())
     }
 
     pub fn read_all(&self) -> Result<Vec<u8>, Error> {
@@ -63,7 +63,8 @@ impl SourceFile {
         let aligned = memory.as_ptr().addr().wrapping_neg() % ALIGNMENT;
         let (pages, mut filled) = (&mut memory[aligned..][..wanted.next_multiple_of(ALIGNMENT)], 0);
         while filled < wanted {
-            match read_or_damage(&self.path, || self.read_at(&mut pages[filled..], start + filled as u64))? {
+            match read_with_retries(&self.path, || self.read_at(&mut pages[filled..], start + filled as u64))?
+            {
                 0 => break,
                 read => filled += read,
             }
@@ -89,7 +90,7 @@ impl SourceFile {
 ///
 /// # Errors
 /// `Damaged` if it keeps failing. Other I/O errors.
-pub(super) fn read_or_damage<T>(path: &Path, mut read: impl FnMut() -> io::Result<T>) -> Result<T, Error> {
+pub(super) fn read_with_retries<T>(path: &Path, mut read: impl FnMut() -> io::Result<T>) -> Result<T, Error> {
     let mut failures = 0;
     loop {
         match read() {
@@ -117,7 +118,7 @@ pub(super) fn count_failed_read(path: &Path, source: io::Error, failures: &mut u
 }
 
 /// Makes later reads of a file, also those of the next start, find what the device has.
-pub(super) fn forget_cached(path: &Path) {
+pub(super) fn drop_page_cache(path: &Path) {
     let dropped = File::open(path).and_then(|file| system::drop_cached(&file, 0, None));
     if let Err(error) = dropped {
         tracing::debug!(%error, path = %path.display(), "cannot drop the cache of a file");

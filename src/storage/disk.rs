@@ -14,7 +14,7 @@ use std::thread::JoinHandle;
 use parking_lot::Mutex;
 use rustix::fs::StatVfs;
 
-use super::device::read_or_damage;
+use super::device::read_with_retries;
 use super::{Error, btrfs};
 use crate::base::system;
 
@@ -88,7 +88,7 @@ impl RealDisk {
     /// I/O errors.
     pub fn new(directory: &Path) -> Result<Self, Error> {
         make_directory(directory).map_err(|source| io_error(directory, source))?;
-        btrfs::overwrite_in_place(directory);
+        btrfs::disable_copy_on_write(directory);
         Ok(Self::existing(directory))
     }
 
@@ -119,7 +119,7 @@ impl RealDisk {
     }
 
     /// Creates a synced file with the contents that `fill` writes. After an error, no file is left.
-    fn make(&self, name: &str, fill: impl FnOnce(&File) -> io::Result<()>) -> Result<(), Error> {
+    fn create_with(&self, name: &str, fill: impl FnOnce(&File) -> io::Result<()>) -> Result<(), Error> {
         let path = self.path(name);
         let make = || {
             let file = private_file().truncate(true).open(&path)?;
@@ -155,19 +155,19 @@ impl Disk for RealDisk {
     }
 
     fn create(&self, name: &str, bytes: u64) -> Result<(), Error> {
-        self.make(name, |file| fill(file, bytes, |_| Ok(())))
+        self.create_with(name, |file| fill(file, bytes, |_| Ok(())))
     }
 
     fn begin_create(&self, name: &str, bytes: u64) -> Option<JoinHandle<Result<(), Error>>> {
         let (disk, name) = (Self::existing(&self.directory), name.to_owned());
         // Syncs each piece separately. A concurrent flush of the log waits for all data that the device already has.
-        let create = move || disk.make(&name, |file| fill(file, bytes, File::sync_data));
-        let begun = std::thread::Builder::new().name("log-spare".to_owned()).spawn(create);
-        begun.inspect_err(|error| tracing::warn!(%error, "cannot prepare the next WAL segment")).ok()
+        let create = move || disk.create_with(&name, |file| fill(file, bytes, File::sync_data));
+        let spawned = std::thread::Builder::new().name("log-spare".to_owned()).spawn(create);
+        spawned.inspect_err(|error| tracing::warn!(%error, "cannot prepare the next WAL segment")).ok()
     }
 
     fn allocate(&self, name: &str, bytes: u64) -> Result<(), Error> {
-        self.make(name, |file| {
+        self.create_with(name, |file| {
             // Allocates the space before it sets the length. A process that ends in between leaves no file that
             // claims missing space.
             match system::reserve_space(file, 0, bytes) {
@@ -186,12 +186,12 @@ impl Disk for RealDisk {
             drop_cache(&file);
             Ok(bytes)
         };
-        read_or_damage(&path, read)
+        read_with_retries(&path, read)
     }
 
     fn length(&self, name: &str) -> Result<u64, Error> {
         let path = self.path(name);
-        fs::metadata(&path).map(|found| found.len()).map_err(|source| io_error(&path, source))
+        fs::metadata(&path).map(|metadata| metadata.len()).map_err(|source| io_error(&path, source))
     }
 
     fn write(&self, name: &str, offset: u64, bytes: &[u8]) -> Result<(), Error> {
@@ -223,16 +223,16 @@ impl Disk for RealDisk {
     }
 
     fn sync_directory(&self) -> Result<(), Error> {
-        sync_names(&self.directory).map_err(|source| io_error(&self.directory, source))
+        fsync_dir(&self.directory).map_err(|source| io_error(&self.directory, source))
     }
 
     fn allocate_holes(&self, name: &str) -> Result<(), Error> {
         let path = self.path(name);
-        let found = fs::metadata(&path).map_err(|source| io_error(&path, source))?;
-        if found.blocks() * 512 >= found.len() {
+        let metadata = fs::metadata(&path).map_err(|source| io_error(&path, source))?;
+        if metadata.blocks() * 512 >= metadata.len() {
             return Ok(());
         }
-        allocate(&*self.file(name)?, 0, found.len()).map_err(|source| io_error(&path, source))
+        allocate(&*self.file(name)?, 0, metadata.len()).map_err(|source| io_error(&path, source))
     }
 
     fn overwrites_in_place(&self, name: &str) -> bool {
@@ -241,8 +241,8 @@ impl Disk for RealDisk {
 
     fn free_bytes(&self) -> Option<u64> {
         // A file system such as ramfs reports no size.
-        let found = rustix::fs::statvfs(&self.directory).ok().filter(|found| found.f_blocks > 0)?;
-        Some(found.f_bavail.saturating_mul(found.f_frsize))
+        let stats = rustix::fs::statvfs(&self.directory).ok().filter(|stats| stats.f_blocks > 0)?;
+        Some(stats.f_bavail.saturating_mul(stats.f_frsize))
     }
 }
 
@@ -255,13 +255,13 @@ fn drop_cache(file: &File) {
 }
 
 /// Writes zeros, and calls `after` after each piece.
-fn fill(file: &File, bytes: u64, after: impl Fn(&File) -> io::Result<()>) -> io::Result<()> {
+fn fill(file: &File, bytes: u64, after_chunk: impl Fn(&File) -> io::Result<()>) -> io::Result<()> {
     let zeros = vec![0; ZERO_BYTES];
     let mut offset = 0;
     while offset < bytes {
         let length = usize::try_from(bytes - offset).unwrap_or(ZERO_BYTES).min(ZERO_BYTES);
         file.write_all_at(&zeros[..length], offset)?;
-        after(file)?;
+        after_chunk(file)?;
         offset += length as u64;
     }
     Ok(())
@@ -275,24 +275,24 @@ pub fn make_directory(path: &Path) -> io::Result<()> {
     if let Ok(target) = fs::read_link(path)
         && !path.exists()
     {
-        let why = format!(
+        let message = format!(
             "it is a link to {}, which does not exist; check that its disk is mounted",
             target.display()
         );
-        return Err(io::Error::new(io::ErrorKind::NotFound, why));
+        return Err(io::Error::new(io::ErrorKind::NotFound, message));
     }
     let missing = path.ancestors().take_while(|path| !path.as_os_str().is_empty() && !path.exists()).count();
     let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
-    made.map_err(|source| name_closed_folder(path, source))?;
+    made.map_err(|source| explain_denied_path(path, source))?;
     // Syncs an existing directory, too. An earlier start may have created it and ended before the sync.
-    path.ancestors().take(missing.max(1)).try_for_each(sync_name)
+    path.ancestors().take(missing.max(1)).try_for_each(fsync_parent)
 }
 
 /// Makes the name of a file or directory durable. This needs no rights in the folder above.
-pub(crate) fn sync_name(path: &Path) -> io::Result<()> {
+pub(crate) fn fsync_parent(path: &Path) -> io::Result<()> {
     use io::ErrorKind::{InvalidInput, PermissionDenied, ReadOnlyFilesystem};
-    let above = path.parent().filter(|above| !above.as_os_str().is_empty());
-    match sync_names(above.unwrap_or(Path::new("."))) {
+    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
+    match fsync_dir(parent.unwrap_or(Path::new("."))) {
         Err(error) if error.kind() == PermissionDenied => system::sync_file_system(&File::open(path)?),
         // The path is a mount point, and the file system above it cannot be written or synced.
         Err(error) if matches!(error.kind(), InvalidInput | ReadOnlyFilesystem) => Ok(()),
@@ -301,12 +301,12 @@ pub(crate) fn sync_name(path: &Path) -> io::Result<()> {
 }
 
 /// If a path cannot be reached or created for lack of rights, adds the folder whose rights are the cause.
-pub(crate) fn name_closed_folder(path: &Path, error: io::Error) -> io::Error {
+pub(crate) fn explain_denied_path(path: &Path, error: io::Error) -> io::Error {
     // Only errors of the system have a code. The others have their folder already.
     let is_denied = error.kind() == io::ErrorKind::PermissionDenied && error.raw_os_error().is_some();
-    match path.ancestors().find(|above| above.exists()) {
-        Some(above) if is_denied && above != path => {
-            io::Error::new(error.kind(), format!("{error} in {}", above.display()))
+    match path.ancestors().find(|ancestor| ancestor.exists()) {
+        Some(ancestor) if is_denied && ancestor != path => {
+            io::Error::new(error.kind(), format!("{error} in {}", ancestor.display()))
         }
         _ => error,
     }
@@ -321,17 +321,17 @@ pub(crate) fn private_file() -> OpenOptions {
 
 /// Takes the rights of other users from the files in a directory, and below it. `is_ours` selects the entries at the
 /// top. Links are not followed. A failure is only logged, because some file systems have no modes.
-pub(crate) fn make_private(directory: &Path, is_ours: &dyn Fn(&str) -> bool) {
+pub(crate) fn make_private(directory: &Path, is_included: &dyn Fn(&str) -> bool) {
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         // The file may just have been removed.
-        let Ok(found) = entry.metadata() else { continue };
-        if !is_ours(&entry.file_name().to_string_lossy()) {
+        let Ok(metadata) = entry.metadata() else { continue };
+        if !is_included(&entry.file_name().to_string_lossy()) {
             continue;
         }
-        let (path, mode) = (entry.path(), found.permissions().mode());
-        if found.is_dir() {
+        let (path, mode) = (entry.path(), metadata.permissions().mode());
+        if metadata.is_dir() {
             make_private(&path, &|_| true);
-        } else if found.is_file()
+        } else if metadata.is_file()
             && mode & 0o077 != 0
             && let Err(error) = fs::set_permissions(&path, fs::Permissions::from_mode(mode & 0o700))
         {
@@ -341,7 +341,7 @@ pub(crate) fn make_private(directory: &Path, is_ours: &dyn Fn(&str) -> bool) {
 }
 
 /// Makes the names in a directory durable.
-pub(super) fn sync_names(directory: &Path) -> io::Result<()> {
+pub(super) fn fsync_dir(directory: &Path) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
@@ -372,8 +372,8 @@ pub(super) fn allocate(file: &File, from: u64, bytes: u64) -> io::Result<()> {
 ///
 /// # Errors
 /// `StorageFull` otherwise.
-pub(super) fn check_free(found: StatVfs, bytes: u64) -> io::Result<()> {
-    if found.f_blocks > 0 && found.f_bavail.saturating_mul(found.f_frsize) < bytes {
+pub(super) fn check_free(stats: StatVfs, bytes: u64) -> io::Result<()> {
+    if stats.f_blocks > 0 && stats.f_bavail.saturating_mul(stats.f_frsize) < bytes {
         return Err(io::ErrorKind::StorageFull.into());
     }
     Ok(())

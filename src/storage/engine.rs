@@ -13,7 +13,7 @@ mod opening;
 mod panics;
 mod resident;
 mod retired;
-mod row_sum;
+mod row_checksum;
 pub(super) mod salvage;
 mod scratch;
 mod scrub;
@@ -34,18 +34,18 @@ use super::disk::io_error;
 use super::row_batch::RowBatch;
 use super::{Error, VisitRow, locate_damage};
 pub use applied::AppliedRow;
-use database::{Database, LiveDatabase, SEGMENT_BYTES, make_durable, of_sled, open_existing};
+use database::{Database, LiveDatabase, SEGMENT_BYTES, make_durable, open_existing, sled_error};
 use defragmentation::Defragmentation;
 pub use disk_space::BallastShare;
 use disk_space::{Ballast, OPENING_BYTES, with_ballast};
-use manifest::{CURRENT, database, read_manifest, remove_others};
-use opening::OpenCopy;
+use manifest::{CURRENT, database_path, read_manifest, remove_obsolete};
+use opening::StartupCopy;
 pub use panics::are_caught_here as panics_are_caught_here;
 use retired::RetiredDatabase;
-use row_sum::RowSum;
+use row_checksum::RowChecksum;
 
 /// Bytes of rows in a typical store batch. The rest goes to block files.
-const ROUND_ROW_BYTES: u64 = 256 << 10;
+const BATCH_ROW_BYTES: u64 = 256 << 10;
 
 /// A live or staged database, and the means to replace it.
 pub(super) struct Engine {
@@ -53,7 +53,7 @@ pub(super) struct Engine {
     /// The size of sled's cache if the rows do not fit into memory; see `resident`.
     cache_bytes: u64,
     live: ArcSwap<LiveDatabase>,
-    writing: Mutex<Writing>,
+    writing: Mutex<WriterState>,
     /// The original of the open candidate, until its rows are verified. The lock is never contended.
     unverified: Mutex<Option<PathBuf>>,
     ballast: Ballast,
@@ -67,28 +67,28 @@ pub(super) struct Engine {
 
 /// The writer's state. It is locked for a batch, a flush, or a slice of a defragmentation.
 #[derive(Default)]
-struct Writing {
-    copying: Option<Defragmentation>,
+struct WriterState {
+    defragmentation: Option<Defragmentation>,
     /// The database that a finished copy has replaced.
     retired: Option<RetiredDatabase>,
     /// A batch was written since the last flush.
     is_unflushed: bool,
-    sum: RowSum,
-    open_copy: Option<OpenCopy>,
+    checksum: RowChecksum,
+    startup_copy: Option<StartupCopy>,
     /// The number of the database whose sum this process has made binding.
-    marked: Option<u64>,
+    enforced_for: Option<u64>,
 }
 
 impl Engine {
     /// An engine for a staged database. It becomes the live one with `mark_live`.
-    fn from_parts(directory: &Path, live: LiveDatabase, sum: RowSum, cache_bytes: u64) -> Self {
+    fn from_parts(directory: &Path, live: LiveDatabase, checksum: RowChecksum, cache_bytes: u64) -> Self {
         Self {
             directory: directory.to_owned(),
             cache_bytes,
             live: ArcSwap::from_pointee(live),
-            writing: Mutex::new(Writing { sum, ..Writing::default() }),
+            writing: Mutex::new(WriterState { checksum, ..WriterState::default() }),
             unverified: Mutex::new(None),
-            ballast: Ballast::of(directory),
+            ballast: Ballast::new(directory),
             is_staged: AtomicBool::new(true),
             allocated: AtomicU64::new(0),
             excess_bytes: AtomicU64::new(0),
@@ -103,7 +103,7 @@ impl Engine {
     /// The directory for files to which the rows refer. Copies of this database share it. When a received snapshot
     /// replaces them, this directory is removed, too.
     pub fn files_directory(&self) -> PathBuf {
-        manifest::files(&self.directory, staging::generation(self.live.load().number))
+        manifest::block_files_path(&self.directory, staging::generation(self.live.load().number))
     }
 
     /// The row of the applied entry. Only a staged database can lack it.
@@ -151,9 +151,9 @@ impl Engine {
             return Ok(());
         }
         let live = self.live.load_full();
-        live.read_once(&self.directory, |db| {
+        live.read_without_retry(&self.directory, |db| {
             for row in db.scan_prefix(prefix) {
-                let (key, value) = row.map_err(|error| of_sled(&self.directory, error))?;
+                let (key, value) = row.map_err(|error| sled_error(&self.directory, error))?;
                 visit(&key, &value)?;
             }
             Ok(())
@@ -173,31 +173,35 @@ impl Engine {
         before_change: impl FnOnce(),
     ) -> Result<(), Error> {
         let mut writing = self.writing.lock();
-        assert!(writing.open_copy.is_none(), "a write to a copy would be lost");
+        assert!(writing.startup_copy.is_none(), "a write to a copy would be lost");
         let live = self.live.load_full();
         if writing.is_unflushed && !self.is_staged() {
             self.flush_live(&live)?;
             writing.is_unflushed = false;
         }
-        self.allocate(live.number, disk_space::needed(rows.put_bytes, rows.removed_bytes), share)?;
+        self.allocate_with_ballast(
+            live.number,
+            disk_space::max_growth(rows.put_bytes, rows.removed_bytes),
+            share,
+        )?;
         writing.is_unflushed = true;
-        let sum = live.write(&self.directory, |db| writing.sum.after(db, rows))?;
-        let all_rows = batch::of(rows, sum, |_| true);
+        let checksum = live.write(&self.directory, |db| writing.checksum.after_batch(db, rows))?;
+        let all_rows = batch::build(rows, checksum, |_| true);
         before_change();
         match live.write(&self.directory, |db| db.apply_batch(all_rows)) {
             // After a failed write, sled writes nothing more. A staged database is discarded after any error.
             Err(cause) if !live.has_failed() && !self.is_staged() => {
-                batch::complete(&live, &self.directory, rows, sum, &cause)?;
+                batch::complete(&live, &self.directory, rows, checksum, &cause)?;
             }
             written => written?,
         }
-        writing.sum = sum;
-        if let Some(copying) = &writing.copying {
+        writing.checksum = checksum;
+        if let Some(defragmentation) = &writing.defragmentation {
             // A defragmentation copies the rows in key order. It would miss changes of those that it has passed.
-            let copied = batch::of(rows, writing.sum, |key| key < copying.next.as_slice());
-            if let Err(error) = copying.db.write(|db| db.apply_batch(copied)) {
+            let copied = batch::build(rows, writing.checksum, |key| key < defragmentation.next.as_slice());
+            if let Err(error) = defragmentation.db.write(|db| db.apply_batch(copied)) {
                 tracing::warn!(%error, "cannot write to the defragmentation copy; restarting defragmentation");
-                writing.copying = None;
+                writing.defragmentation = None;
             }
         }
         Ok(())
@@ -208,21 +212,21 @@ impl Engine {
         let live = self.live.load_full();
         self.flush_live(&live)?;
         if self.is_staged() {
-            make_durable(&database(&self.directory, live.number))?;
+            make_durable(&database_path(&self.directory, live.number))?;
         }
         writing.is_unflushed = false;
-        self.mark_sum(&mut writing);
+        self.enforce_checksum(&mut writing);
         Ok(())
     }
 
     /// Makes the sum binding, if the database has the right one. All batches must be durable.
-    fn mark_sum(&self, writing: &mut Writing) {
+    fn enforce_checksum(&self, writing: &mut WriterState) {
         let number = self.live.load().number;
-        if writing.marked != Some(number)
-            && matches!(self.get(row_sum::KEY), Ok(Some(stored)) if stored == writing.sum.encode())
-            && row_sum::mark(&database(&self.directory, number))
+        if writing.enforced_for != Some(number)
+            && matches!(self.get(row_checksum::KEY), Ok(Some(stored)) if stored == writing.checksum.encode())
+            && row_checksum::create_marker(&database_path(&self.directory, number))
         {
-            writing.marked = Some(number);
+            writing.enforced_for = Some(number);
         }
     }
 
@@ -243,17 +247,17 @@ impl Engine {
         if !live.has_failed() {
             return Ok(None);
         }
-        writing.copying = None;
+        writing.defragmentation = None;
         self.remove_copies(live.number)?;
-        let path = database(&self.directory, live.number);
+        let path = database_path(&self.directory, live.number);
         // The failed database stays open until there is space, because readers can still use much of it.
         with_ballast(&self.ballast, BallastShare::Opening, || {
             disk_space::probe(&self.directory, OPENING_BYTES)
         })?;
         let outcome = with_ballast(&self.ballast, BallastShare::Opening, || {
             let open = || {
-                let (database, sum) = open_existing(&path, self.cache_bytes)?;
-                writing.sum = sum;
+                let (database, checksum) = open_existing(&path, self.cache_bytes)?;
+                writing.checksum = checksum;
                 Ok(database)
             };
             live.reopen(open, &on_open)
@@ -271,7 +275,7 @@ impl Engine {
         if self.is_staged() {
             return Ok(());
         }
-        let path = database(&self.directory, live.number).join("db");
+        let path = database_path(&self.directory, live.number).join("db");
         let synced = fs::File::open(&path).and_then(|file| file.sync_data());
         synced.map_err(|source| io_error(&path, source))
     }
@@ -283,13 +287,13 @@ impl Engine {
                 return 0;
             };
             let sizes = entries.flatten().map(|entry| match entry.metadata() {
-                Ok(found) if found.is_dir() => size(&entry.path()),
-                Ok(found) => found.len(),
+                Ok(metadata) if metadata.is_dir() => size(&entry.path()),
+                Ok(metadata) => metadata.len(),
                 Err(_) => 0,
             });
             sizes.sum()
         }
-        size(&database(&self.directory, self.live.load().number))
+        size(&database_path(&self.directory, self.live.load().number))
     }
 
     /// Checks that `bytes` more fit on the disk, not counting the ballast. For the live database, this also refills the
@@ -302,7 +306,7 @@ impl Engine {
             return disk_space::check_available(&self.directory, bytes.saturating_add(SEGMENT_BYTES));
         }
         self.ballast.refill()?;
-        self.take(self.live.load().number, disk_space::needed(bytes.min(ROUND_ROW_BYTES), 0))?;
+        self.preallocate(self.live.load().number, disk_space::max_growth(bytes.min(BATCH_ROW_BYTES), 0))?;
         disk_space::check_available(&self.directory, bytes)
     }
 
@@ -311,8 +315,8 @@ impl Engine {
     }
 
     /// Allocates space for the file of a database to grow by `needed` bytes.
-    fn take(&self, number: u64, needed: u64) -> Result<(), Error> {
-        let length = disk_space::take(&database(&self.directory, number).join("db"), needed)?;
+    fn preallocate(&self, number: u64, needed: u64) -> Result<(), Error> {
+        let length = disk_space::preallocate(&database_path(&self.directory, number).join("db"), needed)?;
         if number == self.live.load().number {
             let before =
                 self.allocated.fetch_max(disk_space::allocated_end(length, needed), Ordering::Relaxed);
@@ -327,15 +331,15 @@ impl Engine {
 
     /// Allocates space for an accepted write, if necessary from the ballast. Fails if too little ballast would be left
     /// to reopen the database after a failed write.
-    fn allocate(&self, number: u64, needed: u64, share: BallastShare) -> Result<(), Error> {
-        let allocated = self.take(number, needed);
+    fn allocate_with_ballast(&self, number: u64, needed: u64, share: BallastShare) -> Result<(), Error> {
+        let allocated = self.preallocate(number, needed);
         if self.is_staged() {
             return allocated;
         }
         let allocated = match allocated {
             Err(Error::Full { .. }) => {
                 self.ballast.release(needed + SEGMENT_BYTES, share)?;
-                self.take(number, needed)
+                self.preallocate(number, needed)
             }
             allocated => allocated,
         };
@@ -343,7 +347,7 @@ impl Engine {
     }
 
     fn damaged(&self, detail: &str) -> Error {
-        let place = database(&self.directory, self.live.load().number).display().to_string();
+        let place = database_path(&self.directory, self.live.load().number).display().to_string();
         Error::Damaged { place, detail: detail.to_owned() }
     }
 
@@ -356,13 +360,13 @@ impl Engine {
             let place = self.directory.join(CURRENT).display().to_string();
             return Err(Error::Damaged { place, detail: "it does not name the open database".to_owned() });
         }
-        remove_others(&self.directory, live)
+        remove_obsolete(&self.directory, live)
     }
 }
 
 /// Creates an empty database. It is not durable yet, and `CURRENT` does not name it.
-fn create_database(directory: &Path, number: u64) -> Result<(LiveDatabase, RowSum), Error> {
-    let path = database(directory, number);
+fn create_database(directory: &Path, number: u64) -> Result<(LiveDatabase, RowChecksum), Error> {
+    let path = database_path(directory, number);
     if path.exists() {
         fs::remove_dir_all(&path).map_err(|source| io_error(&path, source))?;
     }
@@ -371,6 +375,6 @@ fn create_database(directory: &Path, number: u64) -> Result<(LiveDatabase, RowSu
         db.insert(AppliedRow::KEY, AppliedRow::default().encode())?;
         db.flush()
     })?;
-    let sum = db.verified_sum()?;
-    Ok((LiveDatabase::new(db, number), sum))
+    let checksum = db.verified_checksum()?;
+    Ok((LiveDatabase::new(db, number), checksum))
 }

@@ -5,19 +5,19 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use super::Error;
-use super::disk::{make_directory, private_file, sync_name};
+use super::disk::{fsync_parent, make_directory, private_file};
 
-const FOLDER: &str = "etcd-versions";
+const DIRECTORY: &str = "etcd-versions";
 
 #[derive(Clone, Debug)]
 pub(crate) struct EtcdVersions {
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 impl EtcdVersions {
     /// Those of the member with this store.
     pub fn next_to(store: &Path) -> Self {
-        Self { folder: store.with_file_name(FOLDER) }
+        Self { directory: store.with_file_name(DIRECTORY) }
     }
 
     /// The minor version and the patch in a version such as "3.5.30".
@@ -31,7 +31,7 @@ impl EtcdVersions {
     /// # Errors
     /// `Io`.
     pub fn list(&self) -> Result<Vec<(u32, u32)>, Error> {
-        let files = match fs::read_dir(&self.folder).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
+        let files = match fs::read_dir(&self.directory).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             files => files.map_err(|source| self.error(source))?,
         };
@@ -44,14 +44,14 @@ impl EtcdVersions {
     /// `Io`.
     pub fn add(&self, version: &str) -> Result<(), Error> {
         let Some((minor, patch)) = Self::parse(version) else { return Ok(()) };
-        let path = self.folder.join(format!("3.{minor}.{patch}"));
+        let path = self.directory.join(format!("3.{minor}.{patch}"));
         if path.exists() {
             return Ok(());
         }
         let create = || {
-            make_directory(&self.folder)?;
+            make_directory(&self.directory)?;
             private_file().open(&path)?;
-            sync_name(&path)
+            fsync_parent(&path)
         };
         create().map_err(|source| self.error(source))
     }
@@ -61,13 +61,13 @@ impl EtcdVersions {
     /// # Errors
     /// `Io`.
     pub fn set(&self, version: &str) -> Result<(), Error> {
-        if self.folder.exists() {
-            fs::remove_dir_all(&self.folder).map_err(|source| self.error(source))?;
+        if self.directory.exists() {
+            fs::remove_dir_all(&self.directory).map_err(|source| self.error(source))?;
         }
         self.add(version)
     }
 
     fn error(&self, source: io::Error) -> Error {
-        Error::Io { path: self.folder.display().to_string(), source }
+        Error::Io { path: self.directory.display().to_string(), source }
     }
 }

@@ -19,7 +19,7 @@ struct Contents {
 
 #[derive(Default)]
 struct State {
-    now: Contents,
+    current: Contents,
     /// The flushed state, followed by the state after each later batch. Empty if nothing was written since the flush.
     since_flush: Vec<Contents>,
     calls: u64,
@@ -57,21 +57,21 @@ impl MemoryStore {
     pub fn crash(&self, pick: u64) {
         let mut state = self.0.lock();
         if !state.since_flush.is_empty() {
-            let place = usize::try_from(pick % state.since_flush.len() as u64).unwrap_or(0);
-            state.now = state.since_flush.swap_remove(place);
+            let index = usize::try_from(pick % state.since_flush.len() as u64).unwrap_or(0);
+            state.current = state.since_flush.swap_remove(index);
             state.since_flush.clear();
         }
         (state.stopped, state.fail_at, state.failed_call) = (false, None, None);
     }
 
-    fn call(&self, what: &'static str) -> Result<parking_lot::MutexGuard<'_, State>, Error> {
+    fn call(&self, operation: &'static str) -> Result<parking_lot::MutexGuard<'_, State>, Error> {
         let mut state = self.0.lock();
         let number = state.calls;
         state.calls += 1;
         let fault = state.fail_at.filter(|(at, _)| *at == number).map(|(_, fault)| fault);
         state.stopped |= fault == Some(Fault::Stop);
         if fault.is_some() {
-            state.failed_call = Some(what);
+            state.failed_call = Some(operation);
         }
         let path = "memory".to_owned();
         if state.stopped || fault == Some(Fault::Io) {
@@ -79,7 +79,7 @@ impl MemoryStore {
         }
         if fault == Some(Fault::Full) {
             // Like a store that was reopened after a write without space.
-            state.forget();
+            state.discard_unflushed();
             return Err(Error::Full { path });
         }
         Ok(state)
@@ -87,22 +87,22 @@ impl MemoryStore {
 }
 
 impl State {
-    fn forget(&mut self) {
+    fn discard_unflushed(&mut self) {
         if let Some(flushed) = self.since_flush.first() {
-            self.now = flushed.clone();
+            self.current = flushed.clone();
             self.since_flush.clear();
         }
     }
 
     fn record_state(&mut self) {
-        let now = self.now.clone();
-        self.since_flush.push(now);
+        let current = self.current.clone();
+        self.since_flush.push(current);
     }
 }
 
 impl Store for MemoryStore {
     fn applied(&self) -> LogPosition {
-        self.0.lock().now.applied
+        self.0.lock().current.applied
     }
 
     fn write(&self, batch: &StoreBatch) -> Result<(), Error> {
@@ -110,15 +110,15 @@ impl Store for MemoryStore {
         if state.since_flush.is_empty() {
             state.record_state();
         }
-        state.now.applied = batch.applied;
+        state.current.applied = batch.applied;
         for change in &batch.changes {
-            state.now.changes.insert(change.at, change.clone());
+            state.current.changes.insert(change.at, change.clone());
         }
         for write in &batch.tables {
             let key = (write.table, write.key.clone());
             match &write.value {
-                Some(value) => state.now.tables.insert(key, value.clone()),
-                None => state.now.tables.remove(&key),
+                Some(value) => state.current.tables.insert(key, value.clone()),
+                None => state.current.tables.remove(&key),
             };
         }
         state.record_state();
@@ -128,11 +128,11 @@ impl Store for MemoryStore {
     fn flush(&self) -> Result<LogPosition, Error> {
         let mut state = self.call("flush")?;
         state.since_flush.clear();
-        Ok(state.now.applied)
+        Ok(state.current.applied)
     }
 
     fn read(&self, at: FullRevision) -> Result<Option<StoredChange>, Error> {
-        Ok(self.0.lock().now.changes.get(&at).cloned())
+        Ok(self.0.lock().current.changes.get(&at).cloned())
     }
 
     fn scan(
@@ -145,7 +145,7 @@ impl Store for MemoryStore {
             return Ok(());
         }
         let changes: Vec<_> =
-            self.0.lock().now.changes.range(from..to).map(|(_, change)| change.clone()).collect();
+            self.0.lock().current.changes.range(from..to).map(|(_, change)| change.clone()).collect();
         for change in &changes {
             if visit(change).is_break() {
                 break;
@@ -156,7 +156,7 @@ impl Store for MemoryStore {
 
     fn table(&self, table: Table) -> Result<Vec<(Bytes, Bytes)>, Error> {
         let state = self.0.lock();
-        let rows = state.now.tables.iter().filter(|((owner, _), _)| *owner == table);
+        let rows = state.current.tables.iter().filter(|((owner, _), _)| *owner == table);
         Ok(rows.map(|((_, key), value)| (key.clone(), value.clone())).collect())
     }
 
@@ -173,22 +173,22 @@ impl Store for MemoryStore {
         }
         let end = FullRevision::start_of(Revision(through.0 + 1));
         let range = (Bound::Included(from), Bound::Excluded(end.max(from)));
-        let looked_at: Vec<_> =
-            state.now.changes.range(range).take(limit).map(|(_, change)| change.clone()).collect();
-        for change in &looked_at {
+        let examined: Vec<_> =
+            state.current.changes.range(range).take(limit).map(|(_, change)| change.clone()).collect();
+        for change in &examined {
             if !keep(change) {
-                state.now.changes.remove(&change.at);
+                state.current.changes.remove(&change.at);
             }
         }
         state.since_flush.clear();
-        let last = looked_at.last().filter(|_| looked_at.len() == limit);
+        let last = examined.last().filter(|_| examined.len() == limit);
         Ok(last.map(|change| change.at.successor()))
     }
 
     fn sizes(&self) -> Sizes {
         let state = self.0.lock();
-        let changes: u64 = state.now.changes.values().map(change_size).sum();
-        let rows: u64 = state.now.tables.iter().map(|((_, key), value)| row_size(key, value)).sum();
+        let changes: u64 = state.current.changes.values().map(change_size).sum();
+        let rows: u64 = state.current.tables.iter().map(|((_, key), value)| row_size(key, value)).sum();
         Sizes { on_disk: changes + rows, in_use: changes + rows }
     }
 

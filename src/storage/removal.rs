@@ -32,11 +32,11 @@ impl Removal<'_> {
     }
 
     /// The first range that ends after `at`.
-    pub(super) fn range_reaching(&self, at: FullRevision) -> Option<&Range<FullRevision>> {
+    pub(super) fn first_range_ending_after(&self, at: FullRevision) -> Option<&Range<FullRevision>> {
         self.ranges.get(self.ranges.partition_point(|range| range.end <= at))
     }
 
     pub(super) fn covers(&self, at: FullRevision) -> bool {
-        self.range_reaching(at).is_some_and(|range| range.start <= at)
+        self.first_range_ending_after(at).is_some_and(|range| range.start <= at)
     }
 }

@@ -27,7 +27,7 @@ pub(super) struct ReadableBytes {
 }
 
 impl ReadableBytes {
-    pub fn of(path: &Path) -> io::Result<Self> {
+    pub fn read(path: &Path) -> io::Result<Self> {
         let file = File::open(path)?;
         let mut bytes = vec![0; usize::try_from(file.metadata()?.len()).map_err(io::Error::other)?];
         let mut unreadable_until = 0;
@@ -44,8 +44,8 @@ impl ReadableBytes {
 }
 
 /// The sorted names in a folder, as far as it can be listed. Callers notice a missing file by its missing contents.
-pub(crate) fn names_in(folder: &Path) -> Vec<String> {
-    let entries = folder.read_dir().into_iter().flatten().flatten();
+pub(crate) fn list_names(directory: &Path) -> Vec<String> {
+    let entries = directory.read_dir().into_iter().flatten().flatten();
     let mut names: Vec<_> = entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
     names.sort_unstable();
     names

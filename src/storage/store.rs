@@ -20,10 +20,10 @@
 //! | --- | --- | --- |
 //! | block | `b`, its first revision: main i64, sub u32 | count u32, changes, as in `blocks/block.rs` |
 //! | block in a file | the same | 0 u32, its extent, and that of its outline if it has one |
-//! | outline of a large pair | `o`, its extent | as in `blocks/pair_outline.rs` |
+//! | outline of a large pair | `o`, its extent | as in `blocks/pair_summary.rs` |
 //! | table | `t`, table u8, key | as in `store/tables.rs` |
 //! | applied entry | `a` | index, term, bytes in use: u64, big endian |
-//! | sum of the other rows | `as` | u64, big endian, as in `engine/row_sum.rs` |
+//! | sum of the other rows | `as` | u64, big endian, as in `engine/row_checksum.rs` |
 //!
 //! An extent is file, start and length, each u32 and little endian.
 
@@ -45,7 +45,7 @@ use parking_lot::Mutex;
 pub(crate) use crate::base::system::memory as available_memory;
 pub(super) use tables::key as table_key;
 
-use super::blocks::{BlockChanges, BlockRows, Blocks, CompactedSlice, OpenBlock, add_pair_outlines};
+use super::blocks::{BlockChanges, BlockRows, Blocks, CompactedSlice, OpenBlock, add_pair_summaries};
 use super::engine::{AppliedRow, BallastShare, Engine};
 use super::row_batch::RowBatch;
 use super::{
@@ -58,19 +58,19 @@ use commit::{StoreWriter, WriteState};
 
 /// A slice of a compaction ends after one byte of revisions in `SLICE_SHARE` of the memory, within `SLICE_BYTES`. Each
 /// slice costs two syncs, so larger ones are faster.
-const SLICE_SHARE: usize = 256;
+const SLICE_MEMORY_DIVISOR: usize = 256;
 const SLICE_BYTES: RangeInclusive<u64> = 2 << 20..=8 << 20;
 /// The same when the disk is nearly full: the slice must then fit into the ballast.
-const MAX_TIGHT_SLICE_BYTES: u64 = 256 << 10;
+const NEARLY_FULL_SLICE_BYTES: u64 = 256 << 10;
 
 /// One byte in `CACHE_SHARE` of the memory is for decoded blocks, within `CACHE_BYTES`. This was measured with 1 M keys
 /// that were overwritten at random. A page of keys costs three times as much CPU with 64 MiB as with 512 MiB. More than
 /// 512 MiB gains little.
-const CACHE_SHARE: u64 = 8;
+const CACHE_DIVISOR: u64 = 8;
 const CACHE_BYTES: RangeInclusive<u64> = 32 << 20..=512 << 20;
 /// The same for the pages of sled, if they do not all fit into memory. It counts their bytes on the disk; in memory,
 /// small rows take three times as much.
-const ENGINE_CACHE_SHARE: u64 = 64;
+const ENGINE_CACHE_DIVISOR: u64 = 64;
 const ENGINE_CACHE_BYTES: RangeInclusive<u64> = 1 << 20..=256 << 20;
 
 /// Memory for reads, in bytes.
@@ -95,10 +95,10 @@ impl DiskStoreOptions {
     pub fn for_this_machine() -> Self {
         let memory = memory::limit().map_or_else(available_memory, |bytes| bytes as u64);
         let part =
-            |share: u64, bytes: RangeInclusive<u64>| (memory / share).clamp(*bytes.start(), *bytes.end());
+            |divisor: u64, bytes: RangeInclusive<u64>| (memory / divisor).clamp(*bytes.start(), *bytes.end());
         Self {
-            cache_bytes: part(CACHE_SHARE, CACHE_BYTES),
-            engine_cache_bytes: part(ENGINE_CACHE_SHARE, ENGINE_CACHE_BYTES),
+            cache_bytes: part(CACHE_DIVISOR, CACHE_BYTES),
+            engine_cache_bytes: part(ENGINE_CACHE_DIVISOR, ENGINE_CACHE_BYTES),
         }
     }
 }
@@ -134,7 +134,7 @@ impl DiskStore {
 }
 
 fn slice_bytes() -> u64 {
-    let share = memory::limit().map_or(0, |bytes| bytes / SLICE_SHARE);
+    let share = memory::limit().map_or(0, |bytes| bytes / SLICE_MEMORY_DIVISOR);
     (share as u64).clamp(*SLICE_BYTES.start(), *SLICE_BYTES.end())
 }
 
@@ -143,27 +143,27 @@ impl Store for DiskStore {
         self.writer.lock().state.applied.position
     }
 
-    fn write(&self, round: &StoreBatch) -> Result<(), Error> {
+    fn write(&self, batch: &StoreBatch) -> Result<(), Error> {
         let mut writer = self.writer.lock();
         self.begin_batch(&mut writer)?;
         // A batch without new revisions may use more of the ballast: it is small, or completes a compaction.
         let share =
-            if round.changes.is_empty() { BallastShare::Compaction } else { BallastShare::StoreBatch };
+            if batch.changes.is_empty() { BallastShare::Compaction } else { BallastShare::StoreBatch };
         // The cleaner must copy before it can free. If new revisions took its last room, the disk would stay full.
         if share == BallastShare::StoreBatch
-            && self.file_to_empty(&writer, Goal::Room).is_some()
+            && self.file_to_empty(&writer, Goal::WorkingSpace).is_some()
             && self.engine.spare_bytes() == 0
         {
             return Err(Error::Full { path: self.directory.display().to_string() });
         }
         let (mut rows, mut after) = (RowBatch::default(), writer.state.clone());
-        let bytes: u64 = round.changes.iter().map(change_size).sum();
-        let in_use = (after.applied.in_use + bytes).saturating_add_signed(self.table_growth(round)?);
-        tables::add_rows(&round.tables, &mut rows);
-        let pairs = self.engine.with_ballast(share, || self.blocks.write_pairs(&round.changes))?;
-        add_pair_outlines(&round.changes, &pairs, &mut rows);
-        let added = after.open.add(&round.changes, &pairs);
-        after.applied = AppliedRow { position: round.applied, in_use };
+        let bytes: u64 = batch.changes.iter().map(change_size).sum();
+        let in_use = (after.applied.in_use + bytes).saturating_add_signed(self.table_growth(batch)?);
+        tables::add_rows(&batch.tables, &mut rows);
+        let pairs = self.engine.with_ballast(share, || self.blocks.write_pairs(&batch.changes))?;
+        add_pair_summaries(&batch.changes, &pairs, &mut rows);
+        let added = after.open.add(&batch.changes, &pairs);
+        after.applied = AppliedRow { position: batch.applied, in_use };
         self.commit(&mut writer, rows, after, BlockChanges { added, pairs, ..BlockChanges::default() }, share)
     }
 
@@ -224,7 +224,7 @@ impl Store for DiskStore {
         let mut writer = self.writer.lock();
         // A slice writes new blocks and frees nothing. So a cleaner that is behind gets this turn, and the caller
         // repeats the slice.
-        match self.clean_for(&mut writer, Goal::before(removal)) {
+        match self.clean_for(&mut writer, Goal::for_removal(removal)) {
             Ok(true) => return Ok(Some(removal.from)),
             // Without room for a copy, the slice may still leave files that need none.
             Ok(false) | Err(Error::Full { .. }) => {}
@@ -236,13 +236,13 @@ impl Store for DiskStore {
         self.begin_batch(&mut writer)?;
         // Closes the open block, so that it can be compacted like all others.
         writer.state.open = OpenBlock::default();
-        let max_bytes = if self.engine.is_nearly_full() { MAX_TIGHT_SLICE_BYTES } else { slice_bytes() };
+        let max_bytes = if self.engine.is_nearly_full() { NEARLY_FULL_SLICE_BYTES } else { slice_bytes() };
         let slice = self.blocks.compact(removal, max_bytes, keep)?;
         let next = slice.next;
         self.write_slice(&mut writer, slice)?;
         // After the last slice, the compaction stays open until the cleaner has brought the files within their limit.
         let at_end = Removal { from: removal.end(), ..*removal };
-        Ok(next.or_else(|| self.file_to_empty(&writer, Goal::before(&at_end)).map(|_| at_end.from)))
+        Ok(next.or_else(|| self.file_to_empty(&writer, Goal::for_removal(&at_end)).map(|_| at_end.from)))
     }
 
     fn scrub(&self, from: FullRevision, bytes: u64) -> Result<Option<FullRevision>, Error> {
@@ -308,7 +308,8 @@ impl Store for DiskStore {
 
     fn defragment(&self, bytes: u64) -> Result<bool, Error> {
         let mut writer = self.writer.lock();
-        let cleaned = self.begin_batch(&mut writer).and_then(|()| self.clean_all(&mut writer));
+        let cleaned =
+            self.begin_batch(&mut writer).and_then(|()| self.clean_for_defragmentation(&mut writer));
         let more = cleaned.and_then(|has_cleaned| Ok(has_cleaned || self.engine.defragment(bytes)?));
         if !matches!(more, Ok(true)) {
             writer.cleaner.to_defragment = None;

@@ -48,9 +48,9 @@ pub use InspectedRecord as Inspected;
 /// Writes cover whole pages. For a partial page, the system first reads the rest from the disk, unless it is cached.
 const PAGE_BYTES: usize = 4096;
 /// One part in `MARGIN_PARTS` of a segment stays free behind reserved entries. It is for records without entries.
-const MARGIN_PARTS: u64 = 64;
+const MARGIN_DIVISOR: u64 = 64;
 /// The log counts as full for this time after a refused entry. An earlier retry may find no space, either.
-const FULL_TIME: Duration = Duration::from_secs(30);
+const SHORTAGE_DURATION: Duration = Duration::from_secs(30);
 
 /// The member and cluster that a log belongs to. Every segment begins with them, so that a member never uses a
 /// foreign log.
@@ -86,12 +86,12 @@ pub struct WalEntry {
 
 /// The kind of a mark, which is not a real entry. The log continues after its index, and earlier entries do not
 /// count.
-const BEGIN_AFTER: u8 = u8::MAX;
+const SNAPSHOT_MARKER: u8 = u8::MAX;
 
 impl WalEntry {
     /// Whether this is a mark instead of an entry: the log continues after its index.
     pub fn is_mark(&self) -> bool {
-        self.kind == BEGIN_AFTER
+        self.kind == SNAPSHOT_MARKER
     }
 }
 
@@ -152,13 +152,13 @@ pub struct Wal {
     /// Bytes that were reserved since the last `append` or `release`.
     reserved: usize,
     /// When the log last got no space for an entry, and why.
-    refused: Option<(Instant, Shortage)>,
+    last_shortage: Option<(Instant, Shortage)>,
     /// The known part of the last page before `offset`. The next record writes it again.
     last_page: Vec<u8>,
     bytes_written: u64,
     failed: bool,
     /// The work that is left for `repair`.
-    unrepaired: Option<recovery::LogTail>,
+    pending_repair: Option<recovery::LogTail>,
 }
 
 #[derive(Clone, Debug)]
@@ -185,7 +185,7 @@ impl Segment {
         self.last_index = self.last_index.max(last.index);
     }
 
-    fn place(&self, offset: usize) -> RecordPosition {
+    fn position(&self, offset: usize) -> RecordPosition {
         RecordPosition { segment: self.id, salt: self.salt, offset }
     }
 }
@@ -207,7 +207,7 @@ impl Wal {
     /// # Errors
     /// `Full`: nothing has changed. I/O errors.
     pub fn reserve(&mut self, bytes: usize) -> Result<(), Error> {
-        self.reserve_keeping(bytes, 1)
+        self.reserve_leaving_spares(bytes, 1)
     }
 
     /// The bytes that are reserved for the next `append`.
@@ -232,7 +232,9 @@ impl Wal {
 
     /// Whether the log refused an entry for lack of space during the last `FULL_TIME`.
     pub fn is_full(&self) -> bool {
-        self.refused.is_some_and(|(at, why)| why == Shortage::Full && self.clock.now() < at + FULL_TIME)
+        self.last_shortage.is_some_and(|(at, shortage)| {
+            shortage == Shortage::Full && self.clock.now() < at + SHORTAGE_DURATION
+        })
     }
 
     /// Like `reserve`, but may use all spare segments. For entries that free space, and for entries that other
@@ -241,32 +243,32 @@ impl Wal {
     /// # Errors
     /// `Full`: nothing has changed. I/O errors.
     pub fn reserve_with_spares(&mut self, bytes: usize) -> Result<(), Error> {
-        self.reserve_keeping(bytes, 0)
+        self.reserve_leaving_spares(bytes, 0)
     }
 
     /// Leaves `kept` spare segments for other entries.
-    fn reserve_keeping(&mut self, bytes: usize, kept: usize) -> Result<(), Error> {
-        self.check()?;
-        let mut reserved = self.try_reserve(bytes, kept);
-        if matches!(reserved, Err(Error::Full { .. })) && self.give_way()? {
-            reserved = self.try_reserve(bytes, kept);
+    fn reserve_leaving_spares(&mut self, bytes: usize, min_spares: usize) -> Result<(), Error> {
+        self.ensure_writable()?;
+        let mut reserved = self.try_reserve(bytes, min_spares);
+        if matches!(reserved, Err(Error::Full { .. })) && self.evict_kept()? {
+            reserved = self.try_reserve(bytes, min_spares);
         }
         if let Err(fault) = &reserved {
-            self.note_shortage(fault);
+            self.record_shortage(fault);
         }
         reserved
     }
 
-    fn try_reserve(&mut self, bytes: usize, kept: usize) -> Result<(), Error> {
+    fn try_reserve(&mut self, bytes: usize, min_spares: usize) -> Result<(), Error> {
         let reserved = self.reserved + record::entry_size(bytes);
         // Records without entries are not reserved, for example those of elections. The margin has space for them.
-        let margin = usize::try_from(self.options.segment_bytes / MARGIN_PARTS).unwrap_or(0);
+        let margin = usize::try_from(self.options.segment_bytes / MARGIN_DIVISOR).unwrap_or(0);
         let fits_here = self.offset + reserved + margin + HEADER_BYTES <= self.current().bytes;
         let needed = record::HEAD_BYTES + reserved + margin + 4 * HEADER_BYTES;
         if !fits_here {
-            self.ensure_spares(needed, kept + 1)?;
+            self.ensure_spares(needed, min_spares + 1)?;
         }
-        if self.spares.len() < kept {
+        if self.spares.len() < min_spares {
             self.create_reserve()?;
         }
         self.reserved = reserved;
@@ -280,7 +282,7 @@ impl Wal {
     /// # Errors
     /// I/O errors. After one, the log refuses all further calls.
     pub fn append(&mut self, hard_state: Option<HardState>, entries: &[WalEntry]) -> Result<(), Error> {
-        self.check()?;
+        self.ensure_writable()?;
         self.reserved = 0;
         let size = record::size(entries);
         if self.offset + size + HEADER_BYTES > self.current().bytes {
@@ -289,18 +291,18 @@ impl Wal {
         }
         // Set after `roll`, because a new segment begins with the hard state of the earlier records.
         self.hard_state = hard_state.unwrap_or(self.hard_state);
-        let place = self.current().place(self.offset);
+        let position = self.current().position(self.offset);
         let mut pages = std::mem::take(&mut self.last_page);
         let start = self.offset - pages.len();
         if pages.capacity() < pages.len() + size + PAGE_BYTES {
             // The next record is often as long, and may follow a longer part of a page.
             pages.reserve(size + 2 * PAGE_BYTES);
         }
-        record::encode(&mut pages, place, self.flushed, self.hard_state, entries);
+        record::encode(&mut pages, position, self.flushed, self.hard_state, entries);
         let end = start + pages.len();
         let page_end = end.next_multiple_of(PAGE_BYTES).min(self.current().bytes);
         pages.extend_from_slice(&[0; PAGE_BYTES][..page_end - end]);
-        let written = self.overwrite(&segment_name(place.segment), start, &pages);
+        let written = self.overwrite(&segment_name(position.segment), start, &pages);
         self.bytes_written += (end - self.offset) as u64;
         self.offset = end;
         pages.truncate(end - start);
@@ -319,13 +321,13 @@ impl Wal {
     /// # Errors
     /// I/O errors. After one, the log refuses all further calls.
     pub fn begin_after(&mut self, hard_state: HardState, position: LogPosition) -> Result<(), Error> {
-        let mark = WalEntry {
+        let marker = WalEntry {
             index: position.index.0,
             term: position.term.0,
-            kind: BEGIN_AFTER,
+            kind: SNAPSHOT_MARKER,
             data: Bytes::new(),
         };
-        self.append(Some(hard_state), &[mark])?;
+        self.append(Some(hard_state), &[marker])?;
         self.readable_from = self.current().id;
         Ok(())
     }
@@ -336,7 +338,7 @@ impl Wal {
     /// # Errors
     /// I/O errors. After one, the log refuses all further calls.
     pub fn flush(&mut self) -> Result<(), Error> {
-        self.check()?;
+        self.ensure_writable()?;
         if self.flushed < self.offset {
             let synced = self.disk.sync(&segment_name(self.current().id));
             self.fail_on(synced)?;
@@ -350,7 +352,7 @@ impl Wal {
     /// # Errors
     /// I/O errors.
     pub fn cut(&mut self, through: LogIndex) -> Result<(), Error> {
-        self.cut_keeping(through, None)
+        self.cut_retaining(through, None)
     }
 
     /// Closes the log with a mark. It tells the next start that no record is missing. Afterwards, the log refuses all
@@ -361,13 +363,13 @@ impl Wal {
     pub fn close(&mut self) -> Result<(), Error> {
         self.flush()?;
         self.failed = true;
-        let place = self.current().place(self.offset);
-        if place.offset + 2 * HEADER_BYTES > self.current().bytes {
+        let position = self.current().position(self.offset);
+        if position.offset + 2 * HEADER_BYTES > self.current().bytes {
             // There is no space for the mark. Without it, a start treats damage at the end as an unfinished write.
             return Ok(());
         }
-        let name = segment_name(place.segment);
-        self.overwrite(&name, place.offset, &record::closed(place, self.flushed))?;
+        let name = segment_name(position.segment);
+        self.overwrite(&name, position.offset, &record::close_marker(position, self.flushed))?;
         self.disk.sync(&name)
     }
 
@@ -381,8 +383,8 @@ impl Wal {
     }
 
     /// Must precede each change of the files.
-    fn check(&mut self) -> Result<(), Error> {
-        if self.unrepaired.is_some() {
+    fn ensure_writable(&mut self) -> Result<(), Error> {
+        if self.pending_repair.is_some() {
             return self.repair();
         }
         if !self.failed {
@@ -399,16 +401,16 @@ impl Wal {
 
     /// Ends the segment and begins the next one, which has space for a record of `size`.
     fn roll(&mut self, size: usize) -> Result<(), Error> {
-        let place = self.current().place(self.offset);
-        let name = segment_name(place.segment);
-        self.overwrite(&name, place.offset, &record::end(place, self.flushed))?;
+        let position = self.current().position(self.offset);
+        let name = segment_name(position.segment);
+        self.overwrite(&name, position.offset, &record::end_marker(position, self.flushed))?;
         self.disk.sync(&name)?;
-        let behind = RecordPosition { offset: place.offset + HEADER_BYTES, ..place };
-        let has_room = behind.offset + HEADER_BYTES <= self.current().bytes;
-        self.begin_segment(place.segment + 1, size)?;
-        if has_room {
+        let next = RecordPosition { offset: position.offset + HEADER_BYTES, ..position };
+        let has_space = next.offset + HEADER_BYTES <= self.current().bytes;
+        self.start_segment(position.segment + 1, size)?;
+        if has_space {
             // This tells a lost next segment from one that a crash has prevented. No promise waits for its sync.
-            match self.disk.write(&name, behind.offset as u64, &record::closed(behind, place.offset)) {
+            match self.disk.write(&name, next.offset as u64, &record::close_marker(next, position.offset)) {
                 // The log works without this mark, so the spares do not give up their space for it.
                 Err(Error::Full { .. }) => {}
                 written => written?,
@@ -418,7 +420,7 @@ impl Wal {
     }
 
     /// Begins a segment with its owner and the hard state. Both are durable before the next record.
-    fn begin_segment(&mut self, id: u64, size: usize) -> Result<(), Error> {
+    fn start_segment(&mut self, id: u64, size: usize) -> Result<(), Error> {
         let needed = record::HEAD_BYTES + size + 2 * HEADER_BYTES;
         self.ensure_spares(needed, 1)?;
         let fitting = self.spares.iter().rposition(|spare| spare.bytes >= needed).expect("it was provided");

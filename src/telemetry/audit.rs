@@ -34,9 +34,9 @@ pub(crate) use ending::CallEnding;
 
 /// How long a server that stops waits for the file.
 const LAST_LINES_TIMEOUT: Duration = Duration::from_secs(5);
-const USUAL: Origin = Origin { level: Level::INFO, module: module_path!(), line: 0 };
+const NORMAL: Origin = Origin { level: Level::INFO, module: module_path!(), line: 0 };
 /// Lines of this level have extra room in a full queue.
-const IMPORTANT: Origin = Origin { level: Level::ERROR, ..USUAL };
+const IMPORTANT: Origin = Origin { level: Level::ERROR, ..NORMAL };
 
 /// The queue of the audit log that this process has opened last, for the metrics.
 static QUEUE: Mutex<Weak<LineQueue>> = Mutex::new(Weak::new());
@@ -52,7 +52,7 @@ pub(crate) struct AuditLog(Arc<Inner>);
 
 struct Inner {
     queue: Arc<LineQueue>,
-    has_reads: bool,
+    logs_reads: bool,
     /// The last line of the previous run.
     previous: Option<String>,
     /// The member had data before this run.
@@ -82,7 +82,7 @@ impl AuditLog {
         *QUEUE.lock() = Arc::downgrade(&queue);
         Ok(Self(Arc::new(Inner {
             queue,
-            has_reads: config.has_reads,
+            logs_reads: config.includes_reads,
             previous,
             has_history,
             unclaimed: Mutex::default(),
@@ -100,25 +100,28 @@ impl AuditLog {
             _ => None,
         };
         if let Some(reason) = gap {
-            self.note("gap", &json!({ "reason": reason }));
+            self.write_event("gap", &json!({ "reason": reason }));
         }
-        let (member, reads) = (format!("{:x}", member.0), self.0.has_reads);
+        let (member, reads) = (format!("{:x}", member.0), self.0.logs_reads);
         let start =
             json!({ "member": member, "revision": revision.0, "reads": reads, "version": DECKLOG_VERSION });
-        self.note("start", &start);
+        self.write_event("start", &start);
     }
 
     /// Records that a snapshot has replaced the changes between two revisions.
-    pub fn skip(&self, from: Revision, to: Revision) {
+    pub fn record_snapshot_gap(&self, from: Revision, to: Revision) {
         let reason = "this member has received a snapshot instead of the changes";
-        self.note("gap", &json!({ "reason": reason, "after_revision": from.0, "through_revision": to.0 }));
+        self.write_event(
+            "gap",
+            &json!({ "reason": reason, "after_revision": from.0, "through_revision": to.0 }),
+        );
     }
 
     /// Writes the last line of a run that has stopped in order. It blocks until then, but not if the output fails.
     pub fn finish(&self, revision: Revision) {
         self.0.unclaimed.lock().release_all(|line| self.write(line));
         self.report_skipped(self.0.refusals.lock().take());
-        self.note("stop", &json!({ "revision": revision.0 }));
+        self.write_event("stop", &json!({ "revision": revision.0 }));
         self.0.queue.finish(Instant::now() + LAST_LINES_TIMEOUT);
         if let lines @ 1.. = self.0.queue.unwritten_lines() {
             tracing::error!(
@@ -128,27 +131,27 @@ impl AuditLog {
         }
     }
 
-    fn note(&self, event: &'static str, fields: &Value) {
+    fn write_event(&self, event: &'static str, fields: &Value) {
         self.0.queue.push(IMPORTANT, &line(event, fields));
     }
 
     fn write(&self, record: &str) {
         self.report_skipped(self.0.refusals.lock().take_if_due(Instant::now()));
-        self.0.queue.push_record(USUAL, record);
+        self.0.queue.push_record(NORMAL, record);
     }
 
     /// Writes the line of a call without an effect, unless it would take the room of other lines.
     fn write_optional(&self, line: &str, address: &str) {
-        if self.0.queue.has_spare_room() { self.write(line) } else { self.leave_out(address) }
+        if self.0.queue.has_spare_capacity() { self.write(line) } else { self.count_skipped(address) }
     }
 
     /// The same for a caller without a login, whose lines are also limited over time.
     fn write_limited(&self, line: &str, address: &str) {
         let is_admitted = self.0.refusals.lock().admit(line.len(), Instant::now());
-        if is_admitted { self.write_optional(line, address) } else { self.leave_out(address) }
+        if is_admitted { self.write_optional(line, address) } else { self.count_skipped(address) }
     }
 
-    fn leave_out(&self, address: &str) {
+    fn count_skipped(&self, address: &str) {
         let mut refusals = self.0.refusals.lock();
         refusals.skip(address);
         self.report_skipped(refusals.take_if_due(Instant::now()));
@@ -157,7 +160,7 @@ impl AuditLog {
     fn report_skipped(&self, skipped: Option<SkippedCalls>) {
         if let Some(SkippedCalls { calls, hosts }) = skipped {
             let reason = "there were too many calls without an effect";
-            self.note("gap", &json!({ "reason": reason, "calls": calls, "hosts": hosts }));
+            self.write_event("gap", &json!({ "reason": reason, "calls": calls, "hosts": hosts }));
         }
     }
 }
@@ -188,8 +191,8 @@ fn record(event: &'static str, head: &impl Serialize, subject: CallSubject, tail
         part: Option<usize>,
     }
     let parts = subject.into_parts();
-    let is_divided = parts.len() > 1;
-    let part = |(number, subject)| Part { head, subject, tail, part: is_divided.then_some(number) };
+    let is_split = parts.len() > 1;
+    let part = |(number, subject)| Part { head, subject, tail, part: is_split.then_some(number) };
     (1..).zip(parts).map(|numbered| line(event, &part(numbered))).collect()
 }
 
@@ -210,11 +213,11 @@ fn line(event: &'static str, fields: &impl Serialize) -> String {
 /// JSON allows these characters in texts. Some programs end a line at them, and terminals obey them.
 fn escape_rare_controls(json: &str) -> String {
     let mut escaped = String::with_capacity(json.len());
-    for letter in json.chars() {
-        if letter.is_control() || matches!(letter, '\u{2028}' | '\u{2029}') {
-            write!(escaped, "\\u{:04x}", u32::from(letter)).unwrap_or_default();
+    for character in json.chars() {
+        if character.is_control() || matches!(character, '\u{2028}' | '\u{2029}') {
+            write!(escaped, "\\u{:04x}", u32::from(character)).unwrap_or_default();
         } else {
-            escaped.push(letter);
+            escaped.push(character);
         }
     }
     escaped

@@ -30,7 +30,7 @@ const MIN_CALLS: i64 = 10;
 /// The counter of one thread. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct LoadCounter {
-    own: Arc<Mutex<Tally>>,
+    local: Arc<Mutex<Tally>>,
     window: Arc<Mutex<Window>>,
 }
 
@@ -55,28 +55,28 @@ pub(crate) struct RecentLoad {
 
 impl Default for LoadCounter {
     fn default() -> Self {
-        let own = Arc::default();
+        let local = Arc::default();
         let slices = [(Instant::now(), Tally::default())].into();
-        Self { window: Arc::new(Mutex::new(Window { threads: vec![Arc::clone(&own)], slices })), own }
+        Self { window: Arc::new(Mutex::new(Window { threads: vec![Arc::clone(&local)], slices })), local }
     }
 }
 
 impl LoadCounter {
     pub fn for_one_thread(&self) -> Self {
-        let own = Arc::default();
-        self.window.lock().threads.push(Arc::clone(&own));
-        Self { own, window: self.window.clone() }
+        let local = Arc::default();
+        self.window.lock().threads.push(Arc::clone(&local));
+        Self { local, window: self.window.clone() }
     }
 
     /// Returns whether the client is new in this slice. It then needs `name_user`.
     pub fn count(&self, key: &[u8], client: Option<SocketAddr>, traffic: &Traffic) -> bool {
-        let mut own = self.own.lock();
-        own.add_prefix(&key[..key.len().min(MAX_PREFIX_BYTES)], traffic, ROWS_PER_STEP);
-        own.add_client(client, ("", traffic), ROWS_PER_STEP)
+        let mut local = self.local.lock();
+        local.add_prefix(&key[..key.len().min(MAX_PREFIX_BYTES)], traffic, ROWS_PER_STEP);
+        local.add_client(client, ("", traffic), ROWS_PER_STEP)
     }
 
-    pub fn name_user(&self, client: Option<SocketAddr>, user: String) {
-        if let Some(row) = self.own.lock().clients.get_mut(&client) {
+    pub fn set_user(&self, client: Option<SocketAddr>, user: String) {
+        if let Some(row) = self.local.lock().clients.get_mut(&client) {
             row.0 = user;
         }
     }
@@ -152,27 +152,30 @@ impl Tally {
 impl RecentLoad {
     /// The children of `parent`, the busiest first. Without a parent, the first parts of all keys.
     pub fn prefixes(&self, parent: &[u8], is_visible: impl Fn(&[u8]) -> bool) -> Vec<PrefixLoad> {
-        let mut sums = BTreeMap::new();
+        let mut totals = BTreeMap::new();
         for (counted, traffic) in &self.tally.prefixes {
             if counted.starts_with(parent) && is_visible(counted) {
                 let name = match parent {
                     [] => prefix::first_parts(counted, SHOWN_PARTS),
                     _ => prefix::child(counted, parent.len()),
                 };
-                add(sums.entry(name).or_default(), traffic);
+                add(totals.entry(name).or_default(), traffic);
             }
         }
         let row =
             |(name, traffic)| PrefixLoad { prefix: Bytes::copy_from_slice(name), traffic: Some(traffic) };
-        busiest_first(sums).map(row).collect()
+        busiest_first(totals).map(row).collect()
     }
 
     /// The busiest first.
     pub fn clients(&self) -> Vec<ClientLoad> {
-        let mut sums = BTreeMap::new();
+        let mut totals = BTreeMap::new();
         for (client, (user, traffic)) in &self.tally.clients {
             let is_small = traffic.reads + traffic.writes < MIN_CALLS;
-            add(sums.entry((if is_small { client.map(host) } else { *client }, user)).or_default(), traffic);
+            add(
+                totals.entry((if is_small { client.map(host) } else { *client }, user)).or_default(),
+                traffic,
+            );
         }
         let row = |((client, user), traffic): ((Option<SocketAddr>, &String), _)| {
             let address = match client {
@@ -182,14 +185,16 @@ impl RecentLoad {
             };
             ClientLoad { address, user: user.clone(), traffic: Some(traffic) }
         };
-        busiest_first(sums).map(row).collect()
+        busiest_first(totals).map(row).collect()
     }
 }
 
 /// For the order, a call weighs as much as 4 KiB. So one large list comes before many small calls.
-fn busiest_first<K>(sums: BTreeMap<K, Traffic>) -> impl Iterator<Item = (K, Traffic)> {
-    let mut rows: Vec<_> = sums.into_iter().collect();
-    rows.sort_by_key(|(_, it)| Reverse(((it.reads + it.writes) << 12) + it.read_bytes + it.written_bytes));
+fn busiest_first<K>(totals: BTreeMap<K, Traffic>) -> impl Iterator<Item = (K, Traffic)> {
+    let mut rows: Vec<_> = totals.into_iter().collect();
+    rows.sort_by_key(|(_, load)| {
+        Reverse(((load.reads + load.writes) << 12) + load.read_bytes + load.written_bytes)
+    });
     rows.into_iter()
 }
 
@@ -197,11 +202,11 @@ fn host(client: SocketAddr) -> SocketAddr {
     SocketAddr::new(client.ip(), 0)
 }
 
-pub(crate) fn add(sum: &mut Traffic, traffic: &Traffic) {
-    sum.reads += traffic.reads;
-    sum.writes += traffic.writes;
-    sum.read_bytes += traffic.read_bytes;
-    sum.written_bytes += traffic.written_bytes;
+pub(crate) fn add(total: &mut Traffic, traffic: &Traffic) {
+    total.reads += traffic.reads;
+    total.writes += traffic.writes;
+    total.read_bytes += traffic.read_bytes;
+    total.written_bytes += traffic.written_bytes;
 }
 
 #[cfg(test)]
@@ -215,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn traffic_leaves_after_a_minute() {
+    fn traffic_expires_after_a_minute() {
         let counter = LoadCounter::default();
         counter.for_one_thread().count(b"/a/b/c/d", None, &WRITE);
         (0..SLICES).for_each(|_| counter.end_slice());
@@ -226,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn endless_names_get_coarser_rows_and_lose_nothing() {
+    fn many_distinct_names_get_coarser_rows_and_keep_the_totals() {
         let counter = LoadCounter::default();
         for number in 0..100_000_u32 {
             let client = SocketAddr::from(((number / 2).to_be_bytes(), number as u16));

@@ -28,7 +28,7 @@ pub use queue::dropped_lines;
 pub(crate) use queue::{LineQueue, LossReport};
 
 /// How long a process that ends waits for an output to take its last lines.
-const LAST_LINES_LIMIT: Duration = Duration::from_secs(2);
+const LAST_LINES_TIMEOUT: Duration = Duration::from_secs(2);
 const STDERR: &str = "stderr";
 
 /// The queues, by their names in `--log-outputs`. All servers in one process share the outputs of the first.
@@ -36,7 +36,7 @@ static OUTPUTS: OnceLock<BTreeMap<String, Arc<LineQueue>>> = OnceLock::new();
 
 /// The thread that ends the process, once there is one. Held while a line is queued, so that all outputs have the same
 /// order.
-static LAST_THREAD: Mutex<Option<ThreadId>> = Mutex::new(None);
+static EXITING_THREAD: Mutex<Option<ThreadId>> = Mutex::new(None);
 
 /// Why logging cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -102,7 +102,7 @@ fn start(config: &LogConfig, rotation: Option<RotationConfig>) -> Result<(), Err
 
 /// Waits until all lines are written, but not for an output that fails or is too slow. Called before the process ends.
 pub fn finish() {
-    let deadline = Instant::now() + LAST_LINES_LIMIT;
+    let deadline = Instant::now() + LAST_LINES_TIMEOUT;
     for output in OUTPUTS.get().into_iter().flat_map(BTreeMap::values) {
         output.finish(deadline);
     }
@@ -110,13 +110,13 @@ pub fn finish() {
 
 /// Drops all further lines of other threads. These run until the process ends, and would bury its cause under the
 /// consequences.
-pub(crate) fn claim_last_lines() {
-    *LAST_THREAD.lock() = Some(thread::current().id());
+pub(crate) fn silence_other_threads() {
+    *EXITING_THREAD.lock() = Some(thread::current().id());
 }
 
 /// Prints on stderr why the process ends, as the last line. Also works when logging has not started.
 pub fn print_exit_reason(text: &str) {
-    claim_last_lines();
+    silence_other_threads();
     let line = line::escape(text) + "\n";
     let origin = Origin { level: Level::ERROR, module: module_path!(), line: line!() };
     if let Some(stderr) = OUTPUTS.get().and_then(|outputs| outputs.get(STDERR)) {
@@ -127,7 +127,7 @@ pub fn print_exit_reason(text: &str) {
         Ok(stderr) => {
             stderr.push(origin, &line);
             finish();
-            stderr.finish(Instant::now() + LAST_LINES_LIMIT);
+            stderr.finish(Instant::now() + LAST_LINES_TIMEOUT);
         }
         // There is no other place to report an error.
         Err(_no_thread) => io::stderr().write_all(line.as_bytes()).unwrap_or_default(),
@@ -141,7 +141,7 @@ fn open(name: &str, rotation: Option<RotationConfig>) -> Result<LogOutput, Error
         "systemd/journal" => Journal::open().map(LogOutput::Journal).map_err(Error::Journal),
         name => {
             let path = Path::new(name.strip_prefix("file://").unwrap_or(name));
-            let file = LogFile::open(path, FileAccess::Usual, rotation);
+            let file = LogFile::open(path, FileAccess::Standard, rotation);
             file.map(LogOutput::File).map_err(|source| Error::File { path: name.to_owned(), source })
         }
     }
@@ -159,8 +159,8 @@ impl<S: Subscriber> Layer<S> for Logger {
         let line = metadata.line().unwrap_or(0);
         let origin = Origin { level: *metadata.level(), module: metadata.target(), line };
         let line = self.format.event(origin, event);
-        let last_thread = LAST_THREAD.lock();
-        if last_thread.is_some_and(|last| last != thread::current().id()) {
+        let exiting_thread = EXITING_THREAD.lock();
+        if exiting_thread.is_some_and(|exiting| exiting != thread::current().id()) {
             return;
         }
         for output in self.outputs.values() {

@@ -96,13 +96,13 @@ impl Metrics {
     /// The same metrics, counted separately for one busy thread. A counter that two cores change in turn costs each of
     /// them as much as a hundred other operations. Only for counters: gauges are set in the original metrics.
     pub fn for_one_thread(&self) -> Self {
-        let own = Self::new_empty(self.0.extensive, self.0.load.for_one_thread());
-        self.0.per_thread.lock().push(own.clone());
-        own
+        let local = Self::new_empty(self.0.extensive, self.0.load.for_one_thread());
+        self.0.per_thread.lock().push(local.clone());
+        local
     }
 
     /// Makes a budget the source of the gauges for memory.
-    pub(crate) fn show_budget(&self, budget: &Arc<Budget>) {
+    pub(crate) fn set_budget(&self, budget: &Arc<Budget>) {
         self.0.budget.get_or_init(|| budget.clone());
     }
 
@@ -173,16 +173,16 @@ impl Metrics {
 
     /// Counts a call by the version that its client states. Versions above the limits share one label.
     pub fn count_client(&self, kind: RpcKind, version: &str) {
-        let place = usize::from(kind != RpcKind::Unary);
+        let index = usize::from(kind != RpcKind::Unary);
         if let Some(counters) = self.0.client_versions.read().get(version) {
-            counters[place].inc();
+            counters[index].inc();
             return;
         }
         let mut known = self.0.client_versions.write();
         let is_kept = known.len() < MAX_CLIENT_VERSIONS && version.len() <= MAX_VERSION_BYTES;
         let label = if is_kept { version } else { "other" };
         let counters = ["unary", "stream"].map(|kind| self.client_requests.with_label_values(&[kind, label]));
-        counters[place].inc();
+        counters[index].inc();
         if is_kept {
             known.insert(version.to_owned(), counters);
         }
@@ -229,8 +229,8 @@ mod tests {
             counting.count_client(RpcKind::Unary, version);
             counting.range_ended(true, Duration::from_millis(3), Duration::from_secs(100));
         }
-        let is_alone = |metrics: &Metrics| assert!(metrics.0.per_thread.is_locked());
-        let text = metrics.text(is_alone);
+        let assert_serialized = |metrics: &Metrics| assert!(metrics.0.per_thread.is_locked());
+        let text = metrics.text(assert_serialized);
         let expected = [
             "etcd_mvcc_put_total 3",
             "etcd_debugging_mvcc_watcher_total 7",

@@ -36,7 +36,7 @@ pub(crate) type PhaseInterval = (CallPhase, Instant, Instant);
 
 /// The times of one call.
 pub(crate) struct PhaseClock {
-    pub began: Instant,
+    pub started: Instant,
     phase: CallPhase,
     /// The beginning of the current wait.
     since: Instant,
@@ -74,9 +74,9 @@ impl Drop for PhaseGuard {
 
 impl PhaseClock {
     #[inline]
-    pub fn new(began: Instant) -> Self {
+    pub fn new(started: Instant) -> Self {
         let waited = [Duration::ZERO; CallPhase::WAITS.len()];
-        Self { began, phase: CallPhase::Work, since: began, waited, intervals: Vec::new() }
+        Self { started, phase: CallPhase::Work, since: started, waited, intervals: Vec::new() }
     }
 
     /// Keeps the first waits one by one.

@@ -19,7 +19,7 @@ pub(crate) struct SlowCalls {
 }
 
 struct Window {
-    began: Instant,
+    started: Instant,
     lines: u32,
     /// Slow calls without a line, since the last line.
     skipped: u64,
@@ -43,18 +43,18 @@ pub(crate) struct SlowCall<'a> {
 
 impl SlowCalls {
     pub fn new(threshold: Duration) -> Self {
-        let window = Window { began: Instant::now(), lines: 0, skipped: 0 };
+        let window = Window { started: Instant::now(), lines: 0, skipped: 0 };
         Self { threshold, window: Arc::new(Mutex::new(window)) }
     }
 
     /// Logs a slow call, or only counts it. The facts are collected only for a line.
-    pub fn log<'a>(&self, facts: impl FnOnce() -> SlowCall<'a>) {
+    pub fn log<'a>(&self, details: impl FnOnce() -> SlowCall<'a>) {
         let Some(skipped) = self.window.lock().admit(Instant::now()) else { return };
-        let call = facts();
-        let began = SystemTime::now().checked_sub(call.took).unwrap_or_else(SystemTime::now);
+        let call = details();
+        let started = SystemTime::now().checked_sub(call.took).unwrap_or_else(SystemTime::now);
         tracing::warn!(
             message = "request stats",
-            "start time" = %humantime::format_rfc3339_micros(began),
+            "start time" = %humantime::format_rfc3339_micros(started),
             "time spent" = ?call.took,
             "time spent in" = call.phases,
             remote = call.remote,
@@ -73,8 +73,8 @@ impl SlowCalls {
 impl Window {
     /// The number of skipped calls before this one. `None` if it is skipped itself.
     fn admit(&mut self, now: Instant) -> Option<u64> {
-        if now.duration_since(self.began) >= WINDOW {
-            (self.began, self.lines) = (now, 0);
+        if now.duration_since(self.started) >= WINDOW {
+            (self.started, self.lines) = (now, 0);
         }
         if self.lines == MAX_LINES {
             self.skipped += 1;
@@ -91,10 +91,10 @@ mod tests {
 
     #[test]
     fn the_next_line_counts_the_skipped_calls() {
-        let began = Instant::now();
-        let mut window = Window { began, lines: 0, skipped: 0 };
-        let lines: Vec<_> = (0..1000).filter_map(|_| window.admit(began + WINDOW / 2)).collect();
+        let started = Instant::now();
+        let mut window = Window { started, lines: 0, skipped: 0 };
+        let lines: Vec<_> = (0..1000).filter_map(|_| window.admit(started + WINDOW / 2)).collect();
         assert_eq!(lines, [0; MAX_LINES as usize]);
-        assert_eq!([window.admit(began + WINDOW), window.admit(began + WINDOW)], [Some(980), Some(0)]);
+        assert_eq!([window.admit(started + WINDOW), window.admit(started + WINDOW)], [Some(980), Some(0)]);
     }
 }

@@ -14,7 +14,7 @@ use serde_json::Value;
 use crate::state::command::{Kind, Outcome};
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::request_op::Request as Operation;
-use crate::wire::etcdserverpb::response_op::Response as Answer;
+use crate::wire::etcdserverpb::response_op::Response as OpResponse;
 
 /// Longer keys and texts are cut.
 const MAX_TEXT_BYTES: usize = 1 << 10;
@@ -47,7 +47,7 @@ struct KeyUse {
     lease: i64,
     deleted: Option<i64>,
     /// The key or the end was longer than it is here.
-    is_cut: bool,
+    is_truncated: bool,
 }
 
 impl CallSubject {
@@ -96,7 +96,10 @@ impl CallSubject {
     /// The first key and its range end, for people.
     pub fn first_range(&self) -> Option<(Cow<'_, str>, Cow<'_, str>)> {
         let first = self.keys.first()?;
-        Some((String::from_utf8_lossy(cut(&first.key)), String::from_utf8_lossy(cut(&first.range_end))))
+        Some((
+            String::from_utf8_lossy(truncated(&first.key)),
+            String::from_utf8_lossy(truncated(&first.range_end)),
+        ))
     }
 
     /// Only the beginnings of the first keys.
@@ -177,14 +180,14 @@ impl CallSubject {
 
     fn add_executed(&mut self, txn: &pb::TxnRequest, response: &pb::TxnResponse) {
         let branch = if response.succeeded { &txn.success } else { &txn.failure };
-        for (operation, answer) in branch.iter().zip(&response.responses) {
-            match (&operation.request, &answer.response) {
-                (Some(Operation::RequestTxn(nested)), Some(Answer::ResponseTxn(response))) => {
+        for (operation, op_response) in branch.iter().zip(&response.responses) {
+            match (&operation.request, &op_response.response) {
+                (Some(Operation::RequestTxn(nested)), Some(OpResponse::ResponseTxn(response))) => {
                     self.add_executed(nested, response);
                 }
                 (
                     Some(Operation::RequestDeleteRange(delete)),
-                    Some(Answer::ResponseDeleteRange(response)),
+                    Some(OpResponse::ResponseDeleteRange(response)),
                 ) => {
                     self.add_deletion(delete, Some(response.deleted));
                 }
@@ -197,7 +200,7 @@ impl CallSubject {
 
 impl KeyUse {
     fn bytes(&self) -> usize {
-        cut(&self.key).len() + cut(&self.range_end).len()
+        truncated(&self.key).len() + truncated(&self.range_end).len()
     }
 
     fn brief(&self) -> Self {
@@ -205,8 +208,8 @@ impl KeyUse {
             Ok(text) => bytes.slice(..first_bytes(text, BRIEF_KEY_BYTES).len()),
             Err(_) => bytes.slice(..bytes.len().min(BRIEF_KEY_BYTES)),
         };
-        let is_cut = self.key.len().max(self.range_end.len()) > BRIEF_KEY_BYTES;
-        Self { key: beginning(&self.key), range_end: beginning(&self.range_end), is_cut, ..*self }
+        let is_truncated = self.key.len().max(self.range_end.len()) > BRIEF_KEY_BYTES;
+        Self { key: beginning(&self.key), range_end: beginning(&self.range_end), is_truncated, ..*self }
     }
 }
 
@@ -235,10 +238,10 @@ impl Serialize for KeyUse {
         for (name, other_name, bytes) in std::iter::once(("key", "key_base64", &self.key)).chain(range_end) {
             match std::str::from_utf8(bytes) {
                 Ok(text) => map.serialize_entry(name, shortened(text))?,
-                Err(_) => map.serialize_entry(other_name, &BASE64_STANDARD.encode(cut(bytes)))?,
+                Err(_) => map.serialize_entry(other_name, &BASE64_STANDARD.encode(truncated(bytes)))?,
             }
         }
-        if self.is_cut || self.key.len().max(self.range_end.len()) > MAX_TEXT_BYTES {
+        if self.is_truncated || self.key.len().max(self.range_end.len()) > MAX_TEXT_BYTES {
             map.serialize_entry("truncated", &true)?;
         }
         if self.lease != 0 {
@@ -260,6 +263,6 @@ fn first_bytes(text: &str, max_bytes: usize) -> &str {
     (0..=max_bytes.min(text.len())).rev().find_map(|end| text.get(..end)).unwrap_or_default()
 }
 
-fn cut(key: &[u8]) -> &[u8] {
+fn truncated(key: &[u8]) -> &[u8] {
     &key[..key.len().min(MAX_TEXT_BYTES)]
 }

@@ -52,7 +52,7 @@ impl Traces {
             .with_batch_exporter(Exporter { inner, is_failing: AtomicBool::new(false) })
             .with_resource(resource.build())
             // As in etcd, the rate applies only to calls without a trace context.
-            .with_sampler(Sampler::ParentBased(Box::new(Sampler::TraceIdRatioBased(config.sampled_share))))
+            .with_sampler(Sampler::ParentBased(Box::new(Sampler::TraceIdRatioBased(config.sampling_ratio))))
             .build();
         Ok(Self { tracer: provider.tracer("decklog"), provider })
     }
@@ -102,9 +102,9 @@ impl CallSpan {
 /// The name in gRPC's specification, such as `DEADLINE_EXCEEDED`.
 fn code_name(code: Code) -> String {
     let mut name = String::new();
-    for letter in format!("{code:?}").chars() {
-        name.extend((letter.is_ascii_uppercase() && !name.is_empty()).then_some('_'));
-        name.push(letter.to_ascii_uppercase());
+    for character in format!("{code:?}").chars() {
+        name.extend((character.is_ascii_uppercase() && !name.is_empty()).then_some('_'));
+        name.push(character.to_ascii_uppercase());
     }
     name
 }

@@ -3,11 +3,11 @@
 //! Their disks are full, slow or hang, and `apply` falls behind. Members are added and removed meanwhile. `simulation`
 //! lists the checks.
 
+mod avoid_leading;
 mod committed;
 mod disks;
 mod known_bugs;
 mod process;
-mod reluctance;
 mod script;
 mod simulation;
 
@@ -71,10 +71,10 @@ fn clusters_keep_their_promises_and_recover() {
         assert!(coverage.count_of("log read") > clusters, "{coverage:?}");
         assert!(coverage.count_of("renewed while the log hangs") > clusters / 20, "{coverage:?}");
         assert!(coverage.count_of("heavy entry") > clusters / 2, "{coverage:?}");
-        let in_reads = ["power cut in a log read", "leadership lost in a log read"];
-        assert!(in_reads.iter().all(|event| coverage.count_of(event) > clusters / 50), "{coverage:?}");
-        let of_tokens = ["login", "token ended", "token write"];
-        assert!(of_tokens.iter().all(|event| coverage.count_of(event) > 5 * clusters), "{coverage:?}");
+        let log_read_events = ["power cut in a log read", "leadership lost in a log read"];
+        assert!(log_read_events.iter().all(|event| coverage.count_of(event) > clusters / 50), "{coverage:?}");
+        let token_events = ["login", "token ended", "token write"];
+        assert!(token_events.iter().all(|event| coverage.count_of(event) > 5 * clusters), "{coverage:?}");
         assert!(coverage.count_of("ended token passed") > clusters / 4, "{coverage:?}");
         let often =
             ["member change", "slow flush", "lease renewed", "checkpoint cleared", "lease expired", "event"];
@@ -128,13 +128,13 @@ fn require_degraded_phases(coverage: &Coverage, clusters: u64) {
     assert!(faults.iter().all(|event| coverage.count_of(event) > clusters / 50), "{coverage:?}");
 }
 
-fn sized_by(seed: u64) -> Simulation {
+fn cluster_for_seed(seed: u64) -> Simulation {
     let (voters, learners) = SIZES[(seed % SIZES.len() as u64) as usize];
     Simulation::new(seed, voters, learners)
 }
 
 fn with_random_faults(seed: u64) -> (u64, Coverage) {
-    let mut simulation = sized_by(seed);
+    let mut simulation = cluster_for_seed(seed);
     (simulation.run(), simulation.coverage)
 }
 
@@ -146,9 +146,9 @@ fn with_one_incident(seed: u64) -> (u64, Coverage) {
 /// Runs the seeds on all cores. They are taken in order, and the first failure ends the test.
 fn run_seeds(clusters: u64, run: Run) -> Coverage {
     let first = seed();
-    let (began, next, coverage) = (Instant::now(), AtomicU64::new(0), Mutex::new(Coverage::default()));
+    let (started_at, next, coverage) = (Instant::now(), AtomicU64::new(0), Mutex::new(Coverage::default()));
     let take = || Some(next.fetch_add(1, Ordering::Relaxed)).filter(|number| *number < clusters);
-    let run_share = || {
+    let worker = || {
         for seed in std::iter::from_fn(take).map(|number| first.wrapping_add(number)) {
             let Ok((_, events)) = std::panic::catch_unwind(|| run(seed)) else {
                 next.store(clusters, Ordering::Relaxed);
@@ -159,10 +159,11 @@ fn run_seeds(clusters: u64, run: Run) -> Coverage {
     };
     std::thread::scope(|scope| {
         for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
-            scope.spawn(run_share);
+            scope.spawn(worker);
         }
     });
-    let (coverage, per_second) = (coverage.into_inner(), clusters as f64 / began.elapsed().as_secs_f64());
+    let (coverage, per_second) =
+        (coverage.into_inner(), clusters as f64 / started_at.elapsed().as_secs_f64());
     println!("{coverage:?}: {} faults, {per_second:.1} clusters per second", coverage.faults());
     coverage
 }

@@ -30,13 +30,13 @@ impl Coverage {
         self.count_many(event, 1);
     }
 
-    pub fn count_many(&mut self, event: &str, many: u64) {
-        *self.0.entry(event.to_owned()).or_default() += many;
+    pub fn count_many(&mut self, event: &str, count: u64) {
+        *self.0.entry(event.to_owned()).or_default() += count;
     }
 
-    pub fn note_most(&mut self, measurement: &'static str, value: u64) {
-        let most = self.1.entry(measurement).or_default();
-        *most = value.max(*most);
+    pub fn record_max(&mut self, measurement: &'static str, value: u64) {
+        let max = self.1.entry(measurement).or_default();
+        *max = value.max(*max);
     }
 
     pub fn count_of(&self, event: &str) -> u64 {
@@ -57,6 +57,6 @@ impl Coverage {
         for (event, count) in &other.0 {
             self.count_many(event, *count);
         }
-        other.1.iter().for_each(|(measurement, value)| self.note_most(measurement, *value));
+        other.1.iter().for_each(|(measurement, value)| self.record_max(measurement, *value));
     }
 }

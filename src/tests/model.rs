@@ -6,7 +6,7 @@ mod installing;
 mod known_bugs;
 mod leases;
 pub mod naive;
-mod programs;
+mod operations;
 pub mod sim;
 mod state_machine;
 mod sweeps;

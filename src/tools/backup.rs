@@ -34,7 +34,7 @@ use crate::state::{etcd_files, snapshot};
 use crate::tools::help_text::examples;
 use crate::tools::output::OutputArguments;
 use crate::tools::{temporary, terminal, utl};
-use undo::Absent;
+use undo::MissingKeys;
 
 /// Inspect and verify a continuous backup. S3 access uses the AWS_* environment variables.
 #[derive(Parser)]
@@ -79,11 +79,11 @@ struct Source {
     #[arg(value_name = "URL")]
     location: BackupLocation,
     #[command(flatten)]
-    reading: Reading,
+    reading: ReadOptions,
 }
 
 #[derive(Args)]
-struct Reading {
+struct ReadOptions {
     /// Key file for an encrypted backup, in the same format as on the server.
     #[arg(long, env = TlsArguments::variable("ETCD_BACKUP_KEY_FILE"), value_name = "FILE")]
     backup_key_file: Option<PathBuf>,
@@ -122,22 +122,22 @@ enum Error {
     #[error("--entry selects a snapshot in an archive, but {0} is not an archive; omit the flag")]
     NoArchive(String),
     #[error("this is a snapshot, and only a continuous backup has restore points and timelines; {0}")]
-    NoMoments(&'static str),
+    NoRestorePoints(&'static str),
     #[error("the snapshot contains only revisions {0} to {1}")]
     NotInSnapshot(i64, i64),
     #[error(
         "the snapshot has no {} at revision {revision}. {}. If it was already deleted, use an earlier \
          --revision or an older snapshot", absent.what, absent.hint
     )]
-    NotAtRevision { absent: Absent, revision: i64 },
+    NotAtRevision { absent: MissingKeys, revision: i64 },
     #[error(transparent)]
-    Temporary(#[from] temporary::Unsuitable),
+    Temporary(#[from] temporary::UnsuitableTempDir),
     #[error("cannot run {0}: {1}")]
     Command(PathBuf, io::Error),
     #[error("there is no backup in {0}")]
     Empty(BackupLocation),
     #[error("{0} is not a continuous backup; to use a snapshot in it, specify the file, such as {1}")]
-    FolderOfSnapshots(PathBuf, String),
+    SnapshotDirectory(PathBuf, String),
     #[error("the backup has no timeline {0}; decklog backup list shows its timelines")]
     NoTimeline(u64),
     #[error("problems found in the backup: {0}")]
@@ -153,7 +153,7 @@ enum Error {
     )]
     UnknownRevisions(u64),
     #[error("the server is pruning timeline {0} faster than it can be read; increase --backup-keep")]
-    Overtaken(u64),
+    PrunedWhileReading(u64),
     #[error(
         "some keys in the cluster are newer than the end of the backup; to overwrite them anyway, specify \
          --revision {0}"
@@ -164,7 +164,7 @@ enum Error {
          restore point before it",
         .0.what, .0.hint
     )]
-    NoKeys(Absent),
+    NoKeys(MissingKeys),
     #[error(
         "that restore point has no {what}. The last one existed at --revision {revision}. If keys were \
          deleted one by one, use decklog backup changes to find the first deletion"
@@ -184,7 +184,7 @@ enum Error {
         "objects skipped because they were terminating and Kubernetes would delete them again: {objects}. To \
          restore them, select these keys with --only, and try {remedy}"
     )]
-    LeftOut { objects: usize, remedy: String },
+    TerminatingSkipped { objects: usize, remedy: String },
     #[error(
         "Kubernetes objects not replaced because they may have been recreated: {0}. Read their old values with \
          decklog open"
@@ -206,7 +206,7 @@ enum Error {
     #[error("{0}; rerun the command to restore the remaining keys")]
     Interrupted(client::Error),
     #[error("keys not restored because they were modified concurrently: {0}")]
-    Raced(usize),
+    ConcurrentlyModified(usize),
     #[error("keys not restored because the cluster rejected them: {0}")]
     Refused(usize),
 }
@@ -217,9 +217,9 @@ struct OpenBackup {
     timelines: Vec<Timeline>,
     summary: BackupSummary,
     /// That of the cluster to be restored, as in `TimelineOrigin`, or 0.
-    founders: u64,
+    initial_cluster_hash: u64,
     /// The one that the user has chosen.
-    only: Option<u64>,
+    selected_timeline: Option<u64>,
     /// The time on this machine after the listing.
     now: i64,
 }
@@ -227,7 +227,7 @@ struct OpenBackup {
 /// Runs `decklog backup` with the arguments after its name.
 pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
     let open = |source: &Source| source.reading.open(&source.location);
-    let done = match Command::parse_from(std::iter::once("decklog backup".into()).chain(args)) {
+    let result = match Command::parse_from(std::iter::once("decklog backup".into()).chain(args)) {
         Command::List(Query { source, output }) => {
             open(&source).and_then(|backup| list::run(&backup, output))
         }
@@ -237,9 +237,9 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
         Command::Changes { source, filter } => {
             open(&source).and_then(|backup| changes::run(&backup, &filter))
         }
-        Command::RequestBase(source) => open(&source).and_then(|backup| request_base(&backup)),
+        Command::RequestBase(source) => open(&source).and_then(|backup| request_full_backup(&backup)),
     };
-    match done {
+    match result {
         // The reader has seen enough, as with `head`.
         Err(Error::Print(error)) if error.kind() == ErrorKind::BrokenPipe => ExitCode::SUCCESS,
         Err(error) => terminal::print_error(&format!("decklog backup: {error}")),
@@ -257,14 +257,14 @@ pub(crate) fn restore(args: Vec<OsString>) -> ExitCode {
 
 /// Runs `decklog open` with the arguments after its name.
 pub(crate) fn open(args: Vec<OsString>) -> ExitCode {
-    let done = open::OpenCommand::parse_from(std::iter::once("decklog open".into()).chain(args)).run();
-    done.unwrap_or_else(|error| terminal::print_error(&format!("decklog open: {error}")))
+    let result = open::OpenCommand::parse_from(std::iter::once("decklog open".into()).chain(args)).run();
+    result.unwrap_or_else(|error| terminal::print_error(&format!("decklog open: {error}")))
 }
 
-fn request_base(backup: &OpenBackup) -> Result<(), Error> {
-    let timeline = choice::only_one(backup.chosen().collect())?;
-    backup.archive.request_base(timeline.number, timeline.last)?;
-    say(&format!(
+fn request_full_backup(backup: &OpenBackup) -> Result<(), Error> {
+    let timeline = choice::only_one(backup.selected_timelines().collect())?;
+    backup.archive.request_full_backup(timeline.number, timeline.last_segment)?;
+    print_line(&format!(
         "Requested a full backup of timeline {}. The cluster starts it within 10 s; check the result with \
          decklog backup list.",
         timeline.number
@@ -272,25 +272,32 @@ fn request_base(backup: &OpenBackup) -> Result<(), Error> {
     Ok(())
 }
 
-impl Reading {
+impl ReadOptions {
     fn open(&self, location: &BackupLocation) -> Result<OpenBackup, Error> {
-        if let BackupLocation::Folder(path) = location
+        if let BackupLocation::Directory(path) = location
             && path.is_file()
         {
             return Err(Error::NoDirectory(path.clone()));
         }
-        let variables = AwsVariables::of(&std::env::vars_os().collect::<Vec<_>>());
+        let variables = AwsVariables::from_env(&std::env::vars_os().collect::<Vec<_>>());
         let warn = |cause: &str| {
             terminal::print_error(&format!("Warning: {cause}"));
         };
-        let archive = Archive::open_patiently(location, self.backup_key_file.as_deref(), &variables, warn)?;
+        let archive =
+            Archive::open_with_retries(location, self.backup_key_file.as_deref(), &variables, warn)?;
         let timelines = archive.catalog()?;
         let summary = archive.summary(&timelines)?;
-        let backup =
-            OpenBackup { timelines, summary, founders: 0, archive, only: self.timeline, now: records::now() };
+        let backup = OpenBackup {
+            timelines,
+            summary,
+            initial_cluster_hash: 0,
+            archive,
+            selected_timeline: self.timeline,
+            now: records::now(),
+        };
         match self.timeline {
-            _ if backup.timelines.is_empty() => Err(snapshot_file::why_no_backup(location)),
-            Some(number) if backup.chosen().next().is_none() => Err(Error::NoTimeline(number)),
+            _ if backup.timelines.is_empty() => Err(snapshot_file::no_backup_error(location)),
+            Some(number) if backup.selected_timelines().next().is_none() => Err(Error::NoTimeline(number)),
             _ => Ok(backup),
         }
     }
@@ -298,13 +305,15 @@ impl Reading {
 
 impl OpenBackup {
     /// All timelines, unless the user has chosen one.
-    fn chosen(&self) -> impl Iterator<Item = &Timeline> {
-        self.timelines.iter().filter(|timeline| self.only.is_none_or(|only| only == timeline.number))
+    fn selected_timelines(&self) -> impl Iterator<Item = &Timeline> {
+        self.timelines.iter().filter(|timeline| {
+            self.selected_timeline.is_none_or(|selected_timeline| selected_timeline == timeline.number)
+        })
     }
 }
 
 /// Prints a line. A failure does not end the work, whose exit code still counts.
-fn say(line: &str) {
+fn print_line(line: &str) {
     terminal::print(&format!("{line}\n"));
 }
 
@@ -314,7 +323,7 @@ fn print(text: &str) -> Result<(), Error> {
 }
 
 /// A key on one line. Text stays text, but control characters and other bytes are escaped.
-fn shown(key: &[u8]) -> String {
+fn escape_bytes(key: &[u8]) -> String {
     let mut text = String::new();
     for chunk in key.utf8_chunks() {
         for letter in chunk.valid().chars() {
@@ -329,6 +338,6 @@ fn has_prefix(prefixes: &[OsString], key: &[u8]) -> bool {
     prefixes.iter().any(|prefix| key.starts_with(prefix.as_encoded_bytes()))
 }
 
-fn no_faults(count: usize) -> Result<(), Error> {
+fn fail_on_faults(count: usize) -> Result<(), Error> {
     if count == 0 { Ok(()) } else { Err(Error::Faults(count)) }
 }

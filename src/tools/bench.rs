@@ -27,7 +27,7 @@ use crate::net::login::UserArguments;
 use crate::net::tls::TlsArguments;
 use crate::tools::output::OutputArguments;
 use crate::tools::{runtime, terminal};
-use connections::LoadedServers;
+use connections::TargetServers;
 
 const AFTER_HELP: &str = "\
 `decklog bench kube` generates a synthetic Kubernetes control plane load.
@@ -159,19 +159,19 @@ struct Arguments {
 
 /// Runs the tool with the arguments after `bench`.
 pub fn run(args: Vec<OsString>) -> ExitCode {
-    let driven = if args.first().is_some_and(|first| first == "kube") {
+    let result = if args.first().is_some_and(|first| first == "kube") {
         parse("decklog bench kube", &args[1..]).and_then(run_kube)
     } else {
         parse("decklog bench", &args).and_then(run_case)
     };
-    driven.unwrap_or_else(|code| code)
+    result.unwrap_or_else(|code| code)
 }
 
 fn run_case(
     (Arguments { output, mut options, lag }, access): (Arguments, AccessArguments),
 ) -> Result<ExitCode, ExitCode> {
     let result = block_on(async {
-        let servers = LoadedServers::of(&access).await?;
+        let servers = TargetServers::from_arguments(&access).await?;
         // The case `login` repeats this login, wherever its password came from.
         if let ClientIdentity::User { name, password } = servers.identity() {
             options.user = UserArguments { user: Some(name.clone()), password: Some(password.clone()) };
@@ -184,7 +184,7 @@ fn run_case(
 
 fn run_kube((options, access): (kube::KubeOptions, AccessArguments)) -> Result<ExitCode, ExitCode> {
     let result = block_on(async {
-        let servers = LoadedServers::of(&access).await?;
+        let servers = TargetServers::from_arguments(&access).await?;
         terminal::print_error(&format!("decklog bench: the target is {}", servers.endpoints.join(",")));
         kube::drive(&options, &servers).await
     })?;
@@ -215,7 +215,7 @@ fn with_access(command: Command) -> Command {
         .mut_arg("command_timeout", |flag| flag.help("Timeout after which a request counts as failed"));
     let missing = access
         .get_arguments()
-        .filter(|flag| command.get_arguments().all(|own| own.get_id() != flag.get_id()));
+        .filter(|flag| command.get_arguments().all(|existing| existing.get_id() != flag.get_id()));
     let missing: Vec<_> = missing.cloned().collect();
     command.args(missing)
 }
@@ -237,9 +237,9 @@ fn whole_seconds(text: &str) -> Result<u32, &'static str> {
         .ok_or("expected whole seconds, such as 90 or 5m")
 }
 
-fn block_on<T>(driving: impl Future<Output = Result<T, Box<dyn Error>>>) -> Result<T, ExitCode> {
-    let driven = runtime::block_on(driving).unwrap_or_else(|error| Err(error.into()));
-    driven.map_err(|error| fail(&error.to_string()))
+fn block_on<T>(future: impl Future<Output = Result<T, Box<dyn Error>>>) -> Result<T, ExitCode> {
+    let result = runtime::block_on(future).unwrap_or_else(|error| Err(error.into()));
+    result.map_err(|error| fail(&error.to_string()))
 }
 
 /// A run without a single answered operation has failed.

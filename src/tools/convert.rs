@@ -10,7 +10,7 @@ use clap::{Args, Parser};
 use crate::base::version::etcd_cluster_version;
 use crate::config::{self, Config, Invocation};
 use crate::server::convert::{self, Conversion, Converted};
-use crate::storage::datadir::{self, Places};
+use crate::storage::datadir::{self, DataDirPaths};
 use crate::tools::help_text::examples;
 use crate::tools::terminal;
 
@@ -82,8 +82,8 @@ pub(crate) fn export(args: Vec<OsString>) -> ExitCode {
     let ExportOptions { directory, to } = Parser::parse_from(std::iter::once("export".into()).chain(args));
     let version = to.map(|minor| format!("{minor}.0"));
     // After a take-over by root, Decklog's files are root's. The export then gives its files to the owner of `member/`.
-    let identity = Places::of(&directory.data_dir, None).identity();
-    let owner = identity.metadata().ok().map(|found| found.uid());
+    let identity = DataDirPaths::of(&directory.data_dir, None).identity();
+    let owner = identity.metadata().ok().map(|metadata| metadata.uid());
     directory.run("etcd", owner, |conversion| convert::export(conversion, version.as_deref()))
 }
 
@@ -98,7 +98,7 @@ impl Directory {
     /// `owner` is the user as whom Decklog runs.
     fn run(
         &self,
-        program: &str,
+        target: &str,
         owner: Option<u32>,
         convert: impl FnOnce(&Conversion<'_>) -> Result<Converted, convert::Error>,
     ) -> ExitCode {
@@ -110,10 +110,10 @@ impl Directory {
         });
         let path = self.data_dir.display();
         match converted {
-            Ok(Converted::Possible) => terminal::print(&format!("{path} can be converted for {program}\n")),
+            Ok(Converted::Possible) => terminal::print(&format!("{path} can be converted for {target}\n")),
             Ok(Converted::Done(kept)) => {
-                let kept = kept.iter().map(|folder| format!("the old data is in {}\n", folder.display()));
-                terminal::print(&format!("{path} is ready for {program}\n{}", kept.collect::<String>()))
+                let kept = kept.iter().map(|dir| format!("the old data is in {}\n", dir.display()));
+                terminal::print(&format!("{path} is ready for {target}\n{}", kept.collect::<String>()))
             }
             Err(error) => terminal::print_error(&format!("decklog: {error}")),
         }

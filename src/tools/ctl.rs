@@ -32,7 +32,7 @@ use crate::base::version::ETCD_VERSION;
 use crate::net::client::{ClientIdentity, ConnectionArguments, EtcdClient};
 use crate::net::tls::TlsArguments;
 use crate::tools::help_text::examples;
-use crate::tools::pflag::{self, DividedLine, Shell};
+use crate::tools::pflag::{self, Shell, SplitCommandLine};
 use crate::tools::{runtime, terminal, utl};
 use failure::{CtlResult, Exit, ExitWith};
 pub(crate) use keys::prefix_range;
@@ -55,7 +55,7 @@ const V2_COMMANDS: [(&str, &str); 11] = [
 
 /// Command-line client for Decklog and etcd. Run it as etcdctl or as decklog ctl.
 #[derive(Parser)]
-#[command(name = "etcdctl", mut_args = ConnectionArguments::with_go_time)]
+#[command(name = "etcdctl", mut_args = ConnectionArguments::require_go_duration)]
 #[command(after_help = examples(&[
     "etcdctl put /app/mode live",
     "etcdctl get /app/ --prefix --endpoints db-0:2379",
@@ -180,7 +180,7 @@ struct Context {
 
 /// Runs the tool with the arguments after its name.
 pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
-    let mut line = DividedLine::new(Line::command(), args);
+    let mut line = SplitCommandLine::new(Line::command(), args);
     if let Some((word, replacement)) =
         V2_COMMANDS.iter().find(|(word, _)| line.unknown.as_deref() == Some(word))
         && line.commands.is_empty()
@@ -276,31 +276,31 @@ impl Command {
 
 impl Context {
     /// A client that has not connected yet.
-    async fn idle_client(&self) -> CtlResult<EtcdClient> {
+    async fn unconnected_client(&self) -> CtlResult<EtcdClient> {
         let flags = &self.connection.access.tls;
         for (name, file) in [("cert", &flags.cert), ("key", &flags.key), ("cacert", &flags.cacert)] {
             if file.as_ref().is_some_and(|file| file.as_os_str().is_empty()) {
                 return Err(Exit::usage(format!("empty string is passed to --{name} option")));
             }
         }
-        self.connection.client(terminal::ask_password).await.map_err(Exit::of_settings)
+        self.connection.client(terminal::prompt_password).await.map_err(Exit::from_settings_error)
     }
 
     /// A client for short requests, which have a time limit.
     async fn client(&self) -> CtlResult<EtcdClient> {
-        logged_in(self.idle_client().await?).await
+        logged_in(self.unconnected_client().await?).await
     }
 
     /// A client for the requests that have no time limit in etcdctl, unless the user has set one.
-    async fn patient_client(&self) -> CtlResult<EtcdClient> {
-        Ok(self.client().await?.with_limit(self.connection.access.command_timeout))
+    async fn untimed_client(&self) -> CtlResult<EtcdClient> {
+        Ok(self.client().await?.with_timeout(self.connection.access.command_timeout))
     }
 }
 
 /// A failure of the first login has an exit code of its own.
 async fn logged_in(client: EtcdClient) -> CtlResult<EtcdClient> {
     if let ClientIdentity::User { .. } = client.settings().identity {
-        let login = client.with_limit(Some(client.settings().channel.dial_timeout));
+        let login = client.with_timeout(Some(client.settings().channel.dial_timeout));
         login.wait_for_login().await.map_err(|error| Exit::from(error).with_code(failure::BAD_CONNECTION))?;
     }
     Ok(client)

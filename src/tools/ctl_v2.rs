@@ -17,7 +17,7 @@ use crate::base::version::ETCD_VERSION;
 use crate::tools::{runtime, terminal};
 use arguments::{KeyCommand, V2Arguments, V2Format};
 use endpoints::{KeyCall, V2Endpoints};
-use output::{KeyAnswer, V2Failure};
+use output::{KeyResponse, V2Failure};
 
 const NO_BACKUP: &str = "Error: Decklog does not support \"etcdctl backup\". Use \"ETCDCTL_API=3 etcdctl \
                          snapshot save FILE\", which also saves v2 API keys.";
@@ -45,15 +45,15 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
 }
 
 async fn execute(arguments: &V2Arguments, command: &KeyCommand) -> Result<ExitCode, V2Failure> {
-    let mut endpoints = V2Endpoints::of(arguments)?;
+    let mut endpoints = V2Endpoints::from_arguments(arguments)?;
     if !arguments.no_sync {
         endpoints.sync().await?;
     }
-    let (call, format) = (call(command)?, arguments.output);
+    let (call, format) = (build_call(command)?, arguments.output);
     if let KeyCommand::Watch { forever, recursive, after_index, .. } = *command {
         let mut interrupt = terminal::handle_signal(SignalKind::interrupt()).map_err(V2Failure::plain)?;
         let since = if after_index == 0 { 0 } else { after_index.saturating_add(1) };
-        let print = |event: &KeyAnswer| {
+        let print = |event: &KeyResponse| {
             let title = if recursive { event.title() } else { String::new() };
             let printed = terminal::print(&(title + &event.text(format)));
             (!forever || printed != ExitCode::SUCCESS).then_some(printed)
@@ -63,20 +63,22 @@ async fn execute(arguments: &V2Arguments, command: &KeyCommand) -> Result<ExitCo
             ended = watch(&endpoints, call, since, print) => ended,
         };
     }
-    let answer = endpoints.call(&call).await?;
+    let response = endpoints.call(&call).await?;
     let is_simple = format == V2Format::Simple;
     Ok(match command {
-        KeyCommand::Get { .. } if answer.node.dir => {
-            terminal::print_error(&format!("{}: is a directory", answer.node.key))
+        KeyCommand::Get { .. } if response.node.dir => {
+            terminal::print_error(&format!("{}: is a directory", response.node.key))
         }
         KeyCommand::Ls { slash, .. } if is_simple => {
-            terminal::print(&answer.listing(if *slash { "/" } else { "" }))
+            terminal::print(&response.listing(if *slash { "/" } else { "" }))
         }
         KeyCommand::Mkdir(_) | KeyCommand::Setdir(_) | KeyCommand::Updatedir(_) if is_simple => {
             ExitCode::SUCCESS
         }
-        KeyCommand::Rm { .. } | KeyCommand::Rmdir { .. } if is_simple && answer.node.dir => ExitCode::SUCCESS,
-        _ => terminal::print(&answer.text(format)),
+        KeyCommand::Rm { .. } | KeyCommand::Rmdir { .. } if is_simple && response.node.dir => {
+            ExitCode::SUCCESS
+        }
+        _ => terminal::print(&response.text(format)),
     })
 }
 
@@ -85,7 +87,7 @@ async fn watch(
     endpoints: &V2Endpoints,
     call: KeyCall,
     mut since: u64,
-    print: impl Fn(&KeyAnswer) -> Option<ExitCode>,
+    print: impl Fn(&KeyResponse) -> Option<ExitCode>,
 ) -> Result<ExitCode, V2Failure> {
     loop {
         let Some(event) = endpoints.wait(&call.clone().number("waitIndex", since)).await? else { continue };
@@ -98,14 +100,14 @@ async fn watch(
     }
 }
 
-fn call(command: &KeyCommand) -> Result<KeyCall, V2Failure> {
+fn build_call(command: &KeyCommand) -> Result<KeyCall, V2Failure> {
     let to = |method, key: &Option<String>| {
         key.as_deref().map(|key| KeyCall::new(method, key)).ok_or(V2Failure::Missing("key"))
     };
     let file = |method, file: &arguments::FileArguments| {
         Ok::<_, V2Failure>(
             to(method, &file.key)?
-                .with("value", &given_or_read(file.value.as_deref())?)
+                .with("value", &value_or_stdin(file.value.as_deref())?)
                 .number("ttl", file.ttl),
         )
     };
@@ -141,7 +143,7 @@ fn call(command: &KeyCommand) -> Result<KeyCall, V2Failure> {
 }
 
 /// The value of the command line, or else that of standard input.
-fn given_or_read(value: Option<&str>) -> Result<String, V2Failure> {
+fn value_or_stdin(value: Option<&str>) -> Result<String, V2Failure> {
     if let Some(value) = value {
         return Ok(value.to_owned());
     }

@@ -6,8 +6,8 @@
 mod availability;
 mod backup_path;
 mod cluster_checks;
+mod cluster_state;
 mod collect;
-mod examination;
 mod layout;
 mod member_checks;
 mod report;
@@ -72,7 +72,7 @@ enum Error {
     #[error("a URL contains a user name or password: remove the credentials and use --user")]
     UserInUrl,
     #[error("no Decklog or etcd member responded: {0}")]
-    NoAnswer(String),
+    NoResponse(String),
 }
 
 /// Runs `decklog doctor` with the arguments after its name.
@@ -82,9 +82,9 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
 }
 
 async fn diagnose(arguments: &Arguments) -> Result<ExitCode, Error> {
-    let report = Report::of(&collect::examine(arguments).await?);
+    let report = Report::from_state(&collect::collect_state(arguments).await?);
     let printed =
-        terminal::print(&arguments.output.render(|| report.text(Layout::of_stdout()), || report.json()));
+        terminal::print(&arguments.output.render(|| report.text(Layout::for_stdout()), || report.json()));
     let fails =
         report.findings.iter().any(|(finding, _)| arguments.strict || finding.level == Level::Problem);
     Ok(if fails { ExitCode::FAILURE } else { printed })

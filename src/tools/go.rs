@@ -21,11 +21,11 @@ const ESCAPES: [(u8, u8); 9] = [
 pub(crate) fn quote(bytes: impl AsRef<[u8]>) -> String {
     let mut text = String::from('"');
     for chunk in bytes.as_ref().utf8_chunks() {
-        for letter in chunk.valid().chars() {
-            let escape = ESCAPES.iter().find(|(byte, _)| char::from(*byte) == letter);
-            let written = match (escape, u32::from(letter)) {
+        for character in chunk.valid().chars() {
+            let escape = ESCAPES.iter().find(|(byte, _)| char::from(*byte) == character);
+            let written = match (escape, u32::from(character)) {
                 (Some((_, escape)), _) => write!(text, "\\{}", char::from(*escape)),
-                _ if is_printable(letter) => text.write_char(letter),
+                _ if is_printable(character) => text.write_char(character),
                 (_, code @ ..0x80) => write!(text, "\\x{code:02x}"),
                 (_, code @ ..0x1_0000) => write!(text, "\\u{code:04x}"),
                 (_, code) => write!(text, "\\U{code:08x}"),
@@ -37,9 +37,10 @@ pub(crate) fn quote(bytes: impl AsRef<[u8]>) -> String {
     text + "\""
 }
 
-fn is_printable(letter: char) -> bool {
+fn is_printable(character: char) -> bool {
     // Rust agrees with Go, but escapes a combining mark at the beginning of a string.
-    matches!(letter, ' '..='~') || (!letter.is_ascii() && format!(" {letter}").escape_debug().count() == 2)
+    matches!(character, ' '..='~')
+        || (!character.is_ascii() && format!(" {character}").escape_debug().count() == 2)
 }
 
 /// Reads the string in double quotes or backticks with which the text begins. Also returns the text after it.
@@ -61,7 +62,7 @@ pub(crate) fn unquote(text: &[u8]) -> Option<(Vec<u8>, &[u8])> {
 /// Moves the escape after a backslash from `rest` to `bytes`.
 fn unescape(rest: &mut &[u8], bytes: &mut Vec<u8>) -> Option<()> {
     let number = |rest: &mut &[u8], digits: usize, radix: u32| {
-        let add = |sum: u32, digit: &u8| Some(sum * radix + char::from(*digit).to_digit(radix)?);
+        let add = |value: u32, digit: &u8| Some(value * radix + char::from(*digit).to_digit(radix)?);
         rest.split_off(..digits)?.iter().try_fold(0, add)
     };
     if rest.first()?.is_ascii_digit() {
@@ -110,8 +111,8 @@ pub(crate) fn parse_literal(text: &str) -> Result<i64, String> {
 
 fn number_error(function: &str, text: &str, error: &ParseIntError) -> String {
     let is_too_large = matches!(error.kind(), IntErrorKind::PosOverflow | IntErrorKind::NegOverflow);
-    let fault = if is_too_large { "value out of range" } else { "invalid syntax" };
-    format!("strconv.{function}: parsing {}: {fault}", quote(text))
+    let reason = if is_too_large { "value out of range" } else { "invalid syntax" };
+    format!("strconv.{function}: parsing {}: {reason}", quote(text))
 }
 
 /// As in `1.5ms` or `2m3.25s`.

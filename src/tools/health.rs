@@ -20,7 +20,7 @@ use crate::tools::output::OutputArguments;
 use crate::tools::{runtime, terminal};
 
 /// More than any server answers at /health.
-const MAX_ANSWER_BYTES: usize = 64 << 10;
+const MAX_RESPONSE_BYTES: usize = 64 << 10;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Check the health of each endpoint. Exits with 0 if all are healthy, or 1 otherwise.
@@ -58,18 +58,18 @@ enum Error {
     #[error(transparent)]
     Client(#[from] client::Error),
     #[error("{0} did not respond in time")]
-    TooLate(String),
+    TimedOut(String),
     #[error("{url} cannot be reached: {source}")]
     Io { url: String, source: std::io::Error },
     #[error("{url} is unhealthy: {reason}")]
     Unhealthy { url: String, reason: String },
-    #[error("{url} did not respond like an etcd server: {answer:?}")]
-    UnexpectedAnswer { url: String, answer: String },
+    #[error("{url} did not respond like an etcd server: {response:?}")]
+    UnexpectedResponse { url: String, response: String },
 }
 
 /// The body of an answer of /health.
 #[derive(Deserialize)]
-struct Answer {
+struct HealthBody {
     health: String,
     #[serde(default)]
     reason: String,
@@ -120,16 +120,18 @@ async fn check_all(Options { timeout, output, access }: &Options) -> Result<Exit
 }
 
 async fn check(endpoint: &str, access: &AccessArguments, limit: Duration) -> Result<Url, Error> {
-    let url = endpoint_url(endpoint, access.asks_for_tls())?;
+    let url = endpoint_url(endpoint, access.requests_tls())?;
     let target = Target::of(url.as_str()).ok_or_else(|| UrlError::Scheme(endpoint.to_owned()))?;
     let target = target.with_server_name(access.server_name());
     // A container may have etcdctl's variables for another port, with files that this user cannot read.
     let tls = if url.is_secure() { access.tls.load() } else { TlsArguments::default().load() }?;
-    let Ok(answer) = timeout(limit, ask(&target, &tls, access.dial_limit())).await else {
-        return Err(Error::TooLate(url.to_string()));
+    let Ok(response) = timeout(limit, get_health(&target, &tls, access.effective_dial_timeout())).await
+    else {
+        return Err(Error::TimedOut(url.to_string()));
     };
-    let answer = answer.inspect(|_| tls_failure::note_connection()).inspect_err(tls_failure::note);
-    check_answer(&url, &answer.map_err(|source| Error::Io { url: url.to_string(), source })?)?;
+    let response =
+        response.inspect(|_| tls_failure::record_connection()).inspect_err(tls_failure::record_error);
+    check_response(&url, &response.map_err(|source| Error::Io { url: url.to_string(), source })?)?;
     Ok(url)
 }
 
@@ -145,16 +147,16 @@ fn endpoint_url(endpoint: &str, asks_for_tls: bool) -> Result<Url, UrlError> {
     }
 }
 
-async fn ask(target: &Target, tls: &Tls, dial_limit: Duration) -> std::io::Result<Response<Bytes>> {
-    timeout(dial_limit, HttpConnection::open(target, tls)).await??.get("/health", MAX_ANSWER_BYTES).await
+async fn get_health(target: &Target, tls: &Tls, dial_limit: Duration) -> std::io::Result<Response<Bytes>> {
+    timeout(dial_limit, HttpConnection::open(target, tls)).await??.get("/health", MAX_RESPONSE_BYTES).await
 }
 
-fn check_answer(url: &Url, answer: &Response<Bytes>) -> Result<(), Error> {
-    let (url, status) = (url.to_string(), answer.status());
-    let Ok(Answer { health, reason }) = serde_json::from_slice(answer.body()) else {
-        let answer =
-            format!("{status}: {}", String::from_utf8_lossy(answer.body())).chars().take(100).collect();
-        return Err(Error::UnexpectedAnswer { url, answer });
+fn check_response(url: &Url, response: &Response<Bytes>) -> Result<(), Error> {
+    let (url, status) = (url.to_string(), response.status());
+    let Ok(HealthBody { health, reason }) = serde_json::from_slice(response.body()) else {
+        let response =
+            format!("{status}: {}", String::from_utf8_lossy(response.body())).chars().take(100).collect();
+        return Err(Error::UnexpectedResponse { url, response });
     };
     if status == StatusCode::OK && health == "true" {
         return Ok(());
@@ -168,8 +170,9 @@ mod tests {
 
     fn outcome(status: u16, body: &'static str) -> String {
         let url = Url::parse("http://127.0.0.1:2379").expect("a URL");
-        let answer = Response::builder().status(status).body(body.into()).expect("a valid status");
-        check_answer(&url, &answer).map_or_else(|error| error.to_string(), |()| format!("{url} is healthy"))
+        let response = Response::builder().status(status).body(body.into()).expect("a valid status");
+        check_response(&url, &response)
+            .map_or_else(|error| error.to_string(), |()| format!("{url} is healthy"))
     }
 
     #[test]

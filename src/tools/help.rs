@@ -14,7 +14,7 @@ use crate::tools::{ctl, terminal};
 
 const MORE: &str = "Run decklog help COMMAND for help on a command, or decklog --help for the server flags.";
 /// Words that other programs have taught, each with the words that follow `decklog` instead.
-const HABITS: [(&str, &str); 7] = [
+const COMMON_GUESSES: [(&str, &str); 7] = [
     ("etcdctl", "ctl"),
     ("etcdutl", "utl"),
     ("status", "ctl endpoint status"),
@@ -41,7 +41,8 @@ pub(super) fn run(args: &[OsString], run_tool: fn(Tool, Vec<OsString>) -> ExitCo
     match Tool::named(&word) {
         Some(Tool::Help) => terminal::print(&format!("{}\n{MORE}\n", Tool::overview())),
         Some(tool) => run_tool(tool, words.cloned().chain(["--help".into()]).collect()),
-        None => correct(&word).unwrap_or_else(|| refuse(&word, "run decklog help for a list of commands")),
+        None => suggest_command(&word)
+            .unwrap_or_else(|| unknown_command(&word, "run decklog help for a list of commands")),
     }
 }
 
@@ -55,20 +56,22 @@ pub(super) fn version(args: Vec<OsString>) -> ExitCode {
 }
 
 /// Fails with the command that a word probably means. `None` for a flag, and for a word that resembles no command.
-pub(super) fn correct(word: &str) -> Option<ExitCode> {
+pub(super) fn suggest_command(word: &str) -> Option<ExitCode> {
     if word.starts_with('-') {
         return None;
     }
-    let own = Tool::all().map(|(name, _)| (name.clone(), name));
-    let of_ctl = ctl::command_names().into_iter().map(|name| (name.clone(), format!("ctl {name}")));
-    let habits = HABITS.map(|(habit, meant)| (habit.to_owned(), meant.to_owned()));
+    let tools = Tool::all().map(|(name, _)| (name.clone(), name));
+    let ctl_commands = ctl::command_names().into_iter().map(|name| (name.clone(), format!("ctl {name}")));
+    let guesses = COMMON_GUESSES.map(|(guess, meant)| (guess.to_owned(), meant.to_owned()));
     let typed = word.to_lowercase();
-    let known =
-        own.chain(of_ctl).chain(habits).map(|(name, meant)| (strsim::osa_distance(&typed, &name), meant));
+    let known = tools
+        .chain(ctl_commands)
+        .chain(guesses)
+        .map(|(name, meant)| (strsim::osa_distance(&typed, &name), meant));
     let (mistakes, meant) = known.min_by_key(|(mistakes, _)| *mistakes)?;
-    (mistakes <= typed.len() / 3).then(|| refuse(word, &format!("did you mean decklog {meant}?")))
+    (mistakes <= typed.len() / 3).then(|| unknown_command(word, &format!("did you mean decklog {meant}?")))
 }
 
-fn refuse(word: &str, hint: &str) -> ExitCode {
+fn unknown_command(word: &str, hint: &str) -> ExitCode {
     terminal::print_error(&format!("decklog: {word:?} is not a command; {hint}"))
 }

@@ -17,7 +17,7 @@ const KEPT_VARIABLES: [&str; 4] =
 struct Distribution {
     name: &'static str,
     /// Other users than root see this folder, but perhaps not into it.
-    folder: &'static str,
+    dir: &'static str,
     /// For `FLAGS`, below the folder.
     files: [&'static str; 3],
     /// Where etcd serves its metrics, if its client port does not.
@@ -29,44 +29,44 @@ const RANCHER_METRICS: Option<&str> = Some("http://127.0.0.1:2381");
 const DISTRIBUTIONS: [Distribution; 3] = [
     Distribution {
         name: "kubeadm",
-        folder: "/etc/kubernetes/pki/etcd",
+        dir: "/etc/kubernetes/pki/etcd",
         files: ["ca.crt", "healthcheck-client.crt", "healthcheck-client.key"],
         metrics_url: None,
     },
     Distribution {
         name: "k3s",
-        folder: "/var/lib/rancher/k3s/server",
+        dir: "/var/lib/rancher/k3s/server",
         files: RANCHER_FILES,
         metrics_url: RANCHER_METRICS,
     },
     Distribution {
         name: "RKE2",
-        folder: "/var/lib/rancher/rke2/server",
+        dir: "/var/lib/rancher/rke2/server",
         files: RANCHER_FILES,
         metrics_url: RANCHER_METRICS,
     },
 ];
 
 /// `program` and `args` are the command that has failed.
-pub(super) fn suggest(program: &Path, args: &[OsString]) {
-    let words = [program.as_os_str()].into_iter().chain(args.iter().map(OsString::as_os_str));
+pub(super) fn suggest(binary: &Path, args: &[OsString]) {
+    let words = [binary.as_os_str()].into_iter().chain(args.iter().map(OsString::as_os_str));
     let Some(words) = words.map(|word| word.to_str()).collect::<Option<Vec<_>>>() else { return };
     let needs_metrics =
         words.get(1) == Some(&"doctor") && !words.iter().any(|word| word.starts_with("--metrics-urls"));
-    for Distribution { name, folder, files, metrics_url } in DISTRIBUTIONS {
-        let files = files.map(|file| format!("{folder}/{file}"));
-        let rights = files.each_ref().map(|file| access(file, Access::READ_OK));
-        let is_here =
-            Path::new(folder).exists() && rights.iter().all(|it| matches!(it, Ok(()) | Err(Errno::ACCESS)));
-        let sudo = if rights.iter().all(Result::is_ok) { "" } else { "sudo " };
-        let mut command = with_variables(std::env::vars_os()) + &with_files(&words, &files);
+    for Distribution { name, dir, files, metrics_url } in DISTRIBUTIONS {
+        let files = files.map(|file| format!("{dir}/{file}"));
+        let readable = files.each_ref().map(|file| access(file, Access::READ_OK));
+        let is_installed =
+            Path::new(dir).exists() && readable.iter().all(|it| matches!(it, Ok(()) | Err(Errno::ACCESS)));
+        let sudo = if readable.iter().all(Result::is_ok) { "" } else { "sudo " };
+        let mut command = env_prefix(std::env::vars_os()) + &with_files(&words, &files);
         command.extend(metrics_url.filter(|_| needs_metrics).map(|url| format!(" --metrics-urls={url}")));
         let is_given = |file: &String| {
             words.iter().any(|word| word.ends_with(file))
                 || std::env::vars_os().any(|(_, value)| value == file.as_str())
         };
         let was_tried = files.iter().all(is_given) && !words.iter().any(|word| word.contains("http://"));
-        if is_here && !was_tried {
+        if is_installed && !was_tried {
             terminal::print_error(&format!(
                 "Found {name} etcd certificates on this host. To use them, run:\n  {sudo}{command}"
             ));
@@ -76,7 +76,7 @@ pub(super) fn suggest(program: &Path, args: &[OsString]) {
 
 /// The beginning of a command that repeats the variables that choose the servers. sudo would drop them, and the command
 /// would then reach the cluster of this host instead.
-fn with_variables(all: impl Iterator<Item = (OsString, OsString)>) -> String {
+fn env_prefix(all: impl Iterator<Item = (OsString, OsString)>) -> String {
     let settings = all.filter_map(|(name, value)| {
         let (name, value) = (name.to_str()?, value.to_string_lossy());
         let value =
@@ -91,11 +91,11 @@ fn with_variables(all: impl Iterator<Item = (OsString, OsString)>) -> String {
 
 /// The command with these files for `FLAGS` and with `https`. It has no secrets, so a password is asked for.
 fn with_files(words: &[&str], files: &[String; 3]) -> String {
-    let (own, rest) = words.split_at(words.iter().position(|word| *word == "--").unwrap_or(words.len()));
-    let (mut own, mut command) = (own.iter().copied(), Vec::new());
-    while let Some(word) = own.next() {
+    let (options, rest) = words.split_at(words.iter().position(|word| *word == "--").unwrap_or(words.len()));
+    let (mut options, mut command) = (options.iter().copied(), Vec::new());
+    while let Some(word) = options.next() {
         let (flag, attached) = word.split_once('=').map_or((word, None), |(flag, value)| (flag, Some(value)));
-        let mut value = || attached.or_else(|| own.next()).unwrap_or_default();
+        let mut value = || attached.or_else(|| options.next()).unwrap_or_default();
         match flag {
             "--cacert" | "--cert" | "--key" | "--password" => _ = value(),
             "--endpoints" | "--endpoint" | "--into" => {
@@ -120,9 +120,9 @@ mod tests {
     #[test]
     fn the_command_keeps_its_servers_under_sudo() {
         let secret = ("ETCDCTL_PASSWORD".into(), "secret".into());
-        assert_eq!(with_variables([secret.clone()].into_iter()), "");
+        assert_eq!(env_prefix([secret.clone()].into_iter()), "");
         let servers = ("ETCDCTL_ENDPOINTS".into(), "http://[::2]:1".into());
-        assert_eq!(with_variables([secret, servers].into_iter()), "env 'ETCDCTL_ENDPOINTS=https://[::2]:1' ");
+        assert_eq!(env_prefix([secret, servers].into_iter()), "env 'ETCDCTL_ENDPOINTS=https://[::2]:1' ");
     }
 
     #[test]

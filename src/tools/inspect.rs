@@ -21,19 +21,19 @@ use crate::base::ids::FullRevision;
 use crate::state::command;
 use crate::state::members::SIZE_KEY;
 use crate::state::mvcc::Keyspace;
-use crate::storage::datadir::{self, MemberIdentity, Places};
+use crate::storage::datadir::{self, DataDirPaths, MemberIdentity};
 use crate::storage::disk::{Disk, RealDisk, private_file};
 use crate::storage::wal::{self, InspectedRecord, Owner, WalEntry};
 use crate::storage::{DiskStore, DiskStoreOptions, Store, Table};
 use crate::tools::help_text::examples;
 use crate::tools::output::OutputArguments;
-use crate::tools::temporary::{self, TemporaryFolder};
+use crate::tools::temporary::{self, TemporaryDir};
 use crate::tools::terminal;
 use crate::wire::etcdserverpb::Member;
 use summary::{OmittedRecords, Summary};
 
 /// Size of the pieces in which files are copied.
-const COPIED_BYTES: usize = 64 << 10;
+const COPY_CHUNK_BYTES: usize = 64 << 10;
 
 /// Show a data directory's IDs, WAL, store, tables and checksums without modifying it.
 #[derive(Debug, Parser)]
@@ -65,7 +65,7 @@ enum Error {
     #[error(transparent)]
     Keyspace(#[from] crate::state::mvcc::Error),
     #[error(transparent)]
-    Temporary(#[from] temporary::Unsuitable),
+    Temporary(#[from] temporary::UnsuitableTempDir),
     #[error("{path}: {source}")]
     Io { path: String, source: std::io::Error },
     #[error("cannot print: {0}")]
@@ -84,8 +84,8 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
     };
     let (entries, records) = (options.entries, options.records || options.entries);
     let mut report = Report { entries, records, ..Report::default() };
-    let result = report.directory(&options);
-    let text = || format!("{}{}", report.head, report.text);
+    let result = report.inspect_dir(&options);
+    let text = || format!("{}{}", report.header, report.text);
     let printed = terminal::print(&options.output.render(text, || report.json(result.as_ref().err())));
     match result {
         Ok(()) if !report.damaged => printed,
@@ -97,10 +97,10 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
 #[derive(Default)]
 struct Report {
     /// The first lines of the output.
-    head: String,
+    header: String,
     text: String,
     /// The members of the JSON object, as far as they are known.
-    facts: Value,
+    json_fields: Value,
     /// Whether to print every record of the log, and the commands of its entries.
     records: bool,
     entries: bool,
@@ -112,14 +112,14 @@ struct Report {
 
 impl Report {
     fn json(&self, error: Option<&Error>) -> Value {
-        let mut json = self.facts.clone();
+        let mut json = self.json_fields.clone();
         json["ok"] = json!(!self.damaged && error.is_none());
         json["error"] = json!(error.map(ToString::to_string));
         json["details"] = self.text.lines().map(str::trim_start).collect();
         json
     }
 
-    fn directory(&mut self, options: &Options) -> Result<(), Error> {
+    fn inspect_dir(&mut self, options: &Options) -> Result<(), Error> {
         let MemberIdentity { member, cluster, members, joins, .. } = datadir::identity(&options.directory)?;
         let how = if joins { "joined" } else { "began with" };
         for first in members {
@@ -127,24 +127,24 @@ impl Report {
             writeln!(self.text, "  {how} {:016x}: {:?}, peers {urls:?}", first.id.0, first.name)?;
         }
         self.owner = Some(Owner { member, cluster });
-        let places = Places::of(&options.directory, options.wal_dir.as_deref());
+        let paths = DataDirPaths::of(&options.directory, options.wal_dir.as_deref());
         let mut summary = Summary::default();
         // One of them may be lost. The other one is then even more important.
-        let log = self.log(&places.log, &mut summary);
-        let store = self.store(&places.store(), &mut summary);
-        write!(self.head, "member {:016x}, cluster {:016x}\n{summary}", member.0, cluster.0)?;
-        self.facts["member"] = json!(format!("{:x}", member.0));
-        self.facts["cluster"] = json!(format!("{:x}", cluster.0));
-        self.facts["log"] = summary.json();
-        log.and(store)
+        let wal_result = self.inspect_wal(&paths.wal_dir, &mut summary);
+        let store_result = self.inspect_store(&paths.store(), &mut summary);
+        write!(self.header, "member {:016x}, cluster {:016x}\n{summary}", member.0, cluster.0)?;
+        self.json_fields["member"] = json!(format!("{:x}", member.0));
+        self.json_fields["cluster"] = json!(format!("{:x}", cluster.0));
+        self.json_fields["log"] = summary.json();
+        wal_result.and(store_result)
     }
 
-    fn log(&mut self, directory: &Path, summary: &mut Summary) -> Result<(), Error> {
+    fn inspect_wal(&mut self, directory: &Path, summary: &mut Summary) -> Result<(), Error> {
         let disk = RealDisk::existing(directory);
         writeln!(self.text, "log {}", disk.place())?;
         let mut printed = Ok(());
         wal::inspect(&disk, &mut |record| {
-            summary.read(&record);
+            summary.add_record(&record);
             if printed.is_ok() {
                 printed = self.record(record);
             }
@@ -168,22 +168,25 @@ impl Report {
                     "  {segment} at 0: of {owner}{foreign}; term {term}, vote {vote:x}, commit {commit}"
                 )
             }
-            InspectedRecord::Batch { segment, offset, hard_state, entries: found } => {
-                let span = match (found.first(), found.last()) {
-                    (Some(mark), _) if mark.is_mark() => {
-                        format!("the log begins after entry {} of term {}", mark.index, mark.term)
+            InspectedRecord::Batch { segment, offset, hard_state, entries: batch_entries } => {
+                let span = match (batch_entries.first(), batch_entries.last()) {
+                    (Some(marker), _) if marker.is_mark() => {
+                        format!("the log begins after entry {} of term {}", marker.index, marker.term)
                     }
                     (Some(first), Some(last)) => format!("entries {} to {}", first.index, last.index),
                     _ => "no entries".to_owned(),
                 };
-                let bytes: usize = found.iter().map(|entry| entry.data.len()).sum();
+                let bytes: usize = batch_entries.iter().map(|entry| entry.data.len()).sum();
                 let wal::HardState { term, vote, commit } = hard_state;
                 writeln!(
                     self.text,
                     "  {segment} at {offset}: term {term}, vote {vote:x}, commit {commit}; {span}, {bytes} bytes"
                 )?;
                 if self.entries {
-                    found.iter().filter(|entry| !entry.is_mark()).try_for_each(|entry| self.entry(entry))?;
+                    batch_entries
+                        .iter()
+                        .filter(|entry| !entry.is_mark())
+                        .try_for_each(|entry| self.entry(entry))?;
                 }
                 Ok(())
             }
@@ -217,9 +220,9 @@ impl Report {
         }
     }
 
-    fn store(&mut self, directory: &Path, summary: &mut Summary) -> Result<(), Error> {
-        let folder = TemporaryFolder::of_tool("inspect")?;
-        let copy = folder.path().join("store");
+    fn inspect_store(&mut self, directory: &Path, summary: &mut Summary) -> Result<(), Error> {
+        let temp_dir = TemporaryDir::for_tool("inspect")?;
+        let copy = temp_dir.path().join("store");
         copy_tree(directory, &copy)
             .map_err(|source| Error::Io { path: directory.display().to_string(), source })?;
         let store = Arc::new(DiskStore::open(&copy, &DiskStoreOptions::default())?);
@@ -249,7 +252,7 @@ impl Report {
         let reader = Keyspace::recover(store)?.keyspace.reader();
         summary.add_store(applied, reader.revision());
         let hash = reader.hash_kv(0)?;
-        self.facts["store"] = json!({
+        self.json_fields["store"] = json!({
             "revision": hash.revision.0,
             "compacted": hash.compacted.0,
             "keys": reader.live_keys(),
@@ -347,15 +350,15 @@ fn copy_tree(from: &Path, to: &Path) -> std::io::Result<()> {
 /// freed.
 fn copy_file(from: &Path, to: &Path) -> std::io::Result<()> {
     let (mut from, to) = (fs::File::open(from)?, private_file().open(to)?);
-    let mut piece = vec![0; COPIED_BYTES];
+    let mut chunk = vec![0; COPY_CHUNK_BYTES];
     let mut length = 0;
     loop {
-        let bytes = from.read(&mut piece)?;
+        let bytes = from.read(&mut chunk)?;
         if bytes == 0 {
             return to.set_len(length);
         }
-        if piece[..bytes].iter().any(|byte| *byte != 0) {
-            to.write_all_at(&piece[..bytes], length)?;
+        if chunk[..bytes].iter().any(|byte| *byte != 0) {
+            to.write_all_at(&chunk[..bytes], length)?;
         }
         length += bytes as u64;
     }

@@ -23,7 +23,7 @@ pub(crate) enum Shell {
 }
 
 /// A command line, divided into the names of its commands and the rest.
-pub(crate) struct DividedLine {
+pub(crate) struct SplitCommandLine {
     root: Command,
     pub(crate) commands: Vec<String>,
     pub(crate) rest: Vec<OsString>,
@@ -46,7 +46,7 @@ pub(crate) fn completion<T: Parser>(shell: Shell) -> ExitCode {
     terminal::print(&String::from_utf8_lossy(&script))
 }
 
-impl DividedLine {
+impl SplitCommandLine {
     /// The flags of `root` apply to all its commands.
     pub(crate) fn new(root: Command, args: Vec<OsString>) -> Self {
         let root = adapt(root.mut_args(|flag| flag.global(true)));
@@ -62,15 +62,15 @@ impl DividedLine {
                 if word == "--" {
                     break;
                 }
-                rest.extend(takes_next(&word, &flags).then(|| args.next()).flatten());
+                rest.extend(takes_next_arg(&word, &flags).then(|| args.next()).flatten());
             } else if word.is_empty() {
                 // As in cobra, a quoted variable that is not set names no command.
             } else if word == "help" && commands.is_empty() {
                 rest.push("--help".into());
-            } else if let Some(found) = find(command, &word) {
-                commands.push(found.get_name().to_owned());
-                flags.extend(found.get_arguments());
-                command = found;
+            } else if let Some(subcommand) = find_subcommand(command, &word) {
+                commands.push(subcommand.get_name().to_owned());
+                flags.extend(subcommand.get_arguments());
+                command = subcommand;
             } else {
                 unknown = Some(word);
                 break;
@@ -86,9 +86,9 @@ impl DividedLine {
         let (mut args, mut has_dropped) = (std::mem::take(&mut self.rest).into_iter(), false);
         while let Some(arg) = args.next() {
             let word = arg.to_string_lossy().into_owned();
-            if flags.iter().any(|flag| is_named(flag, &word)) {
+            if flags.iter().any(|flag| matches_flag(flag, &word)) {
                 has_dropped = true;
-                if takes_next(&word, &flags) {
+                if takes_next_arg(&word, &flags) {
                     args.next();
                 }
             } else {
@@ -145,7 +145,7 @@ impl DividedLine {
     fn suggestion(&self, word: &str) -> String {
         let names = self.root.get_subcommands().map(Command::get_name);
         let nearest = names.map(|name| (strsim::levenshtein(word, name), name)).min();
-        let nearest = nearest.filter(|(letters, _)| *letters <= 2);
+        let nearest = nearest.filter(|(distance, _)| *distance <= 2);
         nearest.map(|(_, name)| format!("\nDid you mean {name:?}?")).unwrap_or_default()
     }
 
@@ -157,17 +157,21 @@ impl DividedLine {
         match (error.kind(), std::error::Error::source(error)) {
             (ErrorKind::UnknownArgument, _) if flag.starts_with("--") => format!("unknown flag: {flag}"),
             (ErrorKind::UnknownArgument, _) if flag.starts_with('-') => {
-                let is_it = |word: &&OsString| word.as_encoded_bytes().starts_with(flag.as_bytes());
-                let word = self.rest.iter().find(is_it).map_or(flag.as_ref(), OsString::as_os_str);
+                let is_match = |word: &&OsString| word.as_encoded_bytes().starts_with(flag.as_bytes());
+                let word = self.rest.iter().find(is_match).map_or(flag.as_ref(), OsString::as_os_str);
                 format!("unknown shorthand flag: '{}' in {}", &flag[1..], word.display())
             }
             (ErrorKind::InvalidValue, _) if value.is_empty() && flag.starts_with('-') => {
                 format!("flag needs an argument: {flag}")
             }
             (ErrorKind::ValueValidation, Some(cause)) => {
-                let own = self.root.get_arguments().find(|own| own.get_long() == flag.strip_prefix("--"));
-                let has_value = |name: &&OsStr| std::env::var_os(name).is_some_and(|found| found == *value);
-                let variable = own.and_then(Arg::get_env).filter(has_value);
+                let root_flag = self
+                    .root
+                    .get_arguments()
+                    .find(|root_flag| root_flag.get_long() == flag.strip_prefix("--"));
+                let has_value =
+                    |name: &&OsStr| std::env::var_os(name).is_some_and(|env_value| env_value == *value);
+                let variable = root_flag.and_then(Arg::get_env).filter(has_value);
                 let origin = variable.map(|name| format!(" (from {})", name.display())).unwrap_or_default();
                 format!("invalid argument {value:?} for {flag:?} flag: {cause}{origin}")
             }
@@ -180,22 +184,22 @@ impl DividedLine {
     }
 }
 
-fn find<'a>(command: &'a Command, word: &str) -> Option<&'a Command> {
+fn find_subcommand<'a>(command: &'a Command, word: &str) -> Option<&'a Command> {
     let mut longer = command.get_subcommands().filter(|command| command.get_name().starts_with(word));
     command.find_subcommand(word).or_else(|| longer.next().filter(|_| longer.next().is_none()))
 }
 
 /// Whether the next word is the value of this flag. A flag of a later command is assumed to have one.
-fn takes_next(word: &str, flags: &[&Arg]) -> bool {
-    let is_it = |flag: &&Arg| is_named(flag, word);
+fn takes_next_arg(word: &str, flags: &[&Arg]) -> bool {
+    let is_match = |flag: &&Arg| matches_flag(flag, word);
     let is_switch =
-        matches!(word, "-h" | "--help") || flags.iter().copied().find(is_it).is_some_and(is_switch);
+        matches!(word, "-h" | "--help") || flags.iter().copied().find(is_match).is_some_and(is_switch);
     let has_value = word.contains('=') || (!word.starts_with("--") && word.len() != 2);
     !is_switch && !has_value
 }
 
 /// Whether the word is this flag, with or without a value.
-fn is_named(flag: &Arg, word: &str) -> bool {
+fn matches_flag(flag: &Arg, word: &str) -> bool {
     match word.strip_prefix("--") {
         Some(long) => flag.get_long() == long.split('=').next(),
         None => {

@@ -24,12 +24,12 @@ use crate::config::{self, BindAddress, LogConfig};
 use crate::net::{self, Acceptor, BindOptions, Socket, client, tls};
 use crate::server::process::{self, StopSignals};
 use crate::telemetry::logging;
-use crate::tools::pflag::DividedLine;
+use crate::tools::pflag::SplitCommandLine;
 use crate::tools::runtime;
 
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Open files other than connections: listeners, certificates and lookups of names.
-const OTHER_FILES: usize = 32;
+const RESERVED_FILES: usize = 32;
 
 #[derive(Subcommand)]
 enum Verb {
@@ -66,7 +66,7 @@ enum Error {
 
 /// Reads the command line, and runs `start` on one thread until a signal arrives.
 fn run<T: Parser>(args: Vec<OsString>, start: impl AsyncFnOnce(T) -> Result<Infallible, Error>) -> ExitCode {
-    let flags = match DividedLine::new(T::command(), args).parse::<T>() {
+    let flags = match SplitCommandLine::new(T::command(), args).parse::<T>() {
         Ok((flags, _)) => flags,
         Err(code) => return code,
     };
@@ -93,7 +93,7 @@ fn run<T: Parser>(args: Vec<OsString>, start: impl AsyncFnOnce(T) -> Result<Infa
 }
 
 /// Writes JSON lines to standard error, as etcd does.
-fn begin_log(level: &str) -> Result<(), Error> {
+fn start_logging(level: &str) -> Result<(), Error> {
     Ok(logging::begin(&LogConfig { level: level.to_owned(), json: true, outputs: Vec::new() })?)
 }
 
@@ -105,7 +105,7 @@ struct Listener {
     acceptor: Acceptor,
     address: SocketAddr,
     /// Further clients wait, so that each accepted one has a file left for its member.
-    places: Arc<Semaphore>,
+    connection_slots: Arc<Semaphore>,
 }
 
 impl Listener {
@@ -117,9 +117,9 @@ impl Listener {
             let found = found.ok_or(io::ErrorKind::AddrNotAvailable)?;
             let listener = net::bind(&BindAddress::Tcp(found), BindOptions { all: &[], reuse_port: false })?;
             let address = listener.address()?.unwrap_or(found);
-            let places = process::use_all_files()?.saturating_sub(OTHER_FILES) / 2;
-            let places = Arc::new(Semaphore::new(places.clamp(1, Semaphore::MAX_PERMITS)));
-            Ok(Self { acceptor: listener.attach()?, address, places })
+            let slots = process::use_all_files()?.saturating_sub(RESERVED_FILES) / 2;
+            let slots = Arc::new(Semaphore::new(slots.clamp(1, Semaphore::MAX_PERMITS)));
+            Ok(Self { acceptor: listener.attach()?, address, connection_slots: slots })
         };
         open.await.map_err(|source| Error::Listen { flag, address: address.to_owned(), source })
     }
@@ -130,7 +130,8 @@ impl Listener {
         F: Future<Output = io::Result<()>> + Send + 'static,
     {
         loop {
-            let place = self.places.clone().acquire_owned().await.expect("the semaphore is never closed");
+            let slot =
+                self.connection_slots.clone().acquire_owned().await.expect("the semaphore is never closed");
             let socket = match self.acceptor.accept().await.and_then(|socket| socket.attach()) {
                 Ok(socket) => socket,
                 Err(error) => {
@@ -146,7 +147,7 @@ impl Listener {
                 if let Err(error) = served.await {
                     tracing::debug!(%error, "client connection failed");
                 }
-                drop(place);
+                drop(slot);
             });
         }
     }

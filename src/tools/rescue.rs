@@ -7,7 +7,7 @@
 
 mod ledger;
 mod rebuild;
-mod remains;
+mod recovered;
 mod report;
 
 use std::ffi::OsString;
@@ -23,10 +23,10 @@ use crate::server::process;
 use crate::state::etcd_files;
 use crate::state::mvcc;
 use crate::storage;
-use crate::storage::datadir::{self, DivergedMark, Places};
+use crate::storage::datadir::{self, DataDirPaths, DivergedMark};
 use crate::tools::help_text::examples;
 use crate::tools::output::OutputArguments;
-use crate::tools::temporary::TemporaryFolder;
+use crate::tools::temporary::TemporaryDir;
 use crate::tools::terminal;
 use rebuild::RebuiltState;
 use report::RescueReport;
@@ -103,7 +103,7 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
         Ok(report) => {
             let file = &options.file;
             let printed = terminal::print(&options.output.render(|| report.text(file), || report.json(file)));
-            if report.is_whole() { printed } else { ExitCode::from(PARTIAL) }
+            if report.is_complete() { printed } else { ExitCode::from(PARTIAL) }
         }
         Err(error) => terminal::print_error(&format!("decklog rescue: {error}")),
     }
@@ -111,18 +111,18 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
 
 impl Options {
     fn rescue(&self) -> Result<RescueReport, Error> {
-        let places = self.places()?;
-        self.check_file(&places)?;
-        let _lock = lock(&places)?;
-        let folder =
-            TemporaryFolder::beside(&self.file).map_err(|error| Error::Io(self.file.clone(), error))?;
+        let paths = self.paths()?;
+        self.check_file(&paths)?;
+        let _lock = lock(&paths)?;
+        let temp_dir =
+            TemporaryDir::beside(&self.file).map_err(|error| Error::Io(self.file.clone(), error))?;
         let _spinner = terminal::spinner(format!("reading {}", self.data_dir.display()));
-        let (state, mut report) = RebuiltState::of(&places, folder.path())?;
+        let (state, mut report) = RebuiltState::build(&paths, temp_dir.path())?;
         report.keeps_unproven = self.keep_unproven;
         self.check_consent(&report)?;
         let source = state.into_snapshot(&report)?;
         report.revision = source.revisions().0.0;
-        folder.save_snapshot(source, &self.file)?;
+        temp_dir.save_snapshot(source, &self.file)?;
         Ok(report)
     }
 
@@ -148,32 +148,34 @@ impl Options {
     }
 
     /// The identity, which tells the layout of a directory, may be lost. So the store tells it here.
-    fn places(&self) -> Result<Places, Error> {
-        let mut places = Places::of(&self.data_dir, self.wal_dir.as_deref());
-        if !places.home.exists() && places.root.join(datadir::STORE).exists() {
-            places.home = places.root.clone();
-            places.log = self.wal_dir.clone().unwrap_or(places.root.join(datadir::LOG));
+    fn paths(&self) -> Result<DataDirPaths, Error> {
+        let mut paths = DataDirPaths::of(&self.data_dir, self.wal_dir.as_deref());
+        if !paths.member_dir.exists() && paths.root.join(datadir::STORE).exists() {
+            paths.member_dir = paths.root.clone();
+            paths.wal_dir = self.wal_dir.clone().unwrap_or(paths.root.join(datadir::LOG));
         }
         // Missing rights are no damage.
-        for folder in [places.store(), places.log.clone()] {
-            if let Err(error) = folder.read_dir()
+        for dir in [paths.store(), paths.wal_dir.clone()] {
+            if let Err(error) = dir.read_dir()
                 && error.kind() == ErrorKind::PermissionDenied
             {
-                return Err(Error::Io(folder, error));
+                return Err(Error::Io(dir, error));
             }
         }
-        let has_data = places.store().exists() || places.identity().exists();
-        if has_data { Ok(places) } else { Err(Error::NoData(places.root)) }
+        let has_data = paths.store().exists() || paths.identity().exists();
+        if has_data { Ok(paths) } else { Err(Error::NoData(paths.root)) }
     }
 
-    fn check_file(&self, places: &Places) -> Result<(), Error> {
+    fn check_file(&self, paths: &DataDirPaths) -> Result<(), Error> {
         if self.file.symlink_metadata().is_ok() {
             return Err(Error::Exists(self.file.clone()));
         }
-        let folder = self.file.with_file_name(".").canonicalize();
-        let folder = folder.map_err(|error| Error::Io(self.file.clone(), error))?;
-        let holds_it = |own: &&PathBuf| own.canonicalize().is_ok_and(|own| folder.starts_with(own));
-        match [&places.root, &places.log, &places.store()].iter().any(holds_it) {
+        let dir = self.file.with_file_name(".").canonicalize();
+        let dir = dir.map_err(|error| Error::Io(self.file.clone(), error))?;
+        let contains_file = |member_path: &&PathBuf| {
+            member_path.canonicalize().is_ok_and(|member_path| dir.starts_with(member_path))
+        };
+        match [&paths.root, &paths.wal_dir, &paths.store()].iter().any(contains_file) {
             true => Err(Error::Inside(self.file.clone())),
             false => Ok(()),
         }
@@ -181,10 +183,10 @@ impl Options {
 }
 
 /// Keeps a server from starting meanwhile. A lock that is lost or unusable does not prevent the rescue.
-fn lock(places: &Places) -> Result<Option<File>, Error> {
-    let file = File::open(places.home.join(datadir::LOCK)).ok();
+fn lock(paths: &DataDirPaths) -> Result<Option<File>, Error> {
+    let file = File::open(paths.member_dir.join(datadir::LOCK)).ok();
     match file.as_ref().map(File::try_lock_shared) {
-        Some(Err(TryLockError::WouldBlock)) => Err(Error::InUse(places.root.clone())),
+        Some(Err(TryLockError::WouldBlock)) => Err(Error::InUse(paths.root.clone())),
         _ => Ok(file),
     }
 }

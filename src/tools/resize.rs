@@ -16,7 +16,7 @@ use tonic::Code;
 
 use crate::config::parse_command_time;
 use crate::net::client::{self, ConnectionArguments, EtcdClient};
-use crate::state::members::size::{is_member_wanted, number_of};
+use crate::state::members::size::{is_member_wanted, ordinal};
 use crate::tools::help_text::examples;
 use crate::tools::{runtime, terminal};
 use crate::wire::etcdserverpb::Member;
@@ -104,7 +104,7 @@ struct ResizeProgress {
 pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
     let resize = Resize::parse_from(std::iter::once("decklog resize".into()).chain(args));
     runtime::run("resize", async {
-        resize.run().await.map(|text| terminal::print(&text)).map_err(|error| without_program(&error))
+        resize.run().await.map(|text| terminal::print(&text)).map_err(|error| without_prefix(&error))
     })
 }
 
@@ -120,9 +120,11 @@ impl Resize {
         if self.pre_stop.chart_pre_stop.is_some() {
             return Ok(pre_stop::run().await);
         }
-        match ChartHook::of(self) {
+        match ChartHook::from_args(self) {
             Some(hook) => hook.run().await,
-            None => self.resize(&self.connection.client(terminal::ask_password).await?, self.timeout).await,
+            None => {
+                self.resize(&self.connection.client(terminal::prompt_password).await?, self.timeout).await
+            }
         }
     }
 
@@ -150,17 +152,17 @@ impl Resize {
         let size = self.size.unwrap_or(0);
         let mut seems_done = false;
         loop {
-            let sets = seems_done || !progress.is_stored;
-            let answer = match sets {
+            let should_set = seems_done || !progress.is_stored;
+            let response = match should_set {
                 true => client.call(SetSizeRequest { size }).await,
                 false => client.call(GetSizeRequest {}).await,
             };
-            let reason = match answer {
-                Ok(answer) if answer.size != size => return Err(Error::Replaced),
-                Ok(answer) => {
+            let reason = match response {
+                Ok(response) if response.size != size => return Err(Error::Replaced),
+                Ok(response) => {
                     progress.is_stored = true;
-                    match self.remaining_work(&answer) {
-                        None if seems_done => return Ok(answer.members),
+                    match self.remaining_work(&response) {
+                        None if seems_done => return Ok(response.members),
                         None => {
                             seems_done = true;
                             continue;
@@ -169,8 +171,8 @@ impl Resize {
                     }
                 }
                 Err(error) => {
-                    client.move_on();
-                    passing_reason(error)?
+                    client.switch_endpoint();
+                    transient_reason(error)?
                 }
             };
             seems_done = false;
@@ -180,19 +182,19 @@ impl Resize {
     }
 
     /// `None` if the command has nothing more to wait for.
-    fn remaining_work(&self, answer: &SizeResponse) -> Option<String> {
+    fn remaining_work(&self, response: &SizeResponse) -> Option<String> {
         let size = self.size.filter(|_| self.wait != WaitFor::None)?;
-        let members = &answer.members;
-        let unwanted = || members.iter().filter(|member| !is_member_wanted(member, Some(size)));
-        if unwanted().next().is_some() {
-            let own = answer.header.as_ref().map(|header| header.member_id);
-            let hint = match unwanted().any(|member| Some(member.id) == own) {
+        let members = &response.members;
+        let excess = || members.iter().filter(|member| !is_member_wanted(member, Some(size)));
+        if excess().next().is_some() {
+            let connected_id = response.header.as_ref().map(|header| header.member_id);
+            let hint = match excess().any(|member| Some(member.id) == connected_id) {
                 true => {
                     " (this command is connected to one of them, and will need another endpoint afterwards)"
                 }
                 false => "",
             };
-            return Some(format!("the leader has yet to remove {}{hint}", names(unwanted())));
+            return Some(format!("the leader has yet to remove {}{hint}", names(excess())));
         }
         let voters = || members.iter().filter(|member| !member.is_learner);
         if let Some(voter) = voters().find(|voter| voter.name.is_empty()) {
@@ -201,7 +203,7 @@ impl Resize {
         if self.wait == WaitFor::Removals {
             return None;
         }
-        let voting: BTreeSet<_> = voters().filter_map(|voter| number_of(&voter.name)).collect();
+        let voting: BTreeSet<_> = voters().filter_map(|voter| ordinal(&voter.name)).collect();
         let missing = (0..u64::from(size)).filter(|number| !voting.contains(number));
         let missing: Vec<_> = missing.map(|number| number.to_string()).collect();
         if !missing.is_empty() {
@@ -230,30 +232,30 @@ impl ResizeProgress {
 }
 
 /// The text of an error that may pass, such as those of a cluster that is starting.
-fn passing_reason(error: client::Error) -> Result<String, Error> {
+fn transient_reason(error: client::Error) -> Result<String, Error> {
     if let client::Error::Refused(status) = &error {
-        let is_passing =
+        let is_transient =
             matches!(status.code(), Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded)
                 || ["for learner", "not leader", "too many requests"]
                     .iter()
-                    .any(|end| status.message().ends_with(end));
+                    .any(|suffix| status.message().ends_with(suffix));
         match status.code() {
             Code::Unimplemented => return Err(Error::Unsupported),
-            _ if !is_passing => return Err(error.into()),
+            _ if !is_transient => return Err(error.into()),
             _ => {}
         }
     }
-    Ok(without_program(&error))
+    Ok(without_prefix(&error))
 }
 
 /// The server's own errors begin with its name, which this command's name already has.
-fn without_program(error: &impl ToString) -> String {
+fn without_prefix(error: &impl ToString) -> String {
     error.to_string().trim_start_matches("decklog: ").to_owned()
 }
 
 fn names<'a>(members: impl Iterator<Item = &'a Member>) -> String {
     let mut names: Vec<_> = members.map(|member| member.name.as_str()).collect();
-    names.sort_unstable_by_key(|name| (number_of(name), *name));
+    names.sort_unstable_by_key(|name| (ordinal(name), *name));
     names.join(", ")
 }
 

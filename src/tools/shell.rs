@@ -2,7 +2,7 @@
 
 /// The words as one command, each quoted if it needs that.
 pub(crate) fn command(words: impl IntoIterator<Item = impl AsRef<str>>) -> String {
-    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "+,-./:=@_".contains(letter);
+    let is_plain = |character: char| character.is_ascii_alphanumeric() || "+,-./:=@_".contains(character);
     let quote = |word: &str| match !word.is_empty() && word.chars().all(is_plain) {
         true => word.to_owned(),
         false => format!("'{}'", word.replace('\'', r"'\''")),

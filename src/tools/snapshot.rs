@@ -109,13 +109,13 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
             };
         }
     };
-    let done = match &options.command {
+    let result = match &options.command {
         Command::Save(options) => runtime::block_on(save(options)).map_err(Error::Runtime).flatten(),
         Command::Receive { file } => save::receive(file).map_err(Error::from),
         Command::Status { options, write_out } => utl::status(options, write_out).map_err(Error::from),
         Command::Restore(options) => utl::restore(options).map_err(Error::from),
     };
-    match done {
+    match result {
         Ok(text) => terminal::print(&text),
         Err(error) => {
             terminal::print_error(&format!("Error: {error}"));
@@ -135,11 +135,11 @@ async fn save(options: &SaveOptions) -> Result<String, Error> {
     }
     let mut channel = options.access.channel()?;
     channel.keepalive = Some((PING_INTERVAL, PING_INTERVAL));
-    if channel.asks_for_tls && endpoints[0].to_ascii_lowercase().starts_with("http://") {
+    if channel.requests_tls && endpoints[0].to_ascii_lowercase().starts_with("http://") {
         warn("the TLS flags have no effect, because the endpoint begins with http://");
     }
-    let settings = ClientSettings::new(channel, options.access.identity(terminal::ask_password)?);
-    let client = EtcdClient::new(settings, &endpoints)?.with_limit(options.access.command_timeout);
+    let settings = ClientSettings::new(channel, options.access.identity(terminal::prompt_password)?);
+    let client = EtcdClient::new(settings, &endpoints)?.with_timeout(options.access.command_timeout);
     client.connect().await?;
     Ok(save_to(&client, &options.file).await?)
 }

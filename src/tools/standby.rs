@@ -14,7 +14,7 @@ pub(super) struct StandbyHealth {
 
 impl StandbyHealth {
     /// `None` unless these are the metrics of a standby.
-    pub fn of(metrics: &Scrape) -> Option<Self> {
+    pub fn from_metrics(metrics: &Scrape) -> Option<Self> {
         (metrics.sum("decklog_standby")? > 0.0).then_some(Self {
             lag_seconds: metrics.sum("decklog_standby_lag_seconds")?,
             has_diverged: metrics.sum("decklog_standby_diverged")? > 0.0,
@@ -22,8 +22,8 @@ impl StandbyHealth {
     }
 
     /// Also `None` if the client URL serves no metrics.
-    pub async fn ask(member: &EtcdClient) -> Option<Self> {
+    pub async fn fetch(member: &EtcdClient) -> Option<Self> {
         let page = member.get("/metrics", MAX_METRICS_BYTES).await.ok()?;
-        Self::of(&Scrape::parse(&String::from_utf8_lossy(page.body()))?)
+        Self::from_metrics(&Scrape::parse(&String::from_utf8_lossy(page.body()))?)
     }
 }

@@ -1,23 +1,23 @@
 //! Tables and sizes, as etcd's tools print them.
 
 /// A table with borders. Heads are centred, and cells are aligned to the right.
-pub(crate) fn render(heads: &[&str], rows: &[Vec<String>]) -> String {
-    let width = |(column, head): (usize, &&str)| {
+pub(crate) fn render(headers: &[&str], rows: &[Vec<String>]) -> String {
+    let width = |(column, header): (usize, &&str)| {
         let cells = rows.iter().filter_map(|row| row.get(column));
-        cells.map(|cell| cell.trim().chars().count()).fold(head.len(), usize::max)
+        cells.map(|cell| cell.trim().chars().count()).fold(header.len(), usize::max)
     };
-    let widths: Vec<usize> = heads.iter().enumerate().map(width).collect();
+    let widths: Vec<usize> = headers.iter().enumerate().map(width).collect();
     let border = |left: &str, middle: &str, right: &str| {
         let parts: Vec<_> = widths.iter().map(|width| "─".repeat(width + 2)).collect();
         format!("{left}{}{right}\n", parts.join(middle))
     };
     let line = |cells: Vec<String>| format!("│ {} │\n", cells.join(" │ "));
     let mut text = border("┌", "┬", "┐");
-    let centre = |(head, width): (&&str, &usize)| {
-        let free = width - head.len();
-        " ".repeat(free / 2) + head + &" ".repeat(free.div_ceil(2))
+    let centre = |(header, width): (&&str, &usize)| {
+        let free = width - header.len();
+        " ".repeat(free / 2) + header + &" ".repeat(free.div_ceil(2))
     };
-    text += &line(heads.iter().zip(&widths).map(centre).collect());
+    text += &line(headers.iter().zip(&widths).map(centre).collect());
     if !rows.is_empty() {
         text += &border("├", "┼", "┤");
     }

@@ -36,15 +36,15 @@ pub(crate) fn hint(text: &str) {
 }
 
 /// Prints a prompt and reads a line. A terminal does not show it.
-pub(crate) fn ask_password(prompt: &str) -> io::Result<String> {
-    let ask = || {
+pub(crate) fn prompt_password(prompt: &str) -> io::Result<String> {
+    let read_password = || {
         print(prompt);
         read_line()
     };
     if io::stdin().is_terminal() {
-        return password::without_echo(ask);
+        return password::without_echo(read_password);
     }
-    let line = ask()?;
+    let line = read_password()?;
     print("\n");
     Ok(line)
 }
@@ -53,14 +53,14 @@ pub(crate) fn ask_password(prompt: &str) -> io::Result<String> {
 pub(crate) fn read_line() -> io::Result<String> {
     let mut line = Vec::new();
     io::stdin().lock().read_until(b'\n', &mut line)?;
-    let line = String::from_utf8(without_mark(line)?);
+    let line = String::from_utf8(strip_bom(line)?);
     let line =
         line.map_err(|_other_encoding| io::Error::other("the input is not UTF-8; save it in that encoding"))?;
     Ok(line.trim_end_matches(['\r', '\n']).to_owned())
 }
 
 /// Removes the byte order mark with which editors on Windows begin a file.
-pub(crate) fn without_mark(mut text: Vec<u8>) -> io::Result<Vec<u8>> {
+pub(crate) fn strip_bom(mut text: Vec<u8>) -> io::Result<Vec<u8>> {
     match text.as_slice() {
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => Err(io::Error::other("the input is UTF-16; save it as UTF-8")),
         [0xef, 0xbb, 0xbf, ..] => Ok(text.split_off(3)),

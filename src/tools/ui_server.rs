@@ -3,9 +3,9 @@
 //! The page acts with the credentials of the flags. So each request for data needs the secret from the printed link.
 //! It travels in a header, which the pages of other sites cannot set. Other local users do not know it.
 
+mod members;
 mod relay;
 mod search;
-mod survey;
 
 use std::convert::Infallible;
 use std::ffi::OsString;
@@ -33,18 +33,18 @@ use tokio::task::spawn_local;
 use tonic::body::Body;
 
 use crate::api::ui::{self, JSON, TEXT};
-use crate::net::client::{self, ConnectionArguments, EtcdClient, MemberClients, Trusted};
+use crate::net::client::{self, ConnectionArguments, EtcdClient, MemberClients, TrustPolicy};
 use crate::tools::help_text::examples;
 use crate::tools::{runtime, terminal};
-use survey::survey;
+use members::poll_members;
 
 const SECRET_HEADER: &str = "decklog-secret";
-const SECRET_LETTERS: usize = 32;
+const SECRET_LENGTH: usize = 32;
 /// Further connections wait. A browser opens six.
 const MAX_CONNECTIONS: usize = 256;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// The page waits this long for a member that does not answer.
-const MEMBER_LIMIT: Duration = Duration::from_secs(2);
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_METRICS_BYTES: usize = 16 << 20;
 const NO_SECRET: &str = "Open the full link printed by decklog ui. The link changes on every start.\n";
 
@@ -79,7 +79,7 @@ enum Error {
 }
 
 /// The console for one cluster.
-pub(super) struct Site {
+pub(super) struct ConsoleServer {
     listener: TcpListener,
     /// What the head of the page calls the cluster.
     names: Vec<String>,
@@ -98,30 +98,30 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
 async fn serve(Arguments { port, cluster, read_only, connection }: Arguments) -> Result<ExitCode, Error> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
     let listener = listener.map_err(|error| Error::Listen(port, error))?;
-    let client = connection.client(terminal::ask_password).await?;
-    client.within_limit(client.connect()).await?;
-    let trusted = Trusted::of_flags(cluster, &connection.access.tls);
+    let client = connection.client(terminal::prompt_password).await?;
+    client.run_with_timeout(client.connect()).await?;
+    let trusted = TrustPolicy::from_flags(cluster, &connection.access.tls);
     let (names, members) =
-        (client.endpoints(), MemberClients::new(client.with_limit(Some(MEMBER_LIMIT)), trusted));
-    let site = Site { listener, names, secret: new_secret(), read_only, client, members };
-    let text = format!("Open {}\nKeep the link private: it grants your permissions.\n", site.link()?);
+        (client.endpoints(), MemberClients::new(client.with_timeout(Some(MEMBER_TIMEOUT)), trusted));
+    let console = ConsoleServer { listener, names, secret: new_secret(), read_only, client, members };
+    let text = format!("Open {}\nKeep the link private: it grants your permissions.\n", console.link()?);
     if terminal::print(&text) != ExitCode::SUCCESS {
         return Ok(ExitCode::FAILURE);
     }
-    match site.serve().await {}
+    match console.serve().await {}
 }
 
 fn new_secret() -> String {
-    Alphanumeric.sample_string(&mut rand::rng(), SECRET_LETTERS)
+    Alphanumeric.sample_string(&mut rand::rng(), SECRET_LENGTH)
 }
 
-impl Site {
+impl ConsoleServer {
     /// The console of `decklog open`. It names the source, so that nobody takes the copy for a cluster.
-    pub(super) async fn of_copy(client: EtcdClient, source: &str, read_only: bool) -> io::Result<Self> {
+    pub(super) async fn for_copy(client: EtcdClient, source: &str, read_only: bool) -> io::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let (names, members) = (
             vec![format!("Temporary copy of {source}")],
-            MemberClients::new(client.clone(), Trusted::Endpoints),
+            MemberClients::new(client.clone(), TrustPolicy::Endpoints),
         );
         Ok(Self { listener, names, secret: new_secret(), read_only, client, members })
     }
@@ -132,37 +132,40 @@ impl Site {
 
     /// Needs a `LocalSet`.
     pub(super) async fn serve(self) -> Infallible {
-        let site = Rc::new(self);
-        let places = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+        let console = Rc::new(self);
+        let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         loop {
-            let place = places.clone().acquire_owned().await.expect("the semaphore is never closed");
-            let Ok((socket, _)) = site.listener.accept().await else {
+            let permit = permits.clone().acquire_owned().await.expect("the semaphore is never closed");
+            let Ok((socket, _)) = console.listener.accept().await else {
                 // The client has gone, or file descriptors are short.
                 tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             };
-            let site = site.clone();
+            let console = console.clone();
             spawn_local(async move {
-                let service = service_fn(|request| async { Ok::<_, Infallible>(site.answer(request).await) });
+                let service =
+                    service_fn(|request| async { Ok::<_, Infallible>(console.respond(request).await) });
                 // With a timer, hyper closes connections that send no request.
                 let mut server = http1::Builder::new();
                 let served = server.timer(TokioTimer::new()).serve_connection(TokioIo::new(socket), service);
                 // Browsers hang up at any time.
-                drop((served.await, place));
+                drop((served.await, permit));
             });
         }
     }
 
-    async fn answer(&self, request: Request<Incoming>) -> Response<Body> {
+    async fn respond(&self, request: Request<Incoming>) -> Response<Body> {
         if let Some(file) = ui::file(&request) {
             return file.map(Body::new);
         }
-        let whole = match (request.method(), request.uri().path()) {
+        let response = match (request.method(), request.uri().path()) {
             (_, "/") => ui::redirect(),
-            _ if !self.admits(&request) => ui::response(StatusCode::FORBIDDEN, TEXT, NO_SECRET),
-            (&Method::POST, _) => return relay::answer(&self.client, request, self.read_only).await,
+            _ if !self.has_secret(&request) => ui::response(StatusCode::FORBIDDEN, TEXT, NO_SECRET),
+            (&Method::POST, _) => return relay::respond(&self.client, request, self.read_only).await,
             (&Method::GET, "/metrics") => self.metrics().await,
-            (&Method::GET, "/ui/members.json") => relay::response(survey(&self.client, &self.members).await),
+            (&Method::GET, "/ui/members.json") => {
+                relay::response(poll_members(&self.client, &self.members).await)
+            }
             (&Method::GET, ui::SESSION) => {
                 let (endpoints, user) = (&self.names, self.client.user());
                 let session = json!({ "endpoints": endpoints, "user": user, "read_only": self.read_only });
@@ -170,17 +173,17 @@ impl Site {
             }
             _ => ui::response(StatusCode::NOT_FOUND, TEXT, "404 page not found\n"),
         };
-        whole.map(Body::new)
+        response.map(Body::new)
     }
 
-    fn admits(&self, request: &Request<Incoming>) -> bool {
+    fn has_secret(&self, request: &Request<Incoming>) -> bool {
         let given = request.headers().get(SECRET_HEADER);
         given.is_some_and(|given| verify_slices_are_equal(given.as_bytes(), self.secret.as_bytes()).is_ok())
     }
 
     async fn metrics(&self) -> Response<Full<Bytes>> {
         match self.client.get("/metrics", MAX_METRICS_BYTES).await {
-            Ok(answer) => ui::response(answer.status(), TEXT, answer.into_body()),
+            Ok(response) => ui::response(response.status(), TEXT, response.into_body()),
             Err(error) => ui::response(StatusCode::BAD_GATEWAY, TEXT, error.to_string()),
         }
     }

@@ -65,11 +65,11 @@ pub(crate) fn top(args: Vec<OsString>) -> ExitCode {
     let Top { query } = Top::parse_from(std::iter::once("decklog top".into()).chain(args));
     run("top", &query, async |client| {
         let request = LoadRequest { prefix: query.prefix(), limit: query.limit };
-        let ask = async |endpoint: String| {
-            (async { client.only(&endpoint)?.call(request.clone()).await }.await, endpoint)
+        let query_load = async |endpoint: String| {
+            (async { client.for_endpoint(&endpoint)?.call(request.clone()).await }.await, endpoint)
         };
         let mut code = ExitCode::SUCCESS;
-        for (load, endpoint) in join_all(client.endpoints().into_iter().map(ask)).await {
+        for (load, endpoint) in join_all(client.endpoints().into_iter().map(query_load)).await {
             let shown = match load {
                 Ok(load) => terminal::print(
                     &query.output.render(|| describe_load(&endpoint, &load), || load_json(&endpoint, &load)),
@@ -87,7 +87,7 @@ fn run(
     query: &Query,
     show: impl AsyncFnOnce(EtcdClient) -> Result<ExitCode, client::Error>,
 ) -> ExitCode {
-    let work = async { show(query.connection.client(terminal::ask_password).await?).await };
+    let work = async { show(query.connection.client(terminal::prompt_password).await?).await };
     runtime::run(name, async { work.await.map_err(|error| explain(&error)) })
 }
 
@@ -119,7 +119,7 @@ impl Du {
         let (prefix, limit) = (self.query.prefix(), self.query.limit);
         let mut space = match client.call(SpaceRequest { overview: prefix.is_empty(), prefix, limit }).await {
             Err(client::Error::Refused(status)) if status.code() == Code::Unimplemented => {
-                return Ok(self.refer_to_snapshot(client));
+                return Ok(self.suggest_snapshot(client));
             }
             space => space?,
         };
@@ -141,7 +141,7 @@ impl Du {
         Ok(terminal::print(&self.query.output.render(text, || with_quotas(space_json(&space), &quotas))))
     }
 
-    fn refer_to_snapshot(&self, client: &EtcdClient) -> ExitCode {
+    fn suggest_snapshot(&self, client: &EtcdClient) -> ExitCode {
         let endpoint = client.current_endpoint().unwrap_or_default();
         let mut prefix = Vec::from_iter(self.query.prefix.iter().map(|prefix| prefix.display().to_string()));
         if prefix.first().is_some_and(|prefix| prefix.starts_with('-')) {
@@ -166,7 +166,7 @@ impl Du {
                 false => size(amount),
             });
             let percent = quota.used.saturating_mul(100) / quota.limit.max(1);
-            text += &format!("{percent:>4} % {used:>13} {limit:>13}  {}\n", prefix::text(&quota.prefix));
+            text += &format!("{percent:>4} % {used:>13} {limit:>13}  {}\n", prefix::printable(&quota.prefix));
         }
         if *more > 0 { format!("{text}{:36}({more} more)\n", "") } else { text }
     }
@@ -182,7 +182,7 @@ impl Du {
             )
         };
         let mut text = format!("{:>10} {:>11} {:>11}  PREFIX\n", "KEYS", "LIVE", "HISTORY");
-        text.extend(space.children.iter().map(|share| row(share, &prefix::text(&share.prefix))));
+        text.extend(space.children.iter().map(|share| row(share, &prefix::printable(&share.prefix))));
         if space.other_children > 0 {
             text +=
                 &row(&space.others.clone().unwrap_or_default(), &format!("({} more)", space.other_children));
@@ -192,20 +192,23 @@ impl Du {
 }
 
 fn describe_load(endpoint: &str, load: &LoadResponse) -> String {
-    let head = |name| format!("\n{:>9} {:>9} {:>9} {:>9}  {name}\n", "READS", "READ", "WRITES", "WRITTEN");
+    let header = |name| format!("\n{:>9} {:>9} {:>9} {:>9}  {name}\n", "READS", "READ", "WRITES", "WRITTEN");
     let row = |traffic: Option<Traffic>, name: &str| {
         let Traffic { reads, writes, read_bytes, written_bytes } = traffic.unwrap_or_default();
         let [read, written] = [read_bytes, written_bytes].map(|bytes| size(bytes.unsigned_abs()));
         format!("{reads:>9} {read:>9} {writes:>9} {written:>9}  {}\n", name.trim_end())
     };
-    let mut text = format!("{endpoint}, in the last {:.0} s\n{}", load.seconds, head("PREFIX"));
+    let mut text = format!("{endpoint}, in the last {:.0} s\n{}", load.seconds, header("PREFIX"));
     for prefix in &load.prefixes {
-        let name =
-            if prefix.prefix.is_empty() { "(no slash)".to_owned() } else { prefix::text(&prefix.prefix) };
+        let name = if prefix.prefix.is_empty() {
+            "(no slash)".to_owned()
+        } else {
+            prefix::printable(&prefix.prefix)
+        };
         text += &row(prefix.traffic, &name);
     }
     if !load.clients.is_empty() {
-        text += &head("CLIENT");
+        text += &header("CLIENT");
     }
     for client in &load.clients {
         text += &row(

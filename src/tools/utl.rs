@@ -21,7 +21,7 @@ use crate::tools::help_text::examples;
 use crate::tools::{pflag, terminal};
 use crate::{config, server};
 
-pub(crate) use directory::is_of_decklog;
+pub(crate) use directory::is_decklog_dir;
 pub(crate) use file::{lock, status};
 pub(crate) use restore::{MemberArguments, RestoreOptions, check_file, restore, warn_about_connection_flags};
 
@@ -157,7 +157,7 @@ pub(crate) enum Error {
     )]
     StoreBehind,
     #[error("there is no WAL in {0}; specify the member's --wal-dir")]
-    NoLog(PathBuf),
+    NoWal(PathBuf),
     #[error("the store belongs to user {0}, who could not open the new files; run this command as that user")]
     OtherOwner(u32),
     #[error("wrong target version format, expected \"X.Y\", got {0:?}")]
@@ -189,11 +189,11 @@ impl Error {
 /// Runs the tool with the arguments after the name of the program.
 pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
     let Options { write_out, timeout, command } =
-        match pflag::DividedLine::new(Options::command(), args).parse() {
+        match pflag::SplitCommandLine::new(Options::command(), args).parse() {
             Ok((options, _)) => options,
             Err(code) => return code,
         };
-    let done = match command {
+    let result = match command {
         Command::Completion { shell } => return pflag::completion::<Options>(shell),
         Command::Defrag { data_dir, wal_dir } => {
             directory::defragment(data_dir, wal_dir.as_deref(), timeout).map(|()| String::new())
@@ -202,17 +202,17 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
             [path] => file::lock(path, timeout).and_then(|_lock| file::hash(path, rev, &write_out)),
             _ => Err(Error::Arguments(files.len())),
         },
-        Command::Migrate(options) => directory::migrate(options).map(inform),
+        Command::Migrate(options) => directory::migrate(options).map(print_to_stderr),
         Command::Snapshot(SnapshotCommand::Restore(options)) => only_file(&options.files, "restore")
             .and_then(|path| file::check(path, "open"))
             .and_then(|()| restore(&options))
-            .map(inform),
+            .map(print_to_stderr),
         Command::Snapshot(SnapshotCommand::Status(options)) => only_file(&options.files, "status")
             .and_then(|path| file::lock(path, timeout))
             .and_then(|_lock| status(&options, &write_out)),
         Command::Version => Ok(format!("etcdutl version: {ETCD_VERSION}\nAPI version: {}\n", api_version())),
     };
-    match done {
+    match result {
         Ok(text) => terminal::print(&text),
         Err(error) => {
             terminal::print_error(&format!("Error: {error}"));
@@ -222,7 +222,7 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
 }
 
 /// Prints a line on standard error, where etcdutl has its log. Returns the empty output.
-fn inform(line: String) -> String {
+fn print_to_stderr(line: String) -> String {
     terminal::print_error(line.trim_end());
     String::new()
 }
@@ -249,14 +249,14 @@ fn only_file<'a>(files: &'a [PathBuf], command: &'static str) -> Result<&'a Path
 
 /// Repeats an attempt while it fails with `InUse`. A timeout of 0 is no limit.
 fn wait_until_free<T>(timeout: Duration, attempt: impl Fn() -> Result<T, Error>) -> Result<T, Error> {
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
         match attempt() {
             // A wait for a file lock cannot have a time limit.
-            Err(Error::InUse(_)) if timeout.is_zero() || began.elapsed() < timeout => {
+            Err(Error::InUse(_)) if timeout.is_zero() || started.elapsed() < timeout => {
                 std::thread::park_timeout(LOCK_INTERVAL);
             }
-            done => return done,
+            result => return result,
         }
     }
 }

@@ -15,7 +15,7 @@ use super::{EncodedKeyValue, put_prefix};
 use crate::base::budget::Permit;
 
 /// The approximate size of a piece.
-const PIECE_BYTES: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 /// Bytes of this size are sent without being copied.
 const LARGE_BYTES: usize = 16 << 10;
 /// A message with more bytes than this is long. Encoding or freeing it at once would block the other connections of
@@ -50,7 +50,7 @@ pub struct OutgoingMessage {
     /// The source of the pairs after these.
     reader: Option<PairReader>,
     /// The bytes that have not been sent.
-    left: usize,
+    remaining: usize,
     /// The memory of the pairs.
     permit: Option<Permit>,
 }
@@ -86,15 +86,15 @@ impl OutgoingMessage {
 
     /// Whether more than `LONG_BYTES` have not been sent.
     pub fn is_long(&self) -> bool {
-        self.left > LONG_BYTES
+        self.remaining > LONG_BYTES
     }
 
     pub(crate) fn unsent_bytes(&self) -> usize {
-        self.left
+        self.remaining
     }
 
     /// Keeps a permit as long as the message exists.
-    pub(crate) fn keep(&mut self, permit: Permit) {
+    pub(crate) fn hold_permit(&mut self, permit: Permit) {
         self.permit = Some(permit);
     }
 
@@ -105,27 +105,27 @@ impl OutgoingMessage {
 
     /// The next bytes to send. `None` at the end, and when pairs must be read first.
     pub fn next_piece(&mut self) -> Option<Bytes> {
-        let (piece, ends_part) = match self.parts.front_mut()? {
-            Part::Encoded(piece) => (std::mem::take(piece), true),
+        let (chunk, ends_part) = match self.parts.front_mut()? {
+            Part::Encoded(chunk) => (std::mem::take(chunk), true),
             Part::Gap(gap) => {
-                let mut piece = self.pairs.pop_front()?;
-                if piece.len() > *gap {
-                    self.pairs.push_front(piece.split_off(*gap));
+                let mut chunk = self.pairs.pop_front()?;
+                if chunk.len() > *gap {
+                    self.pairs.push_front(chunk.split_off(*gap));
                 }
-                *gap -= piece.len();
-                (piece, *gap == 0)
+                *gap -= chunk.len();
+                (chunk, *gap == 0)
             }
         };
         if ends_part {
             self.parts.pop_front();
         }
-        self.left -= piece.len();
-        Some(piece)
+        self.remaining -= chunk.len();
+        Some(chunk)
     }
 
     /// The reader of the next pairs, after `next_piece` has returned `None`. At the end, drops it and returns `None`.
     pub fn take_reader(&mut self) -> Option<PairReader> {
-        self.reader.take().filter(|_| self.left > 0)
+        self.reader.take().filter(|_| self.remaining > 0)
     }
 
     /// Continues with the pairs that `reader` has read.
@@ -149,14 +149,14 @@ pub fn checked_len(bytes: usize) -> Result<u32, MessageTooLong> {
 struct Content {
     parts: VecDeque<Part>,
     /// Short fields after these parts.
-    piece: Vec<u8>,
+    chunk: Vec<u8>,
     /// The bytes of all parts, without `piece`.
     bytes: usize,
 }
 
 impl Content {
     fn put(&mut self, encoded: &[u8]) {
-        self.piece.extend_from_slice(encoded);
+        self.chunk.extend_from_slice(encoded);
     }
 
     /// Adds bytes. Copies them only if they are few.
@@ -164,17 +164,17 @@ impl Content {
         if bytes.len() < LARGE_BYTES {
             self.put(&bytes);
         } else {
-            self.end_piece();
+            self.end_chunk();
             self.bytes += bytes.len();
             self.parts.push_back(Part::Encoded(bytes));
         }
     }
 
-    fn end_piece(&mut self) {
-        if !self.piece.is_empty() {
-            self.bytes += self.piece.len();
-            self.piece.shrink_to_fit();
-            self.parts.push_back(Part::Encoded(std::mem::take(&mut self.piece).into()));
+    fn end_chunk(&mut self) {
+        if !self.chunk.is_empty() {
+            self.bytes += self.chunk.len();
+            self.chunk.shrink_to_fit();
+            self.parts.push_back(Part::Encoded(std::mem::take(&mut self.chunk).into()));
         }
     }
 
@@ -191,10 +191,10 @@ impl Content {
                 Some(Response::ResponseTxn(txn)) => {
                     let mut nested = Self::default();
                     nested.put_txn(txn, gaps);
-                    self.begin_operation(RESPONSE_TXN, nested.bytes + nested.piece.len());
+                    self.begin_operation(RESPONSE_TXN, nested.bytes + nested.chunk.len());
                     self.append(nested);
                 }
-                response => encoding::message::encode(RESPONSES, &ResponseOp { response }, &mut self.piece),
+                response => encoding::message::encode(RESPONSES, &ResponseOp { response }, &mut self.chunk),
             }
         }
     }
@@ -202,17 +202,17 @@ impl Content {
     /// Begins an operation whose response has `bytes` in the field `number`.
     fn begin_operation(&mut self, number: u32, bytes: usize) {
         let bytes_with_key = key_len(number) + encoded_len_varint(bytes as u64) + bytes;
-        put_field_prefix(RESPONSES, bytes_with_key, &mut self.piece);
-        put_field_prefix(number, bytes, &mut self.piece);
+        put_field_prefix(RESPONSES, bytes_with_key, &mut self.chunk);
+        put_field_prefix(number, bytes, &mut self.chunk);
     }
 
     fn append(&mut self, other: Self) {
         if !other.parts.is_empty() {
-            self.end_piece();
+            self.end_chunk();
             self.bytes += other.bytes;
             self.parts.extend(other.parts);
         }
-        self.put(&other.piece);
+        self.put(&other.chunk);
     }
 
     fn put_range(&mut self, mut range: RangeResponse, gap: usize) {
@@ -222,7 +222,7 @@ impl Content {
         self.put(&header.encode_to_vec());
         self.put_pairs(pairs);
         if gap > 0 {
-            self.end_piece();
+            self.end_chunk();
             self.bytes += gap;
             self.parts.push_back(Part::Gap(gap));
         }
@@ -231,22 +231,22 @@ impl Content {
 
     fn put_pairs(&mut self, pairs: Vec<EncodedKeyValue>) {
         for EncodedKeyValue(pair) in pairs {
-            put_pair_prefix(pair.len(), &mut self.piece);
+            put_pair_prefix(pair.len(), &mut self.chunk);
             self.put_bytes(pair);
-            if self.piece.len() >= PIECE_BYTES {
-                self.end_piece();
+            if self.chunk.len() >= CHUNK_BYTES {
+                self.end_chunk();
             }
         }
     }
 
     /// Adds the gRPC prefix of the message.
     fn framed(mut self) -> Result<OutgoingMessage, MessageTooLong> {
-        self.end_piece();
+        self.end_chunk();
         let mut prefix = Vec::new();
         put_prefix(checked_len(self.bytes)?, &mut prefix);
-        let left = prefix.len() + self.bytes;
+        let remaining = prefix.len() + self.bytes;
         self.parts.push_front(Part::Encoded(prefix.into()));
-        Ok(OutgoingMessage { parts: self.parts, left, ..OutgoingMessage::default() })
+        Ok(OutgoingMessage { parts: self.parts, remaining, ..OutgoingMessage::default() })
     }
 }
 
@@ -272,7 +272,7 @@ mod tests {
 
     fn pair() -> impl Strategy<Value = EncodedKeyValue> {
         let length =
-            prop_oneof![0usize..300, LARGE_BYTES - 2..LARGE_BYTES + 2, PIECE_BYTES - 40..PIECE_BYTES + 40];
+            prop_oneof![0usize..300, LARGE_BYTES - 2..LARGE_BYTES + 2, CHUNK_BYTES - 40..CHUNK_BYTES + 40];
         (length, any::<u8>())
             .prop_map(|(length, byte)| EncodedKeyValue::from_encoded(vec![byte; length].into()))
     }
@@ -315,14 +315,14 @@ mod tests {
 
     /// All pieces of a message.
     fn sent(mut message: OutgoingMessage) -> Vec<Bytes> {
-        let mut pieces = Vec::new();
+        let mut chunks = Vec::new();
         loop {
-            pieces.extend(std::iter::from_fn(|| message.next_piece()));
-            let Some(mut rest) = message.take_reader() else { break };
-            message.resume(rest().expect("no read error"), rest);
+            chunks.extend(std::iter::from_fn(|| message.next_piece()));
+            let Some(mut reader) = message.take_reader() else { break };
+            message.resume(reader().expect("no read error"), reader);
         }
-        assert!(message.parts.is_empty() && message.pairs.is_empty() && message.left == 0);
-        pieces
+        assert!(message.parts.is_empty() && message.pairs.is_empty() && message.remaining == 0);
+        chunks
     }
 
     fn fields(pairs: &[EncodedKeyValue]) -> Vec<Bytes> {
@@ -344,9 +344,9 @@ mod tests {
     fn sent_lazily(
         mut message: OutgoingMessage,
         mut unread: Vec<EncodedKeyValue>,
-        at_once: usize,
+        batch_size: usize,
     ) -> Vec<u8> {
-        let read = move || Ok(fields(unread.drain(..at_once.min(unread.len())).as_slice()));
+        let read = move || Ok(fields(unread.drain(..batch_size.min(unread.len())).as_slice()));
         message.reader = Some(Box::new(read));
         sent(message).concat()
     }
@@ -355,10 +355,10 @@ mod tests {
         #![proptest_config(crate::tests::seeds::properties(256))]
 
         #[test]
-        fn a_range_in_pieces_equals_the_encoded_message(
+        fn chunked_range_equals_the_encoded_message(
             range in range(),
             header in header(),
-            at_once in 1usize..5,
+            batch_size in 1usize..5,
         ) {
             let mut range = RangeResponse { header: Some(header), ..range };
             let expected = framed(&range);
@@ -367,15 +367,15 @@ mod tests {
             let mut unread = Vec::new();
             let gap = take_pairs(&mut range, &mut unread);
             let message = OutgoingMessage::range(range, gap).expect("short enough");
-            prop_assert!(sent_lazily(message, unread, at_once) == expected);
+            prop_assert!(sent_lazily(message, unread, batch_size) == expected);
         }
 
         #[test]
-        fn a_transaction_in_pieces_equals_the_encoded_message(
+        fn chunked_transaction_equals_the_encoded_message(
             responses in proptest::collection::vec(operation(), 0..8),
             succeeded in any::<bool>(),
             header in header(),
-            at_once in 1usize..20,
+            batch_size in 1usize..20,
         ) {
             let mut txn = TxnResponse { header: Some(header), succeeded, responses };
             let expected = framed(&txn);
@@ -392,7 +392,7 @@ mod tests {
                 }
             }
             let message = OutgoingMessage::txn(txn, &gaps).expect("short enough");
-            prop_assert!(sent_lazily(message, unread, at_once) == expected);
+            prop_assert!(sent_lazily(message, unread, batch_size) == expected);
         }
     }
 

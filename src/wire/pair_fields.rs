@@ -12,7 +12,7 @@ const KVS: u32 = 2;
 /// The size of a buffer, unless one pair is larger. Each buffer is freed as soon as it was sent.
 const BUFFER_BYTES: usize = 64 << 10;
 /// With more bytes than this, the buffers are larger, and memory mappings.
-const MANY_BYTES: usize = 16 << 20;
+const MAPPING_THRESHOLD_BYTES: usize = 16 << 20;
 const MAPPED_BUFFER_BYTES: usize = 1 << 20;
 
 /// Encoded pairs, in buffers of limited size.
@@ -40,7 +40,7 @@ impl PairFields {
     pub fn new(lengths: impl Iterator<Item = usize> + Clone) -> Self {
         let mut fields = Self::default();
         let total: usize = lengths.clone().map(field_len).sum();
-        let max_bytes = if total > MANY_BYTES { MAPPED_BUFFER_BYTES } else { BUFFER_BYTES };
+        let max_bytes = if total > MAPPING_THRESHOLD_BYTES { MAPPED_BUFFER_BYTES } else { BUFFER_BYTES };
         let mut rest = lengths;
         loop {
             let (mut pairs, mut bytes) = (0, 0);
@@ -53,19 +53,19 @@ impl PairFields {
             if pairs == 0 {
                 return fields;
             }
-            let mapping = if total > MANY_BYTES { Mapping::new(bytes) } else { None };
+            let mapping = if total > MAPPING_THRESHOLD_BYTES { Mapping::new(bytes) } else { None };
             let buffer = mapping.map_or_else(|| Buffer::Allocated(vec![0; bytes]), Buffer::Mapped);
             fields.add(buffer, 0, rest.by_ref().take(pairs));
         }
     }
 
     /// Like `new`, in one buffer between `begin` and `end`. `bytes` is the sum of `field_len` for all pairs.
-    pub fn within(begin: &[u8], lengths: impl Iterator<Item = usize>, bytes: usize, end: &[u8]) -> Self {
-        let mut buffer = vec![0; begin.len() + bytes + end.len()];
-        buffer[..begin.len()].copy_from_slice(begin);
-        buffer[begin.len() + bytes..].copy_from_slice(end);
+    pub fn within(before: &[u8], lengths: impl Iterator<Item = usize>, bytes: usize, after: &[u8]) -> Self {
+        let mut buffer = vec![0; before.len() + bytes + after.len()];
+        buffer[..before.len()].copy_from_slice(before);
+        buffer[before.len() + bytes..].copy_from_slice(after);
         let mut fields = Self::default();
-        fields.add(Buffer::Allocated(buffer), begin.len(), lengths);
+        fields.add(Buffer::Allocated(buffer), before.len(), lengths);
         fields
     }
 
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn many_bytes_are_in_mappings() {
+    fn large_responses_use_memory_mappings() {
         let lengths = vec![1 << 18; 80];
         let pairs = pairs(&lengths);
         let fields = filled(PairFields::new(lengths.iter().copied()), &pairs);

@@ -51,8 +51,8 @@ impl Reply {
         if message.is_long() {
             return Self::Streamed(message);
         }
-        let pieces: Vec<_> = std::iter::from_fn(|| message.next_piece()).collect();
-        Self::Whole(pieces.concat().into())
+        let chunks: Vec<_> = std::iter::from_fn(|| message.next_piece()).collect();
+        Self::Whole(chunks.concat().into())
     }
 
     /// The length, before anything is sent.
@@ -78,17 +78,17 @@ impl Reply {
     pub async fn into_message<M: Message + Default>(self) -> Result<M, Status> {
         let framed = match self {
             Self::Whole(framed) => framed,
-            Self::Streamed(mut answer) => {
+            Self::Streamed(mut message) => {
                 let mut framed = BytesMut::new();
                 loop {
-                    while let Some(piece) = answer.next_piece() {
-                        framed.extend_from_slice(&piece);
+                    while let Some(chunk) = message.next_piece() {
+                        framed.extend_from_slice(&chunk);
                     }
-                    let Some(mut rest) = answer.take_reader() else { break framed.freeze() };
-                    let read = spawn_blocking(move || Ok::<_, Status>((rest()?, rest))).await;
-                    let (pairs, rest) =
-                        read.map_err(|ended| Status::internal(format!("decklog: {ended}")))??;
-                    answer.resume(pairs, rest);
+                    let Some(mut reader) = message.take_reader() else { break framed.freeze() };
+                    let read = spawn_blocking(move || Ok::<_, Status>((reader()?, reader))).await;
+                    let (pairs, reader) =
+                        read.map_err(|join_error| Status::internal(format!("decklog: {join_error}")))??;
+                    message.resume(pairs, reader);
                 }
             }
         };
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_long_transaction_is_sent_in_pieces() {
+    async fn only_a_long_transaction_is_streamed() {
         for (pairs, is_long) in [(2, false), (3, true)] {
             let kvs = vec![pair(); pairs];
             let range = Response::ResponseRange(RangeResponse { kvs, ..RangeResponse::default() });

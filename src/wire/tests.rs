@@ -36,15 +36,15 @@ fn pair() -> impl Strategy<Value = KeyValue> {
 
 fn damaged(mut whole: Vec<u8>, at: prop::sample::Index, change: u8, cut: usize) -> Vec<u8> {
     if !whole.is_empty() {
-        let place = at.index(whole.len());
-        whole[place] ^= change;
+        let index = at.index(whole.len());
+        whole[index] ^= change;
         whole.truncate(whole.len() - cut.min(whole.len()));
     }
     whole
 }
 
 #[test]
-fn a_group_in_place_of_a_known_field_is_refused() {
+fn a_group_with_a_known_field_number_is_refused() {
     let decode = |bytes: &[u8]| <EncodedKeyValue as Message>::decode(bytes).expect("a message").decode().ok();
     // An empty group as field 6, which is the lease, and as the unknown field 7.
     assert_eq!([decode(&[0x33, 0x34]), decode(&[0x3b, 0x3c])], [None, Some(KeyValue::default())]);

@@ -105,13 +105,11 @@ impl WatchPiece {
     ) -> usize {
         let begin = self.begin(bytes + MESSAGE_OVERHEAD_BYTES);
         match &self.header {
-            Some((last, place)) if last.revision == revision.0 => {
-                self.bytes.extend_from_within(place.clone())
-            }
+            Some((last, span)) if last.revision == revision.0 => self.bytes.extend_from_within(span.clone()),
             last => {
-                let of_last = |(last, _): &(_, _)| ResponseHeader { revision: revision.0, ..*last };
+                let from_last = |(last, _): &(_, _)| ResponseHeader { revision: revision.0, ..*last };
                 let (header, from) =
-                    (last.as_ref().map_or_else(|| header(revision), of_last), self.bytes.len());
+                    (last.as_ref().map_or_else(|| header(revision), from_last), self.bytes.len());
                 encoding::message::encode(HEADER, &header, &mut self.bytes);
                 self.header = Some((header, from..self.bytes.len()));
             }
@@ -165,7 +163,7 @@ mod tests {
 
         #[test]
         fn events_are_encoded_like_the_message(
-            answers in proptest::collection::vec(
+            responses in proptest::collection::vec(
                 (
                     prop_oneof![Just(0), any::<i64>()],
                     0i64..3,
@@ -175,21 +173,21 @@ mod tests {
                 0..8,
             ),
         ) {
-            let (mut piece, mut expected) = (WatchPiece::default(), Vec::new());
-            for (watch_id, revision, events, way) in answers {
+            let (mut chunk, mut expected) = (WatchPiece::default(), Vec::new());
+            for (watch_id, revision, events, method) in responses {
                 let revision = Revision(revision);
                 let events: Vec<_> =
                     events.into_iter().map(|event| EncodedEvent::from_encoded(event.into())).collect();
                 let message = WatchResponse { header: Some(header(revision)), watch_id, events, ..Default::default() };
-                let added = match way {
-                    0 => piece.add(&message),
-                    1 => piece.add_events(watch_id, revision, &message.events, header),
-                    _ => piece.add_event_fields(watch_id, revision, &WatchPiece::event_fields(&message.events), header),
+                let added = match method {
+                    0 => chunk.add(&message),
+                    1 => chunk.add_events(watch_id, revision, &message.events, header),
+                    _ => chunk.add_event_fields(watch_id, revision, &WatchPiece::event_fields(&message.events), header),
                 };
                 added.expect("the message is short");
                 expected.push(message.encode_to_vec());
             }
-            let mut bytes = piece.into_bytes();
+            let mut bytes = chunk.into_bytes();
             for expected in expected {
                 prop_assert_eq!(bytes.get_u8(), 0);
                 let length = bytes.get_u32() as usize;

@@ -20,11 +20,11 @@ fn identity(member: u64, cluster: u64, members: &[u64], joined: bool, log: bool)
     let urls = "[\"http://127.0.0.1:1\",\"http://[::1]:2\"]";
     let each = |id: &u64| format!("{{\"id\":\"{id:016x}\",\"name\":\"n {id}\",\"peer_urls\":{urls}}}");
     let members = format!("[{}]", members.iter().map(each).collect::<Vec<_>>().join(","));
-    let sum = crc32c::crc32c_append(crc32c::crc32c(&member.to_be_bytes()), &cluster.to_be_bytes());
-    let sum = crc32c::crc32c_append(sum, format!("{members}{joined}{log}").as_bytes());
+    let checksum = crc32c::crc32c_append(crc32c::crc32c(&member.to_be_bytes()), &cluster.to_be_bytes());
+    let checksum = crc32c::crc32c_append(checksum, format!("{members}{joined}{log}").as_bytes());
     format!(
         "{{\"format\":3,\"member\":\"{member:016x}\",\"cluster\":\"{cluster:016x}\",\"members\":{members},\
-         \"joined\":{joined},\"log\":{log},\"checksum\":\"{sum:08x}\"}}\n"
+         \"joined\":{joined},\"log\":{log},\"checksum\":\"{checksum:08x}\"}}\n"
     )
 }
 
@@ -102,10 +102,10 @@ fn create_random_directory(root: &Path, random: &mut SmallRng) {
         }
     }
     let number: u64 = 1;
-    let sum = crc32c::crc32c(&number.to_be_bytes());
+    let checksum = crc32c::crc32c(&number.to_be_bytes());
     let current = match random.random_range(0..3) {
         0 => bytes(random),
-        _ => format!("decklog store 2 {sum:08x} {number}\n").into_bytes(),
+        _ => format!("decklog store 2 {checksum:08x} {number}\n").into_bytes(),
     };
     if random.random_ratio(3, 4) {
         fs::write(root.join("store/CURRENT"), current).expect("the file is written");

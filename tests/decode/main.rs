@@ -5,12 +5,12 @@
 mod config;
 mod directory;
 mod etcd_file;
-mod log;
 #[path = "../support/seeds.rs"]
 #[expect(dead_code, reason = "other suites use more of it")]
 mod seeds;
-mod snapshot_pieces;
+mod snapshot_chunks;
 mod state;
+mod wal;
 
 use std::process::Command;
 use std::{env, thread};

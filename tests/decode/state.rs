@@ -92,8 +92,8 @@ fn use_every_operation(recovered: RecoveredKeyspace, store: &Arc<MemoryStore>) {
             revision,
             ..Default::default()
         };
-        if let Ok(answer) = snapshot.range(&request) {
-            for pair in answer.pairs {
+        if let Ok(result) = snapshot.range(&request) {
+            for pair in result.pairs {
                 pair.decode().expect("recovery has checked the pair");
             }
         }

@@ -24,13 +24,13 @@ fn seeds_are_accepted() {
 fn changed_seeds_get_past_checksums() {
     for target in TARGETS {
         let seed = (target.seeds)().remove(0);
-        let is_accepted = |place: &usize| {
+        let is_accepted = |position: &usize| {
             let mut changed = seed.clone();
-            changed[*place] ^= 1;
+            changed[*position] ^= 1;
             (target.run)(&changed)
         };
-        let places = (0..CHANGES).map(|number| number * seed.len() / CHANGES);
-        let accepted = places.filter(is_accepted).count();
+        let positions = (0..CHANGES).map(|number| number * seed.len() / CHANGES);
+        let accepted = positions.filter(is_accepted).count();
         assert!((CHANGES / 5..CHANGES).contains(&accepted), "{} accepts {accepted} changes", target.name);
     }
 }
@@ -38,9 +38,9 @@ fn changed_seeds_get_past_checksums() {
 /// `run.sh` takes the names of the targets from their files.
 #[test]
 fn every_target_has_its_file() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fuzz/targets");
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fuzz/targets");
     for target in TARGETS {
-        assert!(folder.join(target.name).with_extension("rs").exists(), "{}", target.name);
+        assert!(dir.join(target.name).with_extension("rs").exists(), "{}", target.name);
     }
-    assert_eq!(fs::read_dir(folder).expect("the folder is listed").count(), TARGETS.len());
+    assert_eq!(fs::read_dir(dir).expect("the folder is listed").count(), TARGETS.len());
 }

@@ -126,9 +126,9 @@ fn incoming_snapshot() -> IncomingSnapshot {
     importer.begin().expect("the importer is new")
 }
 
-fn receive(pieces: impl IntoIterator<Item = Bytes>) -> Result<ReceivedSnapshot, Error> {
+fn receive(chunks: impl IntoIterator<Item = Bytes>) -> Result<ReceivedSnapshot, Error> {
     let mut incoming = incoming_snapshot();
-    pieces.into_iter().try_for_each(|piece| incoming.write(&piece))?;
+    chunks.into_iter().try_for_each(|chunk| incoming.write(&chunk))?;
     incoming.finish()
 }
 
@@ -136,6 +136,6 @@ fn receive(pieces: impl IntoIterator<Item = Bytes>) -> Result<ReceivedSnapshot, 
 fn pass_on(received: ReceivedSnapshot) {
     let position = received.position();
     let applier = Applier::new(received.state, position);
-    let pieces = capture(&applier).pieces().map(|piece| piece.expect("an accepted state can be sent"));
-    receive(pieces).expect("an accepted state is accepted again");
+    let chunks = capture(&applier).pieces().map(|chunk| chunk.expect("an accepted state can be sent"));
+    receive(chunks).expect("an accepted state is accepted again");
 }

@@ -17,13 +17,13 @@ use std::time::{Duration, Instant};
 
 use launch::{Launch, Process};
 
-const PROGRAM: &str = env!("CARGO_BIN_EXE_decklog");
+const BINARY: &str = env!("CARGO_BIN_EXE_decklog");
 const LIMIT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[test]
 fn three_members_survive_a_killed_leader_and_a_restart() {
-    let members = Launch::cluster(PROGRAM.as_ref(), 3, &[]);
+    let members = Launch::cluster(BINARY.as_ref(), 3, &[]);
     let mut processes: Vec<_> = members.iter().map(|member| Some(member.spawn())).collect();
 
     assert_eq!(ctl(&members[0], "put app/first 1"), "OK\n");
@@ -41,7 +41,7 @@ fn three_members_survive_a_killed_leader_and_a_restart() {
     };
     let mut watch = start_watch();
     let mut await_events = |expected: &str| {
-        until(follower, || {
+        retry(follower, || {
             // As in etcd, a slow election cancels the watch.
             if watch.status().is_some() {
                 watch = start_watch();
@@ -66,7 +66,7 @@ fn three_members_survive_a_killed_leader_and_a_restart() {
     assert_all_have(&members, all_keys);
 
     // A revocation that timed out may still have taken effect.
-    until(follower, || match try_ctl(follower, &format!("lease revoke {lease}")) {
+    retry(follower, || match try_ctl(follower, &format!("lease revoke {lease}")) {
         Err(error) if !error.contains("requested lease not found") => Err(error),
         _ => Ok(()),
     });
@@ -75,7 +75,7 @@ fn three_members_survive_a_killed_leader_and_a_restart() {
 
 #[test]
 fn only_an_unoptimized_server_warns_about_its_build() {
-    let member = Launch::new(PROGRAM.as_ref(), &[]);
+    let member = Launch::new(BINARY.as_ref(), &[]);
     let _process = member.spawn();
     ctl(&member, "put key value");
     let log = member.log();
@@ -96,31 +96,31 @@ fn leader_of(members: &[Launch]) -> usize {
                 .expect("the output is JSON");
         status[0]["Status"]["leader"] == status[0]["Status"]["header"]["member_id"]
     };
-    until(&members[0], || members.iter().position(is_leader).ok_or_else(|| "no member leads".to_owned()))
+    retry(&members[0], || members.iter().position(is_leader).ok_or_else(|| "no member leads".to_owned()))
 }
 
 /// Returns the output of the first successful attempt.
-fn ctl(member: &Launch, words: &str) -> String {
-    until(member, || try_ctl(member, words))
+fn ctl(member: &Launch, args: &str) -> String {
+    retry(member, || try_ctl(member, args))
 }
 
-fn try_ctl(member: &Launch, words: &str) -> Result<String, String> {
-    let output = command(member, words).output().expect("the binary starts");
+fn try_ctl(member: &Launch, args: &str) -> Result<String, String> {
+    let output = command(member, args).output().expect("the binary starts");
     if output.status.success() {
         Ok(String::from_utf8(output.stdout).expect("the output is UTF-8"))
     } else {
-        Err(format!("ctl {words}: {}", String::from_utf8_lossy(&output.stderr)))
+        Err(format!("ctl {args}: {}", String::from_utf8_lossy(&output.stderr)))
     }
 }
 
 /// The environment is empty, because a user's `ETCDCTL_` variables would conflict with the flags.
-fn command(member: &Launch, words: &str) -> Command {
-    let mut command = Command::new(PROGRAM);
-    command.env_clear().args(["ctl", "--endpoints", &member.client_url()]).args(words.split(' '));
+fn command(member: &Launch, args: &str) -> Command {
+    let mut command = Command::new(BINARY);
+    command.env_clear().args(["ctl", "--endpoints", &member.client_url()]).args(args.split(' '));
     command
 }
 
-fn until<T>(member: &Launch, mut attempt: impl FnMut() -> Result<T, String>) -> T {
+fn retry<T>(member: &Launch, mut attempt: impl FnMut() -> Result<T, String>) -> T {
     let deadline = Instant::now() + LIMIT;
     loop {
         match attempt() {

@@ -37,9 +37,9 @@ pub struct Launch {
 pub struct Process(pub Child);
 
 impl Launch {
-    pub fn new(program: &Path, more_flags: &[&str]) -> Self {
+    pub fn new(binary: &Path, more_flags: &[&str]) -> Self {
         Self {
-            program: program.to_owned(),
+            program: binary.to_owned(),
             more_flags: more_flags.iter().map(ToString::to_string).collect(),
             variables: Vec::new(),
             folder: Arc::new(tempfile::tempdir().expect("a temporary folder")),
@@ -49,8 +49,8 @@ impl Launch {
     }
 
     /// The members `m0`, `m1`, ... of one new cluster.
-    pub fn cluster(program: &Path, size: usize, more_flags: &[&str]) -> Vec<Self> {
-        let mut members: Vec<_> = (0..size).map(|_| Self::new(program, more_flags)).collect();
+    pub fn cluster(binary: &Path, size: usize, more_flags: &[&str]) -> Vec<Self> {
+        let mut members: Vec<_> = (0..size).map(|_| Self::new(binary, more_flags)).collect();
         Self::form_cluster(&mut members, "http");
         members
     }
@@ -62,11 +62,11 @@ impl Launch {
         let named = members.iter().enumerate().map(|(index, member)| format!("m{index}={}", url(member)));
         let all = named.collect::<Vec<_>>().join(",");
         for (index, member) in members.into_iter().enumerate() {
-            let own = url(member);
+            let peer_url = url(member);
             let flags = [
                 format!("--name=m{index}"),
-                format!("--listen-peer-urls={own}"),
-                format!("--initial-advertise-peer-urls={own}"),
+                format!("--listen-peer-urls={peer_url}"),
+                format!("--initial-advertise-peer-urls={peer_url}"),
                 format!("--initial-cluster={all}"),
             ];
             member.more_flags.splice(..0, flags);

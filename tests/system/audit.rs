@@ -27,14 +27,14 @@ use crate::support::libraries::library_or_skip;
 use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::{until, wait_for_sync};
 
-pub const FLAG: &str = "--audit-log=audit.log";
+pub const AUDIT_FLAG: &str = "--audit-log=audit.log";
 /// No line may contain this value, or its base64.
 const SECRET: &str = "secret";
 const SECRET_BASE64: &str = "c2VjcmV0";
 
 /// The whole lines of the audit log in a server's folder.
-pub fn lines(folder: &Path) -> Vec<Value> {
-    parse(&fs::read(folder.join("audit.log")).expect("the audit log exists"))
+pub fn lines(dir: &Path) -> Vec<Value> {
+    parse(&fs::read(dir.join("audit.log")).expect("the audit log exists"))
 }
 
 fn parse(file: &[u8]) -> Vec<Value> {
@@ -47,24 +47,25 @@ fn parse(file: &[u8]) -> Vec<Value> {
 }
 
 /// Whether a line has all fields of the pattern. A null means a missing field.
-fn has(line: &Value, pattern: &Value) -> bool {
+fn matches_pattern(line: &Value, pattern: &Value) -> bool {
     match pattern {
-        Value::Object(fields) => fields.iter().all(|(name, value)| has(&line[name], value)),
+        Value::Object(fields) => fields.iter().all(|(name, value)| matches_pattern(&line[name], value)),
         Value::Array(items) => line.as_array().is_some_and(|found| {
-            found.len() == items.len() && found.iter().zip(items).all(|(found, item)| has(found, item))
+            found.len() == items.len()
+                && found.iter().zip(items).all(|(found, item)| matches_pattern(found, item))
         }),
         _ => line == pattern,
     }
 }
 
 pub fn count(lines: &[Value], pattern: &Value) -> usize {
-    lines.iter().filter(|line| has(line, pattern)).count()
+    lines.iter().filter(|line| matches_pattern(line, pattern)).count()
 }
 
 /// Waits for a line with the fields of the pattern.
-pub async fn expect(folder: &Path, pattern: Value) -> Value {
-    let found = wait_for_sync(|| lines(folder).into_iter().find(|line| has(line, &pattern))).await;
-    found.unwrap_or_else(|| panic!("no line has {pattern}:\n{}", Value::from(lines(folder))))
+pub async fn expect(dir: &Path, pattern: Value) -> Value {
+    let found = wait_for_sync(|| lines(dir).into_iter().find(|line| matches_pattern(line, &pattern))).await;
+    found.unwrap_or_else(|| panic!("no line has {pattern}:\n{}", Value::from(lines(dir))))
 }
 
 /// The revisions that the lines report as changes, sorted.
@@ -101,7 +102,7 @@ fn send_form(server: &Server, request: &str, headers: &str, form: &str) -> u16 {
 
 #[tokio::test]
 async fn each_write_has_one_line_and_reads_none() {
-    let server = Server::start(decklog_program(), &[FLAG]).await;
+    let server = Server::start(decklog_program(), &[AUDIT_FLAG]).await;
     let mut kv = KvClient::new(server.channel.clone());
     write(&server, "a").await;
     let compare = pb::Compare {
@@ -137,64 +138,59 @@ async fn each_write_has_one_line_and_reads_none() {
         {"call": "Put", "result": "failed", "error": "etcdserver: key is not provided"},
         {"event": "stop", "revision": 4},
     ]);
-    assert!(has(&json!(lines), &expected), "{lines:#?}");
+    assert!(matches_pattern(&json!(lines), &expected), "{lines:#?}");
     assert!(lines[1]["address"].as_str().expect("a text").starts_with("127.0.0.1:"));
     humantime::parse_rfc3339(lines[1]["time"].as_str().expect("a text")).expect("a time");
 }
 
 #[tokio::test]
-async fn all_ways_in_are_recorded() {
-    let server = Server::start(decklog_program(), &[FLAG, "--audit-log-reads", "--enable-v2"]).await;
-    let (port, folder) = (server.launch.client_port, server.launch.folder.path());
+async fn calls_through_every_api_are_recorded() {
+    let server = Server::start(decklog_program(), &[AUDIT_FLAG, "--audit-log-reads", "--enable-v2"]).await;
+    let (port, dir) = (server.launch.client_port, server.launch.folder.path());
     let body = |key: &str| format!(r#"{{"key":"{key}","value":"{SECRET_BASE64}"}}"#);
     http_client::post(port, "/v3/kv/put", &body("YQ=="));
-    expect(folder, json!({"api": "json", "call": "Put", "keys": [{"key": "a"}], "revision": 2})).await;
+    expect(dir, json!({"api": "json", "call": "Put", "keys": [{"key": "a"}], "revision": 2})).await;
     let stream = tokio::net::TcpStream::connect(("127.0.0.1", port)).await.expect("the server listens");
     let url = format!("ws://127.0.0.1:{port}/v3/kv/put");
     let (mut socket, _) = tokio_tungstenite::client_async(url, stream).await.expect("a websocket");
     socket.send(Message::text(body("Yg=="))).await.expect("the request is sent");
     socket.next().await.expect("an answer").expect("a message");
-    expect(folder, json!({"api": "json", "keys": [{"key": "b"}], "revision": 3})).await;
+    expect(dir, json!({"api": "json", "keys": [{"key": "b"}], "revision": 3})).await;
     assert_eq!(send_form(&server, "PUT /v2/keys/c?value=secret", "", ""), 201);
-    expect(folder, json!({"api": "v2", "call": "PUT /v2/keys/c", "keys": [{"op": "put"}], "revision": 4}))
-        .await;
+    expect(dir, json!({"api": "v2", "call": "PUT /v2/keys/c", "keys": [{"op": "put"}], "revision": 4})).await;
     assert_eq!(send_form(&server, "PUT /v2/keys/c", "", "value=1&prevValue=2"), 412);
-    expect(folder, json!({"call": "PUT /v2/keys/c", "result": "failed", "error": "Precondition Failed"}))
-        .await;
+    expect(dir, json!({"call": "PUT /v2/keys/c", "result": "failed", "error": "Precondition Failed"})).await;
     let mut election = ElectionClient::new(server.channel.clone());
     let campaign = CampaignRequest { name: "e".into(), lease: 0, value: SECRET.into() };
     let leader = election.campaign(campaign).await.expect("elected").into_inner().leader;
     election.resign(ResignRequest { leader }).await.expect("resigned");
-    expect(folder, json!({"call": "Campaign", "keys": [{"op": "put"}], "revision": 5})).await;
-    expect(folder, json!({"call": "Resign", "keys": [{"op": "delete", "deleted": 1}], "revision": 6})).await;
+    expect(dir, json!({"call": "Campaign", "keys": [{"op": "put"}], "revision": 5})).await;
+    expect(dir, json!({"call": "Resign", "keys": [{"op": "delete", "deleted": 1}], "revision": 6})).await;
     KvClient::new(server.channel.clone()).range(range("a")).await.expect("the key is read");
-    expect(folder, json!({"call": "Range", "keys": [{"op": "get", "key": "a"}], "read_revision": 6})).await;
+    expect(dir, json!({"call": "Range", "keys": [{"op": "get", "key": "a"}], "read_revision": 6})).await;
     assert_eq!(send_form(&server, "GET /v2/keys/c", "", ""), 200);
-    expect(folder, json!({"call": "GET /v2/keys/c", "result": "ok"})).await;
+    expect(dir, json!({"call": "GET /v2/keys/c", "result": "ok"})).await;
     assert_eq!(revisions(&lines(server.stop().await.folder.path())), [2, 3, 4, 5, 6]);
 }
 
 #[tokio::test]
-async fn deletions_without_a_request_name_their_keys() {
-    let server = Server::start(decklog_program(), &[FLAG]).await;
-    let (mut leases, folder) = (LeaseClient::new(server.channel.clone()), server.launch.folder.path());
+async fn implicit_deletions_list_their_keys() {
+    let server = Server::start(decklog_program(), &[AUDIT_FLAG]).await;
+    let (mut leases, dir) = (LeaseClient::new(server.channel.clone()), server.launch.folder.path());
     for id in [10, 11] {
         leases.lease_grant(pb::LeaseGrantRequest { id, ttl: 600 }).await.expect("the lease is granted");
     }
-    expect(folder, json!({"call": "LeaseGrant", "lease": "b", "ttl": 600, "result": "ok"})).await;
+    expect(dir, json!({"call": "LeaseGrant", "lease": "b", "ttl": 600, "result": "ok"})).await;
     let mut locks = LockClient::new(server.channel.clone());
     locks.lock(LockRequest { name: "l".into(), lease: 10 }).await.expect("the lock is free");
     let waiting = tokio::spawn(async move { locks.lock(LockRequest { name: "l".into(), lease: 11 }).await });
-    expect(folder, json!({"call": "Lock", "keys": [{"op": "put", "key": "l/b", "lease": "b"}]})).await;
+    expect(dir, json!({"call": "Lock", "keys": [{"op": "put", "key": "l/b", "lease": "b"}]})).await;
     waiting.abort();
-    expect(folder, json!({"call": "Lock", "keys": [{"op": "delete", "key": "l/b"}], "revision": 4})).await;
+    expect(dir, json!({"call": "Lock", "keys": [{"op": "delete", "key": "l/b"}], "revision": 4})).await;
     leases.lease_revoke(pb::LeaseRevokeRequest { id: 10 }).await.expect("the lease exists");
-    expect(folder, json!({"event": "call", "call": "LeaseRevoke", "lease": "a"})).await;
-    expect(
-        folder,
-        json!({"event": "applied", "call": "LeaseRevoke", "keys": [{"key": "l/a"}], "revision": 5}),
-    )
-    .await;
+    expect(dir, json!({"event": "call", "call": "LeaseRevoke", "lease": "a"})).await;
+    expect(dir, json!({"event": "applied", "call": "LeaseRevoke", "keys": [{"key": "l/a"}], "revision": 5}))
+        .await;
     // A busy machine may let the lease expire before the put.
     until("a key has a short lease", async || {
         let lease = leases.lease_grant(pb::LeaseGrantRequest { id: 0, ttl: 1 }).await.expect("granted");
@@ -202,37 +198,33 @@ async fn deletions_without_a_request_name_their_keys() {
         KvClient::new(server.channel.clone()).put(put).await.is_ok()
     })
     .await;
-    expect(folder, json!({"call": "LeaseExpiry", "keys": [{"op": "delete", "key": "short"}], "revision": 7}))
+    expect(dir, json!({"call": "LeaseExpiry", "keys": [{"op": "delete", "key": "short"}], "revision": 7}))
         .await;
 }
 
 #[tokio::test]
-async fn a_write_without_its_client_gets_its_revision() {
-    let mut launch = Launch::new(decklog_program(), &[FLAG]);
-    let folder = launch.folder.path().to_owned();
-    let test = "a_write_without_its_client_gets_its_revision";
-    let Some(library) = library_or_skip(test, "bad_disk", &folder) else { return };
-    launch.variables = bad_disk::variables(&library, &folder);
+async fn abandoned_write_is_recorded_with_its_revision() {
+    let mut launch = Launch::new(decklog_program(), &[AUDIT_FLAG]);
+    let dir = launch.folder.path().to_owned();
+    let test = "abandoned_write_is_recorded_with_its_revision";
+    let Some(library) = library_or_skip(test, "bad_disk", &dir) else { return };
+    launch.variables = bad_disk::variables(&library, &dir);
     let server = Server::launch(launch).await;
     write(&server, "first").await;
-    bad_disk::begin(&folder, "hanging-sync", "data");
+    bad_disk::inject(&dir, "hanging-sync", "data");
     let mut kv = KvClient::new(server.channel.clone());
     let call = tokio::spawn(async move { kv.put(put("late")).await });
     until("the write is proposed", async || server.metric("etcd_server_proposals_pending") > 0.0).await;
     call.abort();
-    expect(
-        &folder,
-        json!({"event": "call", "keys": [{"key": "late"}], "result": "unknown", "revision": null}),
-    )
-    .await;
-    bad_disk::end(&folder);
-    expect(&folder, json!({"event": "applied", "call": "Put", "keys": [{"key": "late"}], "revision": 3}))
+    expect(&dir, json!({"event": "call", "keys": [{"key": "late"}], "result": "unknown", "revision": null}))
         .await;
+    bad_disk::clear(&dir);
+    expect(&dir, json!({"event": "applied", "call": "Put", "keys": [{"key": "late"}], "revision": 3})).await;
 }
 
 #[tokio::test]
 async fn concurrent_writes_report_each_revision_once() {
-    let server = Server::start(decklog_program(), &[FLAG]).await;
+    let server = Server::start(decklog_program(), &[AUDIT_FLAG]).await;
     let calls: Vec<_> = (0..300)
         .map(|number| {
             let mut kv = KvClient::new(server.channel.clone());
@@ -253,7 +245,7 @@ async fn concurrent_writes_report_each_revision_once() {
 
 #[tokio::test]
 async fn any_key_stays_within_one_line() {
-    let server = Server::start(decklog_program(), &[FLAG]).await;
+    let server = Server::start(decklog_program(), &[AUDIT_FLAG]).await;
     let odd = "\"}\n{\"event\":\"stop\"}\r\\\0\u{1b}[31m\u{85}\u{9b}\u{2028}ä";
     for key in [odd.into(), Bytes::from_static(b"\xff\n"), format!("a{}", "ä".repeat(500_000)).into()] {
         write(&server, key).await;
@@ -267,6 +259,6 @@ async fn any_key_stays_within_one_line() {
         {"event": "stop"},
     ]);
     let text = fs::read_to_string(launch.folder.path().join("audit.log")).expect("the file is UTF-8");
-    assert!(has(&json!(parse(text.as_bytes())), &expected), "{text}");
+    assert!(matches_pattern(&json!(parse(text.as_bytes())), &expected), "{text}");
     assert!(!text.contains(|letter: char| (letter.is_control() && letter != '\n') || letter == '\u{2028}'));
 }

@@ -74,8 +74,8 @@ impl Client {
 }
 
 /// Makes several calls and a watch on one connection per authority.
-async fn assert_accepts_every_authority(program: &Path) {
-    let server = Server::start(program, &[]).await;
+async fn assert_accepts_every_authority(binary: &Path) {
+    let server = Server::start(binary, &[]).await;
     for authority in AUTHORITIES {
         let mut client = Client::connect(&server, authority);
         let create = WatchCreateRequest { key: "key".into(), ..Default::default() };
@@ -87,8 +87,9 @@ async fn assert_accepts_every_authority(program: &Path) {
         client.call("/etcdserverpb.KV/Put", &put, END_STREAM);
         // The event comes before the put's answer, or after it.
         let event_counts = [client.next_message(), client.next_message()];
-        let event_counts = event_counts
-            .map(|message| WatchResponse::decode(message.as_slice()).map_or(0, |answer| answer.events.len()));
+        let event_counts = event_counts.map(|message| {
+            WatchResponse::decode(message.as_slice()).map_or(0, |response| response.events.len())
+        });
         assert_eq!(event_counts.iter().sum::<usize>(), 1, "{authority:?}");
         client.call(
             "/etcdserverpb.KV/Range",
@@ -148,15 +149,15 @@ fn query_dns(port: u16) -> Vec<u8> {
     // One question, with recursion: its name, type A, class IN.
     let question =
         b"\x00\x01\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\x03one\x07example\x03org\x00\x00\x01\x00\x01";
-    let mut answer = vec![0; 512];
-    let received = socket.send_to(question, ("127.0.0.1", port)).and_then(|_| socket.recv(&mut answer));
-    answer.truncate(received.unwrap_or(0));
-    answer
+    let mut response = vec![0; 512];
+    let received = socket.send_to(question, ("127.0.0.1", port)).and_then(|_| socket.recv(&mut response));
+    response.truncate(received.unwrap_or(0));
+    response
 }
 
 #[tokio::test]
-async fn coredns_answers_from_records_in_decklog() {
-    let Some(coredns) = peer_or_skip("coredns_answers_from_records_in_decklog", "coredns") else { return };
+async fn coredns_serves_records_stored_in_decklog() {
+    let Some(coredns) = peer_or_skip("coredns_serves_records_stored_in_decklog", "coredns") else { return };
     let server = Server::start(decklog_program(), &[]).await;
     let port = free_port();
     let etcd = format!("etcd example.org {{\n path /skydns\n endpoint {}\n }}", server.launch.client_url());
@@ -168,7 +169,8 @@ async fn coredns_answers_from_records_in_decklog() {
         let put =
             PutRequest { key: "/skydns/org/example/one".into(), value: record.into(), ..Default::default() };
         KvClient::new(server.channel.clone()).put(put).await.expect("the server answers");
-        let answer = wait_for(async || Some(query_dns(port)).filter(|answer| answer.ends_with(&host))).await;
-        assert!(answer.is_some(), "CoreDNS does not answer with {host:?}: {}", dns.output_so_far());
+        let response =
+            wait_for(async || Some(query_dns(port)).filter(|response| response.ends_with(&host))).await;
+        assert!(response.is_some(), "CoreDNS does not answer with {host:?}: {}", dns.output_so_far());
     }
 }

@@ -19,7 +19,7 @@ use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::until;
 
 const DEADLINE: Duration = Duration::from_secs(30);
-const LOOK_INTERVAL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The retention, and the interval of compactions. Both servers check ten times as often.
 const PERIOD: Duration = Duration::from_millis(500);
 const COMPACTIONS: usize = 3;
@@ -30,14 +30,15 @@ const REVISIONS_KEPT: i64 = 10;
 /// Returns the revision of the put.
 async fn put(channel: &Channel, value: &str) -> i64 {
     let request = PutRequest { key: "key".into(), value: value.to_owned().into(), ..Default::default() };
-    let answer = KvClient::new(channel.clone()).put(request).await.expect("the server answers").into_inner();
-    answer.header.expect("an answer has a header").revision
+    let response =
+        KvClient::new(channel.clone()).put(request).await.expect("the server answers").into_inner();
+    response.header.expect("an answer has a header").revision
 }
 
 /// Returns the compacted revision, or 0 without one.
 async fn compacted_revision(channel: &Channel) -> i64 {
-    let answer = MaintenanceClient::new(channel.clone()).hash_kv(HashKvRequest { revision: 0 }).await;
-    answer.expect("the server answers").into_inner().compact_revision.max(0)
+    let response = MaintenanceClient::new(channel.clone()).hash_kv(HashKvRequest { revision: 0 }).await;
+    response.expect("the server answers").into_inner().compact_revision.max(0)
 }
 
 /// The compacted revision is the oldest that can still be read.
@@ -57,12 +58,12 @@ async fn assert_compacted_revision(channel: &Channel, revision: i64) {
 }
 
 /// Writes until the server has compacted a few times. No compaction may remove a revision younger than the period.
-async fn check_periodic(program: &Path) {
+async fn check_periodic(binary: &Path) {
     let retention = format!("--auto-compaction-retention={}ms", PERIOD.as_millis());
     let (mut puts, mut compactions) = (vec![(1, Instant::now())], vec![0]);
-    let server = Server::start(program, &["--auto-compaction-mode=periodic", &retention]).await;
+    let server = Server::start(binary, &["--auto-compaction-mode=periodic", &retention]).await;
     let deadline = Instant::now() + DEADLINE;
-    let mut ticks = tokio::time::interval(LOOK_INTERVAL);
+    let mut ticks = tokio::time::interval(POLL_INTERVAL);
     while compactions.len() <= COMPACTIONS {
         ticks.tick().await;
         let before = Instant::now();
@@ -71,15 +72,15 @@ async fn check_periodic(program: &Path) {
         if revision > compactions[compactions.len() - 1] {
             let (_, put_at) = *puts.iter().find(|(known, _)| *known == revision).expect("the test wrote it");
             let age = put_at.elapsed();
-            assert!(age >= PERIOD, "{}: revision {revision} was compacted after {age:?}", program.display());
+            assert!(age >= PERIOD, "{}: revision {revision} was compacted after {age:?}", binary.display());
             compactions.push(revision);
         }
-        assert!(Instant::now() < deadline, "{}: only compacted {compactions:?}", program.display());
+        assert!(Instant::now() < deadline, "{}: only compacted {compactions:?}", binary.display());
     }
     // Without further writes, all revisions but the last are compacted.
     let (last, _) = puts[puts.len() - 1];
     wait_for_compaction(&server.channel, last).await;
-    println!("{}: compacted {compactions:?}, then {last}", program.display());
+    println!("{}: compacted {compactions:?}, then {last}", binary.display());
 }
 
 #[tokio::test]

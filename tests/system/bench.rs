@@ -108,7 +108,7 @@ async fn a_hanging_server_is_reported() {
 
 /// At this rate, a client's second put is due long after the run.
 #[tokio::test]
-async fn clients_that_wait_for_their_turn_keep_their_results() {
+async fn rate_limited_clients_keep_their_results() {
     let server = Server::start(decklog_program(), &[]).await;
     let result = run(&server, &["put", "--clients", "500", "--rate", "5", "--total", "3", "--warm-up", "0"]);
     assert!(result["operations"].as_u64() >= Some(3), "{result}");

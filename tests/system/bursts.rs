@@ -44,7 +44,7 @@ async fn send_burst(server: &Server, path: &str, messages: impl Iterator<Item = 
         .header("te", "trailers")
         .body(())
         .expect("a valid request");
-    let (answer, mut requests) = client.send_request(request, false).expect("the call is sent");
+    let (response, mut requests) = client.send_request(request, false).expect("the call is sent");
     let send_all = async {
         for message in messages {
             requests.reserve_capacity(message.len());
@@ -56,11 +56,11 @@ async fn send_burst(server: &Server, path: &str, messages: impl Iterator<Item = 
         }
     };
     let read_all = async {
-        let mut answers = answer.await.expect("the call is answered").into_body();
+        let mut responses = response.await.expect("the call is answered").into_body();
         let (mut read, mut count) = (BytesMut::new(), 0);
         while count < MESSAGES {
-            let data = answers.data().await.expect("the stream is open").expect("the connection is open");
-            answers.flow_control().release_capacity(data.len()).expect("the data was received");
+            let data = responses.data().await.expect("the stream is open").expect("the connection is open");
+            responses.flow_control().release_capacity(data.len()).expect("the data was received");
             read.extend_from_slice(&data);
             while let Some(length) = read.get(1..PREFIX_BYTES) {
                 let length = u32::from_be_bytes(length.try_into().expect("four bytes"));
@@ -79,7 +79,7 @@ async fn send_burst(server: &Server, path: &str, messages: impl Iterator<Item = 
 }
 
 #[tokio::test]
-async fn burst_of_new_watches_is_answered() {
+async fn burst_of_new_watches_gets_all_responses() {
     let server = Server::start(decklog_program(), &[]).await;
     let create = |number: usize| {
         let create = pb::WatchCreateRequest { key: format!("key {number}").into(), ..Default::default() };
@@ -89,7 +89,7 @@ async fn burst_of_new_watches_is_answered() {
 }
 
 #[tokio::test]
-async fn burst_of_lease_renewals_is_answered() {
+async fn burst_of_lease_renewals_gets_all_responses() {
     let server = Server::start(decklog_program(), &[]).await;
     let renew = |number: usize| {
         framed(&pb::LeaseKeepAliveRequest { id: i64::try_from(number).expect("a small number") + 1 })
@@ -117,7 +117,7 @@ async fn burst_of_cancelled_calls_keeps_the_connection() {
 }
 
 #[tokio::test]
-async fn messages_for_ended_streams_keep_the_connection() {
+async fn messages_for_closed_streams_keep_the_connection() {
     let server = Server::start(decklog_program(), &[]).await;
     let mut connection = http2::connect(server.launch.client_port);
     let headers = grpc_headers("/etcdserverpb.KV/Unknown");

@@ -15,6 +15,7 @@ mod calls;
 mod cancelled_lock;
 mod catching_up;
 mod clients;
+pub mod degraded;
 mod disk_stall;
 pub mod doctor;
 pub mod elections;
@@ -48,13 +49,12 @@ pub mod releases;
 mod resize;
 mod root_password;
 mod rpc_matrix;
-mod sick_tools;
 mod slow_leader;
 mod snapshot_flow;
 mod sockets;
 pub mod standby;
 mod tls;
-pub mod unfit;
+mod unhealthy_tools;
 mod users;
 
 use std::time::Duration;
@@ -88,7 +88,7 @@ async fn run_with_faults(seed: u64) {
     let small_disk = faults.contains(&Fault::FullDisk).then(|| random.random_range(0..3));
     let options = Options { small_disk, ..Options::without_reconfig_check(seed) };
     let mut cluster = Cluster::start_with(3, options).await;
-    let load = Load::begin(&cluster, seed);
+    let load = Load::start(&cluster, seed);
     for fault in faults {
         load.wait_for_writes(100).await;
         faults::inject(&mut cluster, fault, small_disk, &mut random).await;
@@ -99,7 +99,7 @@ async fn run_with_faults(seed: u64) {
 /// Checks that all members accept writes and have equal data, and that the history is valid.
 async fn check_after_faults(cluster: &Cluster, load: Load, seed: u64) {
     load.wait_for_every_member().await;
-    let history = load.end(cluster).await;
+    let history = load.finish(cluster).await;
     cluster.wait_until_equal().await;
     match checker::check(&history) {
         Ok(summary) => println!("{summary:?}"),
@@ -116,7 +116,7 @@ fn choose_faults(random: &mut SmallRng) -> Vec<Fault> {
     match std::env::var("DECKLOG_CLUSTER_FAULTS") {
         Ok(names) => names
             .split(',')
-            .map(|name| Fault::named(name).expect("the variable names known faults"))
+            .map(|name| Fault::from_name(name).expect("the variable names known faults"))
             .collect(),
         Err(_unset) => (0..FAULTS_PER_RUN).map(|_| Fault::random(random)).collect(),
     }
@@ -128,7 +128,7 @@ fn choose_faults(random: &mut SmallRng) -> Vec<Fault> {
 async fn busy_leaders_can_be_replaced() {
     let seed = seed();
     let mut cluster = Cluster::start_with(3, Options::without_reconfig_check(seed)).await;
-    let load = Load::begin(&cluster, seed);
+    let load = Load::start(&cluster, seed);
     for _ in 0..3 {
         load.wait_for_writes(100).await;
         let leader = cluster.leader().await;

@@ -3,16 +3,16 @@
 //!
 //! `DECKLOG_COMPAT_SELF=1` compares etcd with itself, to test this test.
 
-mod answer;
 mod bad_requests;
 mod compare;
 mod differences;
 mod member;
-mod moving;
-mod programs;
+mod migration;
 mod proxied;
 mod resolve;
+mod response;
 mod run;
+mod sequences;
 mod side;
 pub mod transport;
 mod watching;
@@ -31,9 +31,9 @@ use compare::Comparison;
 use run::ServerPair;
 use side::Side;
 
-const PROGRAMS: u64 = 40;
-const CLUSTER_PROGRAMS: u64 = 20;
-const JSON_PROGRAMS: u64 = 8;
+const SEQUENCES: u64 = 40;
+const CLUSTER_SEQUENCES: u64 = 20;
+const JSON_SEQUENCES: u64 = 8;
 const MEMBERS: usize = 3;
 const STEPS: usize = 50;
 
@@ -74,30 +74,30 @@ impl Setup {
             etcd: Side::new(etcd, seed),
             decklog: Side::new(decklog, seed),
             comparison: self.comparison,
-            answer_counts: BTreeMap::new(),
+            response_counts: BTreeMap::new(),
         }
     }
 }
 
 #[tokio::test]
-async fn grpc_answers_match_etcd() {
-    let Some(setup) = Setup::find("grpc_answers_match_etcd") else { return };
-    run_programs(&setup, 1, seed(), cases(PROGRAMS)).await;
+async fn grpc_responses_match_etcd() {
+    let Some(setup) = Setup::find("grpc_responses_match_etcd") else { return };
+    run_sequences(&setup, 1, seed(), cases(SEQUENCES)).await;
 }
 
 /// A member must first apply everything that the others have acknowledged.
 #[tokio::test]
-async fn any_member_answers_like_etcd() {
-    let Some(setup) = Setup::find("any_member_answers_like_etcd") else { return };
-    run_programs(&setup, MEMBERS, seed(), cases(CLUSTER_PROGRAMS)).await;
+async fn any_member_responds_like_etcd() {
+    let Some(setup) = Setup::find("any_member_responds_like_etcd") else { return };
+    run_sequences(&setup, MEMBERS, seed(), cases(CLUSTER_SEQUENCES)).await;
 }
 
 /// Requests and answers are translated by their descriptors. Watches still use gRPC.
 #[tokio::test]
-async fn json_answers_match_etcd() {
-    let Some(setup) = Setup::find("json_answers_match_etcd") else { return };
+async fn json_responses_match_etcd() {
+    let Some(setup) = Setup::find("json_responses_match_etcd") else { return };
     let setup = Setup { uses_json: true, ..setup };
-    run_programs(&setup, 1, seed(), cases(JSON_PROGRAMS)).await;
+    run_sequences(&setup, 1, seed(), cases(JSON_SEQUENCES)).await;
 }
 
 /// The reason of a known crash of etcd 3.5. A compaction removes data that the index still refers to, mostly in a race
@@ -107,7 +107,7 @@ const KNOWN_ETCD_CRASH: &str = "range failed to find revision pair";
 const MAX_CRASHED: usize = 3;
 
 /// Runs each half of the programs on its own servers, because a program mostly waits for answers.
-async fn run_programs(setup: &Setup, members: usize, seed: u64, count: u64) {
+async fn run_sequences(setup: &Setup, members: usize, seed: u64, count: u64) {
     let crashed = RefCell::default();
     let run = |range| run_range(setup, members, seed, range, &crashed);
     tokio::join!(run(0..count / 2), run(count / 2..count));
@@ -121,13 +121,13 @@ async fn run_range(setup: &Setup, members: usize, seed: u64, range: Range<u64>, 
     servers.prepare().await.expect("both servers can be prepared");
     let mut index = range.start;
     while index < range.end {
-        let program = programs::program(seed, index, STEPS);
-        let Err(difference) = servers.run(&program).await else {
+        let sequence = sequences::generate(seed, index, STEPS);
+        let Err(difference) = servers.run(&sequence).await else {
             index += 1;
             continue;
         };
         let exits = servers.exits().await;
-        let step = program.get(difference.step);
+        let step = sequence.get(difference.step);
         let is_second_crash = crashed.borrow().contains(&index);
         let is_allowed = exits.has_only_etcd_crash(KNOWN_ETCD_CRASH)
             && (is_second_crash || crashed.borrow().len() < MAX_CRASHED);
@@ -139,12 +139,12 @@ async fn run_range(setup: &Setup, members: usize, seed: u64, range: Range<u64>, 
             println!("etcd crashed by its known bug in program {index}, which runs again on new servers");
             crashed.borrow_mut().push(index);
         }
-        let answer_counts = std::mem::take(&mut servers.answer_counts);
+        let response_counts = std::mem::take(&mut servers.response_counts);
         servers = setup.start_members(members, seed).await;
         servers.prepare().await.expect("both servers can be prepared");
-        servers.answer_counts = answer_counts;
+        servers.response_counts = response_counts;
     }
-    for (kind, count) in &servers.answer_counts {
+    for (kind, count) in &servers.response_counts {
         println!("{count:6} {kind}");
     }
 }
@@ -153,7 +153,7 @@ async fn run_range(setup: &Setup, members: usize, seed: u64, range: Range<u64>, 
 async fn bad_requests_get_the_same_errors() {
     let Some(setup) = Setup::find("bad_requests_get_the_same_errors") else { return };
     let mut servers = setup.start().await;
-    let wrong = bad_requests::wrong_answers(&mut servers).await;
+    let wrong = bad_requests::wrong_responses(&mut servers).await;
     assert!(
         wrong.is_empty(),
         "{} wrong answers:\n{}{}",

@@ -6,7 +6,7 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::Path;
 
-use crate::support::http_client::{self, Answer};
+use crate::support::http_client::{self, HttpResponse};
 use crate::support::peers::peer_or_skip;
 use crate::support::ports::free_port;
 use crate::support::server::{Launch, Server, decklog_program};
@@ -21,10 +21,10 @@ const KEEPALIVE: &str = "02";
 const KEEPALIVE_TIME: i64 = 3000;
 
 /// A server with its port for metrics.
-async fn serve(program: &Path) -> (Server, u16) {
+async fn serve(binary: &Path) -> (Server, u16) {
     let metrics_port = free_port();
     let metrics = format!("--listen-metrics-urls=http://127.0.0.1:{metrics_port}");
-    (Server::start(program, &[&metrics]).await, metrics_port)
+    (Server::start(binary, &[&metrics]).await, metrics_port)
 }
 
 /// The client, peer and metrics port.
@@ -42,8 +42,8 @@ fn tcp_timer(server_port: u16, client: &TcpStream) -> Option<(String, i64)> {
         let is_connection = local.ends_with(&format!(":{server_port:04X}"))
             && remote.ends_with(&format!(":{client_port:04X}"))
             && state == ESTABLISHED_STATE;
-        let (kind, left) = timer.split_once(':')?;
-        is_connection.then(|| (kind.to_owned(), i64::from_str_radix(left, 16).expect("a number")))
+        let (kind, remaining) = timer.split_once(':')?;
+        is_connection.then(|| (kind.to_owned(), i64::from_str_radix(remaining, 16).expect("a number")))
     })
 }
 
@@ -60,16 +60,17 @@ async fn silent_connections_are_probed_after_30_seconds() {
             let client = http_client::connect(port);
             let timer =
                 wait_for(async || tcp_timer(port, &client).filter(|(kind, _)| kind == KEEPALIVE)).await;
-            let (_, left) = timer.unwrap_or_else(|| panic!("no keepalive: {:?}", tcp_timer(port, &client)));
+            let (_, remaining) =
+                timer.unwrap_or_else(|| panic!("no keepalive: {:?}", tcp_timer(port, &client)));
             // The reported time is some ticks late, and more on a busy machine.
-            assert!((1..=KEEPALIVE_TIME + 100).contains(&left), "{left} ticks on port {port}");
+            assert!((1..=KEEPALIVE_TIME + 100).contains(&remaining), "{remaining} ticks on port {port}");
         }
     }
 }
 
 /// `nc -N` and busybox's wget close it after the request.
 #[tokio::test]
-async fn half_closed_connections_are_answered() {
+async fn half_closed_connections_get_a_response() {
     let server = serve(decklog_program()).await;
     let [client, peer, metrics] = ports(&server);
     for (port, path) in [(client, "/health"), (client, "/metrics"), (peer, "/version"), (metrics, "/readyz")]
@@ -78,13 +79,13 @@ async fn half_closed_connections_are_answered() {
         let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\n\r\n");
         stream.write_all(request.as_bytes()).expect("the server reads");
         stream.shutdown(Shutdown::Write).expect("the connection is open");
-        let answer = http_client::read(&mut stream).unwrap_or_else(|error| panic!("{path}: {error}"));
-        assert_eq!(answer.status, 200, "{path}: {answer:?}");
+        let response = http_client::read(&mut stream).unwrap_or_else(|error| panic!("{path}: {error}"));
+        assert_eq!(response.status, 200, "{path}: {response:?}");
     }
 }
 
-fn status_and_body(answer: std::io::Result<Answer>) -> Option<(u16, String)> {
-    answer.ok().map(|answer| (answer.status, answer.body))
+fn status_and_body(response: std::io::Result<HttpResponse>) -> Option<(u16, String)> {
+    response.ok().map(|response| (response.status, response.body))
 }
 
 #[tokio::test]
@@ -139,12 +140,12 @@ async fn idle_connections_do_not_block_probes_or_members() {
 }
 
 /// Whether a server with these client URLs answers on IPv4 and on IPv6. `None` if it does not start.
-async fn families_served_at(program: &Path, urls: &str) -> Option<[bool; 2]> {
-    let mut launch = Launch::new(program, &[]);
+async fn families_served_at(binary: &Path, urls: &str) -> Option<[bool; 2]> {
+    let mut launch = Launch::new(binary, &[]);
     let port = launch.client_port;
     launch.more_flags.push(format!("--listen-client-urls={}", urls.replace("PORT", &port.to_string())));
-    let mut server = Server::begin(launch);
-    let started = wait_for(async || match server.end() {
+    let mut server = Server::spawn(launch);
+    let started = wait_for(async || match server.exit_report() {
         Some(_) => Some(false),
         None => server.launch.log().contains("ready to serve client requests").then_some(true),
     });
@@ -153,15 +154,15 @@ async fn families_served_at(program: &Path, urls: &str) -> Option<[bool; 2]> {
         return None;
     }
     // etcd logs that it is ready before it answers requests.
-    until("the server answers", async || ["127.0.0.1", "::1"].iter().any(|host| answers(host, port))).await;
-    Some(["127.0.0.1", "::1"].map(|host| answers(host, port)))
+    until("the server answers", async || ["127.0.0.1", "::1"].iter().any(|host| responds(host, port))).await;
+    Some(["127.0.0.1", "::1"].map(|host| responds(host, port)))
 }
 
-fn answers(host: &str, port: u16) -> bool {
+fn responds(host: &str, port: u16) -> bool {
     let Ok(mut stream) = TcpStream::connect((host, port)) else { return false };
     let request = b"GET /version HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
     stream.write_all(request).is_ok()
-        && http_client::read(&mut stream).is_ok_and(|answer| answer.status == 200)
+        && http_client::read(&mut stream).is_ok_and(|response| response.status == 200)
 }
 
 #[tokio::test]
@@ -196,7 +197,7 @@ async fn addresses_covered_by_a_wildcard_are_refused() {
     let mut launch = Launch::new(decklog_program(), &[]);
     let port = launch.client_port;
     launch.more_flags.push(format!("--listen-metrics-urls=http://0.0.0.0:{port}"));
-    let (status, launch) = Server::begin(launch).ended().await;
+    let (status, launch) = Server::spawn(launch).ended().await;
     let line = format!(
         "decklog: cannot listen on 127.0.0.1:{port} and on 0.0.0.0:{port}, which includes every address; \
          remove one of them from the --listen flags\n"

@@ -30,24 +30,24 @@ fn run(command: &mut Command) -> Output {
 }
 
 /// Runs a command that must succeed, and returns its stdout.
-fn text(command: &mut Command) -> String {
+fn stdout_of(command: &mut Command) -> String {
     let output = run(command);
     assert_eq!(output.code, Some(0), "{command:?}: {}{}", output.stdout_text(), output.stderr_text());
     output.stdout_text().trim().to_owned()
 }
 
 fn docker(args: &[&str]) -> String {
-    text(Command::new("docker").args(args))
+    stdout_of(Command::new("docker").args(args))
 }
 
 /// Returns true when a Docker engine answers. Without one, even the gate may skip this test.
 fn has_engine() -> bool {
     let version = Command::new("docker").args(["version", "--format", "{{.Server.Version}}"]).output();
-    let answers = version.is_ok_and(|output| output.status.success());
-    if !answers {
+    let responds = version.is_ok_and(|output| output.status.success());
+    if !responds {
         skip_on_this_machine(TEST, "no Docker engine answers");
     }
-    answers
+    responds
 }
 
 /// The command for compose files: `docker compose`, or else `docker-compose`.
@@ -62,7 +62,7 @@ fn compose_or_skip() -> Option<Vec<PathBuf>> {
 struct Project {
     /// The name of the project and of the image.
     name: String,
-    folder: TempDir,
+    dir: TempDir,
     etcdctl: PathBuf,
     compose: Vec<PathBuf>,
 }
@@ -72,11 +72,11 @@ impl Project {
         let deploy = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/compose.yaml");
         let mut command = Command::new(&self.compose[0]);
         command.args(&self.compose[1..]).args(["--project-name", &self.name, "--file", deploy, "--file"]);
-        command.arg(self.folder.path().join("probes.yaml")).args(args).env("DECKLOG_IMAGE", &self.name);
+        command.arg(self.dir.path().join("probes.yaml")).args(args).env("DECKLOG_IMAGE", &self.name);
         for port in ["DECKLOG_PORT_A", "DECKLOG_PORT_B", "DECKLOG_PORT_C"] {
             command.env(port, "127.0.0.1:");
         }
-        text(&mut command)
+        stdout_of(&mut command)
     }
 
     fn label(&self) -> String {
@@ -123,8 +123,8 @@ impl Project {
     fn leader(&self) -> &'static str {
         for service in SERVICES {
             let output = self.etcdctl(&self.endpoint(service), &["endpoint", "status", "--write-out=json"]);
-            let answer: Value = serde_json::from_str(&output.stdout_text()).expect("the status is JSON");
-            let status = &answer[0]["Status"];
+            let response: Value = serde_json::from_str(&output.stdout_text()).expect("the status is JSON");
+            let status = &response[0]["Status"];
             if status["leader"] == status["header"]["member_id"] {
                 return service;
             }
@@ -180,7 +180,7 @@ impl Project {
     }
 
     /// The ids of the project's containers, networks and volumes.
-    fn left(&self) -> Result<[(&'static str, String); 3], String> {
+    fn resources(&self) -> Result<[(&'static str, String); 3], String> {
         let list = |args: &[&str]| {
             let listed =
                 Command::new("docker").args(args).args(["--quiet", "--filter", &self.label()]).output();
@@ -201,11 +201,11 @@ impl Drop for Project {
     fn drop(&mut self) {
         let failed = std::thread::panicking();
         let run = |args: &[&str]| Command::new("docker").args(args).output();
-        let left = self.left();
-        if let Err(error) = &left {
+        let resources = self.resources();
+        if let Err(error) = &resources {
             eprintln!("cannot list and remove the containers of {}: {error}", self.name);
         }
-        for (kind, ids) in left.into_iter().flatten() {
+        for (kind, ids) in resources.into_iter().flatten() {
             for id in ids.split_whitespace() {
                 if failed && kind == "container" {
                     println!("the log of {id}: {:?}", run(&["logs", "--tail", "40", id]));
@@ -227,17 +227,17 @@ async fn containers_form_a_cluster() {
     let (Some(etcdctl), Some(compose)) = (peer_or_skip(TEST, "etcdctl"), compose_or_skip()) else {
         return;
     };
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    fs::write(folder.path().join("probes.yaml"), QUICK_PROBES).expect("the file can be written");
-    let project = Project { name: format!("decklog-test-{}", std::process::id()), folder, etcdctl, compose };
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    fs::write(dir.path().join("probes.yaml"), QUICK_PROBES).expect("the file can be written");
+    let project = Project { name: format!("decklog-test-{}", std::process::id()), dir, etcdctl, compose };
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/image.sh");
-    println!("{}", text(Command::new(script).arg(decklog_program()).arg(&project.name)));
+    println!("{}", stdout_of(Command::new(script).arg(decklog_program()).arg(&project.name)));
     project.compose(&["up", "--detach"]);
 
     // Each member accepts a write, and the next member returns it.
-    for (place, service) in SERVICES.into_iter().enumerate() {
+    for (index, service) in SERVICES.into_iter().enumerate() {
         project.put(service, service, "before").await;
-        assert_eq!(project.get(SERVICES[(place + 1) % 3], service), "before");
+        assert_eq!(project.get(SERVICES[(index + 1) % 3], service), "before");
     }
     project.wait_until_all_are_healthy().await;
 
@@ -291,17 +291,17 @@ async fn containers_form_a_cluster() {
     }
     project.check_health_with_users().await;
     project.compose(&["down", "--volumes", "--timeout", "120"]);
-    let left = project.left().expect("docker can list the project");
-    assert!(left.iter().all(|(_, ids)| ids.is_empty()), "docker compose down has left {left:?}");
+    let resources = project.resources().expect("docker can list the project");
+    assert!(resources.iter().all(|(_, ids)| ids.is_empty()), "docker compose down has left {resources:?}");
 }
 
 #[test]
 fn cleanup_after_a_failure_does_not_panic() {
     let failed = std::thread::spawn(|| {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        let dir = tempfile::tempdir().expect("a temporary folder");
         // No engine accepts this name, so the cleanup fails.
         let name = "no=such\0project".to_owned();
-        let _project = Project { name, folder, etcdctl: PathBuf::new(), compose: Vec::new() };
+        let _project = Project { name, dir, etcdctl: PathBuf::new(), compose: Vec::new() };
         panic!("this test fails on purpose");
     });
     assert!(failed.join().is_err());

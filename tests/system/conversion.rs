@@ -21,7 +21,7 @@ use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::{LIMIT, until};
 
 /// A lone member of etcd waits for an election timeout at each start.
-const QUICK: [&str; 3] = ["--heartbeat-interval=20", "--election-timeout=200", "--bcrypt-cost=4"];
+const FAST_FLAGS: [&str; 3] = ["--heartbeat-interval=20", "--election-timeout=200", "--bcrypt-cost=4"];
 const WRITERS: usize = 8;
 
 /// The programs of real etcd.
@@ -54,7 +54,7 @@ impl Etcd {
     }
 
     pub fn launch(&self, flags: &[&str]) -> Launch {
-        Launch::new(&self.server, &[&QUICK, flags].concat())
+        Launch::new(&self.server, &[&FAST_FLAGS, flags].concat())
     }
 
     /// The same member, run by etcd.
@@ -100,7 +100,7 @@ impl Etcd {
 }
 
 impl Load {
-    fn begin(servers: &[&Server], value_bytes: usize) -> Self {
+    fn start(servers: &[&Server], value_bytes: usize) -> Self {
         let (mut writers, acknowledged) = (JoinSet::new(), Arc::new(AtomicU64::new(0)));
         for server in servers.iter().cycle().take(WRITERS) {
             let (mut client, acknowledged) = (KvClient::new(server.channel.clone()), acknowledged.clone());
@@ -130,7 +130,7 @@ impl Load {
     }
 
     /// Waits until each writer has got an error. Returns the keys of the acknowledged puts.
-    async fn end(self) -> Vec<String> {
+    async fn finish(self) -> Vec<String> {
         self.writers.join_all().await.concat()
     }
 }
@@ -143,14 +143,14 @@ pub fn as_decklog(launch: &Launch, flags: &[&str]) -> Launch {
 
 /// The same member, on a copy of its files.
 pub fn copy_of(launch: &Launch) -> Launch {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+    let temp_dir = tempfile::tempdir().expect("a temporary folder");
     // Most of etcd's files are holes.
     let copied = run(Command::new("cp")
         .args(["-a", "--sparse=always"])
         .arg(launch.folder.path().join("."))
-        .arg(folder.path()));
+        .arg(temp_dir.path()));
     assert_eq!(copied.code, Some(0), "{copied:?}");
-    Launch { folder: Arc::new(folder), ..launch.clone() }
+    Launch { folder: Arc::new(temp_dir), ..launch.clone() }
 }
 
 /// Gives a stopped member of etcd the database of an earlier copy. All later writes are then only in its log.
@@ -194,8 +194,8 @@ fn assert_has_keys(contents: &[String], keys: &[String]) {
 }
 
 /// The sorted names in a folder.
-pub fn names_in(folder: &Path) -> Vec<String> {
-    let entries = folder.read_dir().expect("the folder can be listed").flatten();
+pub fn names_in(directory: &Path) -> Vec<String> {
+    let entries = directory.read_dir().expect("the folder can be listed").flatten();
     let mut names: Vec<_> = entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
     names.sort_unstable();
     names

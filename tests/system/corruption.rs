@@ -24,37 +24,37 @@ use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::transfers::try_transfer;
 use crate::support::until::{LIMIT, until, wait_for};
 
-const PERIODIC: &str = "--experimental-corrupt-check-time=100ms";
-const AT_START: &str = "--feature-gates=InitialCorruptCheck=true";
-const DIFFERS: &str = "found data inconsistency with peers";
+const PERIODIC_CHECK: &str = "--experimental-corrupt-check-time=100ms";
+const STARTUP_CHECK: &str = "--feature-gates=InitialCorruptCheck=true";
+const INCONSISTENCY_MESSAGE: &str = "found data inconsistency with peers";
 /// The flags that a restore shares with its server.
 const RESTORE_FLAGS: [&str; 4] =
     ["--name=", "--data-dir=", "--initial-cluster=", "--initial-advertise-peer-urls="];
 
 /// Two snapshots that differ in one value, and the certificates of the members.
-struct Planted {
-    folder: TempDir,
+struct DivergentSnapshots {
+    dir: TempDir,
     authority: Authority,
 }
 
-impl Planted {
+impl DivergentSnapshots {
     fn without_snapshots() -> Self {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let authority = Authority::new(folder.path());
+        let dir = tempfile::tempdir().expect("a temporary folder");
+        let authority = Authority::new(dir.path());
         authority.sign("peer", &CertificateOptions::default());
-        Self { folder, authority }
+        Self { dir, authority }
     }
 
     async fn new() -> Self {
-        let planted = Self::without_snapshots();
+        let snapshots = Self::without_snapshots();
         for value in ["right", "wrong"] {
             let server = Server::start(decklog_program(), &[]).await;
             for (key, value) in [("a", "same"), ("b", value), ("c", "same")] {
                 put(&server, key, value).await.expect("the key is put");
             }
-            planted.save(&server, value);
+            snapshots.save(&server, value);
         }
-        planted
+        snapshots
     }
 
     fn save(&self, server: &Server, value: &str) {
@@ -63,15 +63,15 @@ impl Planted {
     }
 
     fn file(&self, value: &str) -> PathBuf {
-        self.folder.path().join(value)
+        self.dir.path().join(value)
     }
 
     /// Restores a cluster. Each member has its program and its value. etcd's `etcdutl` must be next to it.
     fn restore(&self, members: &[(&Path, &str)], flags: &[&str]) -> Vec<Launch> {
-        let mut launches: Vec<_> = members.iter().map(|(program, _)| Launch::new(program, flags)).collect();
+        let mut launches: Vec<_> = members.iter().map(|(binary, _)| Launch::new(binary, flags)).collect();
         let url = |launch: &Launch| format!("https://127.0.0.1:{}", launch.peer_port);
         let all: Vec<_> = (0..).zip(&launches).map(|(index, one)| format!("m{index}={}", url(one))).collect();
-        for (index, (launch, (program, value))) in launches.iter_mut().zip(members).enumerate() {
+        for (index, (launch, (binary, value))) in launches.iter_mut().zip(members).enumerate() {
             launch.more_flags.extend([
                 format!("--name=m{index}"),
                 format!("--initial-cluster={}", all.join(",")),
@@ -85,15 +85,15 @@ impl Planted {
             let args = launch.args();
             let shared =
                 RESTORE_FLAGS.iter().filter_map(|flag| args.iter().rfind(|arg| arg.starts_with(flag)));
-            let is_etcd = *program != decklog_program();
-            let tool = if is_etcd { program.with_file_name("etcdutl") } else { program.to_path_buf() };
+            let is_etcd = *binary != decklog_program();
+            let tool = if is_etcd { binary.with_file_name("etcdutl") } else { binary.to_path_buf() };
             run(Command::new(tool).args(["snapshot", "restore"]).arg(self.file(value)).args(shared));
         }
         launches
     }
 
     /// Three members of Decklog. The last one has the wrong value.
-    fn three(&self, flags: &[&str]) -> Vec<Launch> {
+    fn restore_three(&self, flags: &[&str]) -> Vec<Launch> {
         self.restore(&["right", "right", "wrong"].map(|value| (decklog_program(), value)), flags)
     }
 }
@@ -104,7 +104,7 @@ fn run(command: &mut Command) {
 }
 
 async fn start_all(launches: &[Launch]) -> Vec<Server> {
-    let mut servers: Vec<_> = launches.iter().cloned().map(Server::begin).collect();
+    let mut servers: Vec<_> = launches.iter().cloned().map(Server::spawn).collect();
     for server in &mut servers {
         server.wait_until_it_serves().await;
     }
@@ -119,8 +119,8 @@ fn with_flag(launch: &Launch, flag: &str) -> Launch {
 
 async fn put(server: &Server, key: &'static str, value: &'static str) -> Result<i64, Status> {
     let request = pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() };
-    let answer = KvClient::new(server.channel.clone()).put(request).await?;
-    Ok(answer.into_inner().header.expect("a header").revision)
+    let response = KvClient::new(server.channel.clone()).put(request).await?;
+    Ok(response.into_inner().header.expect("a header").revision)
 }
 
 async fn compact(server: &Server, revision: i64) {
@@ -137,8 +137,8 @@ async fn id(server: &Server) -> u64 {
 async fn alarms(server: &Server) -> Vec<u64> {
     let request = pb::AlarmRequest { alarm: pb::AlarmType::Corrupt.into(), ..Default::default() };
     let mut client = MaintenanceClient::new(server.channel.clone());
-    let answer = wait_for(async || client.alarm(request).await.ok()).await.expect("the alarms are listed");
-    answer.into_inner().alarms.iter().map(|alarm| alarm.member_id).collect()
+    let response = wait_for(async || client.alarm(request).await.ok()).await.expect("the alarms are listed");
+    response.into_inner().alarms.iter().map(|alarm| alarm.member_id).collect()
 }
 
 async fn first_alarms(server: &Server) -> Vec<u64> {
@@ -159,13 +159,13 @@ fn checks(servers: &[Server], check: &str, result: &str) -> f64 {
 async fn assert_stops(server: Server) {
     let (status, launch) = server.ended().await;
     let log = launch.log();
-    assert!(status.code() == Some(1) && log.contains(DIFFERS), "{status}: {log}");
+    assert!(status.code() == Some(1) && log.contains(INCONSISTENCY_MESSAGE), "{status}: {log}");
 }
 
 #[tokio::test]
-async fn the_periodic_check_names_the_member_that_differs() {
-    let planted = Planted::new().await;
-    let launches = planted.three(&[PERIODIC]);
+async fn periodic_check_identifies_the_corrupt_member() {
+    let snapshots = DivergentSnapshots::new().await;
+    let launches = snapshots.restore_three(&[PERIODIC_CHECK]);
     // The leader is one of the first two.
     let mut servers = start_all(&launches[..2]).await;
     until("a check finds a member missing", async || checks(&servers, "periodic", "incomplete") > 0.0).await;
@@ -178,10 +178,10 @@ async fn the_periodic_check_names_the_member_that_differs() {
 }
 
 #[tokio::test]
-async fn only_a_majority_names_a_member() {
-    let planted = Planted::new().await;
-    let launches = planted.three(&[STEADY]);
-    let mut servers = start_all(&[launches[1].clone(), with_flag(&launches[2], PERIODIC)]).await;
+async fn only_a_majority_identifies_the_corrupt_member() {
+    let snapshots = DivergentSnapshots::new().await;
+    let launches = snapshots.restore_three(&[STEADY]);
+    let mut servers = start_all(&[launches[1].clone(), with_flag(&launches[2], PERIODIC_CHECK)]).await;
     let target = id(&servers[1]).await;
     until("the wrong member leads", async || {
         drop(try_transfer(servers[0].channel.clone(), target).await);
@@ -195,8 +195,9 @@ async fn only_a_majority_names_a_member() {
 
 #[tokio::test]
 async fn a_compaction_reveals_the_member_that_differs() {
-    let planted = Planted::new().await;
-    let servers = start_all(&planted.three(&["--experimental-compact-hash-check-time=100ms", STEADY])).await;
+    let snapshots = DivergentSnapshots::new().await;
+    let servers =
+        start_all(&snapshots.restore_three(&["--experimental-compact-hash-check-time=100ms", STEADY])).await;
     let revision = put(&servers[0], "d", "new").await.expect("the key is put");
     assert_eq!(alarms(&servers[0]).await, [0; 0]);
     // No write follows, so the present data is also that of the compaction.
@@ -206,8 +207,8 @@ async fn a_compaction_reveals_the_member_that_differs() {
 
 #[tokio::test]
 async fn an_overwritten_difference_raises_no_alarm() {
-    let planted = Planted::new().await;
-    let servers = start_all(&planted.three(&["--compact-hash-check-time=100ms", STEADY])).await;
+    let snapshots = DivergentSnapshots::new().await;
+    let servers = start_all(&snapshots.restore_three(&["--compact-hash-check-time=100ms", STEADY])).await;
     compact(&servers[0], put(&servers[0], "b", "new").await.expect("the key is put")).await;
     until("the present data is compared", async || checks(&servers, "compaction", "equal") > 0.0).await;
     assert!(servers.iter().any(|server| server.launch.log().contains("compaction hashes differ")));
@@ -223,38 +224,38 @@ async fn an_overwritten_difference_raises_no_alarm() {
 
 #[tokio::test]
 async fn a_member_that_differs_does_not_start() {
-    let planted = Planted::new().await;
-    let launches = planted.three(&[]);
-    let mut servers = start_all(&[with_flag(&launches[0], AT_START), launches[1].clone()]).await;
-    assert_stops(Server::begin(with_flag(&launches[2], "--experimental-initial-corrupt-check"))).await;
+    let snapshots = DivergentSnapshots::new().await;
+    let launches = snapshots.restore_three(&[]);
+    let mut servers = start_all(&[with_flag(&launches[0], STARTUP_CHECK), launches[1].clone()]).await;
+    assert_stops(Server::spawn(with_flag(&launches[2], "--experimental-initial-corrupt-check"))).await;
     assert_eq!(alarms(&servers[0]).await, [0; 0]);
     // Without a majority, neither of two members is known to be right.
     drop(servers.remove(0));
     let wrong = Server::launch(launches[2].clone()).await;
     drop(servers);
-    assert_stops(Server::begin(with_flag(&launches[1], AT_START))).await;
+    assert_stops(Server::spawn(with_flag(&launches[1], STARTUP_CHECK))).await;
     // A member that hangs does not delay a start that a majority confirms.
     let _second = Server::launch(launches[1].clone()).await;
     wrong.signal("STOP");
-    let patient = with_flag(&with_flag(&launches[0], AT_START), "--election-timeout=50000");
-    Server::launch(patient).await;
+    let with_long_timeout = with_flag(&with_flag(&launches[0], STARTUP_CHECK), "--election-timeout=50000");
+    Server::launch(with_long_timeout).await;
 }
 
 /// Talos passes each gate in a flag of its own, and its users cannot change that.
 #[tokio::test]
-async fn the_repeated_gates_of_talos_refuse_a_member_that_differs() {
-    let planted = Planted::new().await;
-    let launches = planted.three(&[AT_START, "--feature-gates=CompactHashCheck=true"]);
+async fn repeated_feature_gate_flags_stop_a_corrupt_member() {
+    let snapshots = DivergentSnapshots::new().await;
+    let launches = snapshots.restore_three(&[STARTUP_CHECK, "--feature-gates=CompactHashCheck=true"]);
     let _servers = start_all(&launches[..2]).await;
-    assert_stops(Server::begin(launches[2].clone())).await;
+    assert_stops(Server::spawn(launches[2].clone())).await;
 }
 
 #[tokio::test]
 async fn the_doctor_compares_the_data_on_request() {
-    let planted = Planted::new().await;
-    for program in doctor::programs() {
-        let members = ["right", "right", "wrong"].map(|value| (program.as_path(), value));
-        let servers = start_all(&planted.restore(&members, &[])).await;
+    let snapshots = DivergentSnapshots::new().await;
+    for binary in doctor::server_binaries() {
+        let members = ["right", "right", "wrong"].map(|value| (binary.as_path(), value));
+        let servers = start_all(&snapshots.restore(&members, &[])).await;
         let url = servers[0].launch.client_url();
         doctor::finds(&url, &[]).await;
         doctor::finds(&format!("{url} --hash"), &["problem data"]).await.says("(m0, m1)").says("(m2)");
@@ -264,17 +265,17 @@ async fn the_doctor_compares_the_data_on_request() {
 /// The writes between the doctor's two samples are far more than the five that the member lacks.
 #[tokio::test]
 async fn the_doctor_finds_lost_revisions_among_writes() {
-    let planted = Planted::without_snapshots();
+    let snapshots = DivergentSnapshots::without_snapshots();
     let source = Server::start(decklog_program(), &[]).await;
     for name in ["older", "newer"] {
         for _ in 0..5 {
             put(&source, "key", name).await.expect("the key is put");
         }
-        planted.save(&source, name);
+        snapshots.save(&source, name);
     }
-    for program in doctor::programs() {
-        let members = ["newer", "newer", "older"].map(|name| (program.as_path(), name));
-        let mut servers = start_all(&planted.restore(&members, &["--strict-reconfig-check=false"])).await;
+    for binary in doctor::server_binaries() {
+        let members = ["newer", "newer", "older"].map(|name| (binary.as_path(), name));
+        let mut servers = start_all(&snapshots.restore(&members, &["--strict-reconfig-check=false"])).await;
         let url = servers[0].launch.client_url();
         let writes = async {
             let mut pace = tokio::time::interval(std::time::Duration::from_millis(10));
@@ -284,9 +285,9 @@ async fn the_doctor_finds_lost_revisions_among_writes() {
                 drop(put(&servers[0], "key", "value").await);
             }
         };
-        let words = format!("{url} --interval=5s");
+        let args = format!("{url} --interval=5s");
         let report = tokio::select! {
-            report = doctor::finds(&words, &["problem split"]) => report,
+            report = doctor::finds(&args, &["problem split"]) => report,
             never = writes => never,
         };
         assert!(report.remedy().contains("replace the inconsistent one"));

@@ -16,7 +16,6 @@ mod journal;
 mod killed_defragmentation;
 mod leases;
 mod live_copies;
-mod log_files;
 mod lost_rows;
 mod maintainer;
 mod matrix;
@@ -30,6 +29,7 @@ mod recovery_check;
 mod slow_reads;
 mod trace;
 mod unflushed;
+mod wal_files;
 mod workload;
 mod writer;
 
@@ -48,13 +48,13 @@ const LOAD_MILLIS: std::ops::Range<u64> = 20..300;
 /// Kills the server under load repeatedly, and checks all data after each start.
 #[tokio::test]
 async fn killed_server_keeps_acknowledged_writes() {
-    let folder = tempfile::tempdir().expect("a temporary folder can be created");
-    kill_under_load(&Member::new(&folder.path().join("data")), seed(), cases(KILLS)).await;
+    let temp_dir = tempfile::tempdir().expect("a temporary folder can be created");
+    kill_under_load(&Member::new(&temp_dir.path().join("data")), seed(), cases(KILLS)).await;
 }
 
 async fn kill_under_load(member: &Member, seed: u64, kills: u64) {
     let mut workload = Workload::new(WRITERS, seed);
-    let began = Instant::now();
+    let started = Instant::now();
     let mut process = member.start().await;
     for _ in 0..kills {
         let duration = Duration::from_millis(workload.random.random_range(LOAD_MILLIS));
@@ -64,5 +64,5 @@ async fn kill_under_load(member: &Member, seed: u64, kills: u64) {
         process = member.start().await;
         workload.check(&process).await;
     }
-    println!("{kills} kills in {:?}: {}", began.elapsed(), workload.summary());
+    println!("{kills} kills in {:?}: {}", started.elapsed(), workload.summary());
 }

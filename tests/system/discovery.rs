@@ -9,11 +9,11 @@ use crate::support::server::decklog_program;
 use crate::support::until::LIMIT;
 
 /// The script's output for three members of a program, or `None` if namespaces cannot be created.
-fn discover(program: &Path, method: &str) -> Option<String> {
-    run_script("discovery.sh", program, method)
+fn discover(binary: &Path, method: &str) -> Option<String> {
+    run_script("discovery.sh", binary, method)
 }
 
-fn run_script(script: &str, program: &Path, case: &str) -> Option<String> {
+fn run_script(script: &str, binary: &Path, case: &str) -> Option<String> {
     let test = "discovery";
     let (coredns, etcdctl) = (peer_or_skip(test, "coredns")?, peer_or_skip(test, "etcdctl")?);
     let namespaces = ["--mount", "--net", "--pid", "--fork", "--mount-proc", "--kill-child"];
@@ -28,38 +28,38 @@ fn run_script(script: &str, program: &Path, case: &str) -> Option<String> {
     }
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/system").join(script);
     let mut command = Command::new("unshare");
-    command.args(namespaces).arg(script).args([program, &coredns, &etcdctl]).arg(case);
+    command.args(namespaces).arg(script).args([binary, &coredns, &etcdctl]).arg(case);
     let output = CapturedProcess::run(&mut command, "", LIMIT).expect("the script ends in time");
-    assert_eq!(output.code, Some(0), "{case} with {}: {output:?}", program.display());
+    assert_eq!(output.code, Some(0), "{case} with {}: {output:?}", binary.display());
     Some(output.stdout_text().to_owned())
 }
 
 /// The output contains the member IDs, which must match those of etcd.
 #[test]
 fn dns_discovery_finds_all_members() {
-    let Some(ours) = discover(decklog_program(), "dns") else { return };
-    assert_eq!(ours.lines().filter(|line| line.contains(", started, ")).count(), 3, "{ours}");
+    let Some(output) = discover(decklog_program(), "dns") else { return };
+    assert_eq!(output.lines().filter(|line| line.contains(", started, ")).count(), 3, "{output}");
     if let Some(etcd) = peer_or_skip("dns_discovery_finds_all_members", "etcd") {
-        assert_eq!(Some(ours), discover(&etcd, "dns"));
+        assert_eq!(Some(output), discover(&etcd, "dns"));
     }
 }
 
 /// etcd 3.5 lacks this service. A fourth member is refused, and a restart works without the service.
 #[test]
 fn discovery_service_finds_all_members() {
-    let Some(ours) = discover(decklog_program(), "service") else { return };
-    assert_eq!(ours.lines().filter(|line| line.contains(", started, ")).count(), 3, "{ours}");
-    assert!(ours.contains("discovery: cluster is full"), "{ours}");
-    assert!(ours.ends_with("value\n"), "{ours}");
+    let Some(output) = discover(decklog_program(), "service") else { return };
+    assert_eq!(output.lines().filter(|line| line.contains(", started, ")).count(), 3, "{output}");
+    assert!(output.contains("discovery: cluster is full"), "{output}");
+    assert!(output.ends_with("value\n"), "{output}");
 }
 
 /// Runs cases of `discovery/names.sh` with Decklog and with etcd.
 fn check_with_both(cases: &[&str]) {
-    for program in
+    for binary in
         [Some(decklog_program().to_owned()), peer_or_skip("discovery", "etcd")].into_iter().flatten()
     {
         for case in cases {
-            run_script("discovery/names.sh", &program, case);
+            run_script("discovery/names.sh", &binary, case);
         }
     }
 }
@@ -70,7 +70,7 @@ fn records_are_found_as_in_etcd() {
 }
 
 #[test]
-fn public_certificates_must_name_the_discovery_domain() {
+fn public_certificates_must_list_the_discovery_domain() {
     check_with_both(&["domain_in_certificate", "domain_not_in_certificate"]);
 }
 

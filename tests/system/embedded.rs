@@ -22,8 +22,8 @@ async fn connect(member: &EmbeddedMember) -> Channel {
 /// Returns the new revision.
 async fn put(channel: &Channel) -> i64 {
     let request = pb::PutRequest { key: "a".into(), ..Default::default() };
-    let answer = KvClient::new(channel.clone()).put(request).await.expect("it is written");
-    answer.into_inner().header.expect("a header").revision
+    let response = KvClient::new(channel.clone()).put(request).await.expect("it is written");
+    response.into_inner().header.expect("a header").revision
 }
 
 fn has_open_files(directory: &Path) -> bool {
@@ -33,12 +33,12 @@ fn has_open_files(directory: &Path) -> bool {
 
 #[tokio::test]
 async fn members_keep_their_own_data_through_restarts() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let start = |name| EmbeddedMember::start(folder.path().join(name)).expect("it starts");
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let start = |name| EmbeddedMember::start(dir.path().join(name)).expect("it starts");
     let (one, other) = (start("one"), start("other"));
     let (to_one, to_other) = (connect(&one).await, connect(&other).await);
     assert_eq!([put(&to_one).await, put(&to_one).await, put(&to_other).await], [2, 3, 2]);
-    EmbeddedMember::start(folder.path().join("one")).expect_err("the directory is in use");
+    EmbeddedMember::start(dir.path().join("one")).expect_err("the directory is in use");
 
     // The client stays connected, and cannot react, because these calls block its thread.
     one.stop().expect("it stops");
@@ -49,7 +49,7 @@ async fn members_keep_their_own_data_through_restarts() {
     assert_eq!(list.expect("it answers").into_inner().members[0].client_ur_ls, [again.endpoint()]);
 
     drop((again, other));
-    until("the members have closed their files", async || !has_open_files(folder.path())).await;
+    until("the members have closed their files", async || !has_open_files(dir.path())).await;
 }
 
 #[tokio::test]
@@ -83,8 +83,8 @@ async fn a_member_leaves_its_process_as_it_was() {
     };
     let open_files = || fs::read_dir("/proc/self/fd").expect("Linux lists them").count();
     let (signals, files) = (handled_signals(), open_files());
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let member = EmbeddedMember::start(folder.path()).expect("it starts");
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let member = EmbeddedMember::start(dir.path()).expect("it starts");
     let silent = TcpStream::connect(member.endpoint().trim_start_matches("http://")).expect("it listens");
     assert_eq!(handled_signals(), signals);
     assert!(!tracing::dispatcher::has_been_set());

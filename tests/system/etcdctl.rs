@@ -1,13 +1,13 @@
 //! Runs scripts of etcdctl commands against real etcd and Decklog, and expects the same output. Our own etcdctl runs
 //! them, too, and must print the same as the real one. `etcdctl/scripts` has one script for each subject.
 
+pub mod builtin;
 mod check;
+mod common_usage;
 mod connections;
 mod differences;
-mod habits;
 mod mirror;
 mod normalizer;
-pub mod own;
 mod script;
 mod side;
 mod terminal;
@@ -34,23 +34,23 @@ async fn compare(test: &str, script: &str, flags: Flags<'_>) {
     };
     let script = Script::parse(script);
     let etcd_flags = [&["--unsafe-no-fsync"], flags.etcd].concat();
-    let (_folder, ours) = own::program();
+    let (_dir, builtin) = builtin::etcdctl_symlink();
     let side = async |server: &Path, flags: &[&str], client: &Path| {
         Side::new(Server::start(server, flags).await, client).await
     };
     let mut sides: [Side; 4] = tokio::join!(
         side(&etcd, &etcd_flags, &etcdctl),
         side(decklog_program(), flags.decklog, &etcdctl),
-        side(&etcd, &etcd_flags, &ours),
-        side(decklog_program(), flags.decklog, &ours),
+        side(&etcd, &etcd_flags, &builtin),
+        side(decklog_program(), flags.decklog, &builtin),
     )
     .into();
-    let [expected, found, ours_on_etcd, ours_on_decklog] = thread::scope(|scope| {
+    let [expected, found, builtin_on_etcd, builtin_on_decklog] = thread::scope(|scope| {
         let runs = sides.each_mut().map(|side| scope.spawn(|| side.run(&script)));
         runs.map(|run| run.join().expect("the thread does not panic"))
     });
-    let mut failures = differences::unlisted(&script, "etcd", &expected, &ours_on_etcd);
-    failures += &differences::unlisted(&script, "Decklog", &found, &ours_on_decklog);
+    let mut failures = differences::unlisted(&script, "etcd", &expected, &builtin_on_etcd);
+    failures += &differences::unlisted(&script, "Decklog", &found, &builtin_on_decklog);
     for ((step, expected), found) in script.steps.iter().zip(&expected).zip(&found) {
         println!("line {}: {}\n{}\n", step.line, step.text, found.as_ref().unwrap_or_else(|error| error));
         let is_expected = match (expected, found, &step.differs) {

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 use tokio_tungstenite::tungstenite::Message;
 
-use crate::support::http_client::{self, Answer, post};
+use crate::support::http_client::{self, HttpResponse, post};
 use crate::support::peers::peer_or_skip;
 use crate::support::server::{Server, decklog_program};
 use crate::support::until::LIMIT;
@@ -73,11 +73,11 @@ const INVALID: &[(&str, &str)] = &[
 const MALFORMED: [&str; 4] = ["{", "[]", "7", r#""text""#];
 
 /// The status and JSON, without fields that differ between any two servers, or are new in etcd 3.6.
-fn comparable(answer: &Answer) -> (u16, Value) {
+fn comparable(response: &HttpResponse) -> (u16, Value) {
     let mut value: Value =
-        serde_json::from_str(&answer.body).unwrap_or_else(|error| panic!("{error}: {answer:?}"));
+        serde_json::from_str(&response.body).unwrap_or_else(|error| panic!("{error}: {response:?}"));
     remove_varying_fields(&mut value);
-    (answer.status, value)
+    (response.status, value)
 }
 
 fn remove_varying_fields(value: &mut Value) {
@@ -94,8 +94,8 @@ fn remove_varying_fields(value: &mut Value) {
 }
 
 #[tokio::test]
-async fn json_answers_match_etcd() {
-    let Some(etcd) = peer_or_skip("json_answers_match_etcd", "etcd") else { return };
+async fn json_responses_match_etcd() {
+    let Some(etcd) = peer_or_skip("json_responses_match_etcd", "etcd") else { return };
     let (etcd, decklog) =
         (Server::start(&etcd, &["--unsafe-no-fsync"]).await, Server::start(decklog_program(), &[]).await);
     let send = |server: &Server, path: &str, body: &str| post(server.launch.client_port, path, body);
@@ -114,7 +114,7 @@ async fn json_answers_match_etcd() {
     for (path, body) in INVALID {
         let path = format!("/v3beta/{path}");
         let (expected, found) = (send(&etcd, &path, body), send(&decklog, &path, body));
-        let code = |answer: &Answer| (answer.status, comparable(answer).1["code"].clone());
+        let code = |response: &HttpResponse| (response.status, comparable(response).1["code"].clone());
         assert_eq!(code(&found), code(&expected), "{path} {body}: {found:?}");
         assert!(found.body.contains("\"error\":\"") && found.body.contains("\"message\":\""), "{found:?}");
     }
@@ -132,21 +132,21 @@ async fn json_answers_match_etcd() {
         }
     }
     let get_range =
-        |server: &Server| comparable(&http_client::ask(server.launch.client_port, "GET", "/v3/kv/range"));
+        |server: &Server| comparable(&http_client::send(server.launch.client_port, "GET", "/v3/kv/range"));
     assert_eq!(get_range(&decklog), get_range(&etcd));
 }
 
 #[tokio::test]
 async fn gateway_can_be_disabled() {
     let etcd = peer_or_skip("gateway_can_be_disabled", "etcd");
-    for program in [Some(decklog_program().to_owned()), etcd].into_iter().flatten() {
-        let server = Server::start(&program, &["--enable-grpc-gateway=false"]).await;
-        let answer = post(server.launch.client_port, "/v3/kv/range", r#"{"key":"Zm9v"}"#);
+    for binary in [Some(decklog_program().to_owned()), etcd].into_iter().flatten() {
+        let server = Server::start(&binary, &["--enable-grpc-gateway=false"]).await;
+        let response = post(server.launch.client_port, "/v3/kv/range", r#"{"key":"Zm9v"}"#);
         assert_eq!(
-            (answer.status, answer.body.as_str()),
+            (response.status, response.body.as_str()),
             (404, "404 page not found\n"),
             "{}",
-            program.display()
+            binary.display()
         );
     }
 }
@@ -164,7 +164,7 @@ async fn send_text(socket: &mut Socket, request: &str) {
     socket.send(Message::text(request)).await.expect("the request is sent");
 }
 
-async fn next_answer(socket: &mut Socket) -> Value {
+async fn next_response(socket: &mut Socket) -> Value {
     let next = timeout(LIMIT, socket.next()).await.expect("in time").expect("still open").expect("a message");
     let mut value = serde_json::from_str(next.to_text().expect("a text message")).expect("valid JSON");
     remove_varying_fields(&mut value);
@@ -172,37 +172,37 @@ async fn next_answer(socket: &mut Socket) -> Value {
 }
 
 /// Watches over a websocket, as browsers do. Further requests arrive while the first watch is open.
-async fn watch_by_websocket(program: &std::path::Path) -> Vec<Value> {
-    let server = Server::start(program, &[]).await;
+async fn watch_by_websocket(binary: &std::path::Path) -> Vec<Value> {
+    let server = Server::start(binary, &[]).await;
     let mut socket = websocket(&server, "watch").await;
     send_text(&mut socket, r#"{"create_request":{"key":"Zm9v","watch_id":"7"}}"#).await;
-    let mut answers = vec![next_answer(&mut socket).await];
+    let mut responses = vec![next_response(&mut socket).await];
     post(server.launch.client_port, "/v3/kv/put", r#"{"key":"Zm9v","value":"MQ=="}"#);
-    answers.push(next_answer(&mut socket).await);
+    responses.push(next_response(&mut socket).await);
     send_text(&mut socket, r#"{"create_request":{"key":"YmFy","watch_id":"8"}}"#).await;
-    answers.push(next_answer(&mut socket).await);
+    responses.push(next_response(&mut socket).await);
     send_text(&mut socket, r#"{"cancel_request":{"watch_id":7}}"#).await;
-    answers.push(next_answer(&mut socket).await);
+    responses.push(next_response(&mut socket).await);
     post(server.launch.client_port, "/v3/kv/put", r#"{"key":"YmFy","value":"Mg=="}"#);
-    answers.push(next_answer(&mut socket).await);
+    responses.push(next_response(&mut socket).await);
     let mut unary = websocket(&server, "kv/range").await;
     send_text(&mut unary, r#"{"key":"Zm9v"}"#).await;
-    answers.push(next_answer(&mut unary).await);
-    answers
+    responses.push(next_response(&mut unary).await);
+    responses
 }
 
 #[tokio::test]
 async fn websocket_calls_match_etcd() {
-    let answers = watch_by_websocket(decklog_program()).await;
+    let responses = watch_by_websocket(decklog_program()).await;
     if let Some(etcd) = peer_or_skip("websocket_calls_match_etcd", "etcd") {
-        assert_eq!(answers, watch_by_websocket(&etcd).await);
+        assert_eq!(responses, watch_by_websocket(&etcd).await);
     }
-    let ids: Vec<_> = answers[..5].iter().map(|answer| answer["result"]["watch_id"].as_str()).collect();
+    let ids: Vec<_> = responses[..5].iter().map(|response| response["result"]["watch_id"].as_str()).collect();
     assert_eq!(ids, ["7", "7", "8", "7", "8"].map(Some));
 }
 
 #[tokio::test]
-async fn watch_answers_arrive_as_lines() {
+async fn watch_responses_arrive_as_lines() {
     let server = Server::start(decklog_program(), &[]).await;
     let port = server.launch.client_port;
     let mut stream = http_client::connect(port);
@@ -219,19 +219,19 @@ async fn watch_answers_arrive_as_lines() {
     assert_eq!(next(), json!({"result": {"header": {"revision": "1"}, "created": true}}));
     for (value, revision) in [("MQ==", "2"), ("Mg==", "3")] {
         post(port, "/v3/kv/put", &format!(r#"{{"key":"Zm9v","value":"{value}"}}"#));
-        let answer = next();
-        assert_eq!(answer["result"]["header"], json!({"revision": revision}));
-        assert_eq!(answer["result"]["events"][0]["kv"]["value"], value);
+        let response = next();
+        assert_eq!(response["result"]["header"], json!({"revision": revision}));
+        assert_eq!(response["result"]["events"][0]["kv"]["value"], value);
     }
 }
 
 /// The status and the error text of an answer.
-fn status_and_error(answer: &Answer) -> (u16, String) {
-    let value: Value = serde_json::from_str(&answer.body).unwrap_or_default();
+fn status_and_error(response: &HttpResponse) -> (u16, String) {
+    let value: Value = serde_json::from_str(&response.body).unwrap_or_default();
     // In streams, the error is one level deeper.
     let error = if value["error"].is_object() { &value["error"] } else { &value };
     let prefix = if value["error"].is_object() { "in a stream: " } else { "" };
-    (answer.status, format!("{prefix}{}", error["message"].as_str().unwrap_or_default()))
+    (response.status, format!("{prefix}{}", error["message"].as_str().unwrap_or_default()))
 }
 
 /// Makes each call without a token, with an invalid one, and as a user without permissions.
@@ -262,8 +262,8 @@ fn errors_by_user(port: u16) -> Vec<(String, (u16, String))> {
             let request = format!(
                 "POST /v3/{path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n{token}Content-Length: 2\r\n\r\n{{}}"
             );
-            let answer = http_client::raw(port, request.as_bytes()).expect("the server answers");
-            errors.push((format!("{client}: {path}"), status_and_error(&answer)));
+            let response = http_client::raw(port, request.as_bytes()).expect("the server answers");
+            errors.push((format!("{client}: {path}"), status_and_error(&response)));
         }
     }
     errors
@@ -293,12 +293,12 @@ async fn json_calls_have_the_permissions_of_their_token() {
 
 /// Debian builds etcd 3.5 with the gateway of 3.6, so it cannot show the fields that the releases of 3.5 send.
 #[tokio::test]
-async fn an_error_in_a_stream_has_the_codes_of_every_etcd() {
+async fn stream_error_has_the_code_fields_of_all_etcd_versions() {
     let server = Server::start(decklog_program(), &[]).await;
-    let answer = post(server.launch.client_port, "/v3/election/observe", "nonsense");
-    let value: Value = serde_json::from_str(&answer.body).expect("the answer is JSON");
+    let response = post(server.launch.client_port, "/v3/election/observe", "nonsense");
+    let value: Value = serde_json::from_str(&response.body).expect("the answer is JSON");
     let codes = ["code", "grpc_code", "http_code"].map(|name| value["error"][name].as_u64());
-    assert_eq!(codes, [3, 3, 400].map(Some), "{answer:?}");
+    assert_eq!(codes, [3, 3, 400].map(Some), "{response:?}");
 }
 
 /// It is sent in several frames.

@@ -26,7 +26,7 @@ use tempfile::TempDir;
 use crate::cluster::elections::STEADY;
 use crate::support::captured::CapturedProcess;
 use crate::support::certificates::Authority;
-use crate::support::http_client::{self, Answer};
+use crate::support::http_client::{self, HttpResponse};
 use crate::support::peers::peer_or_skip;
 use crate::support::ports::free_port;
 use crate::support::proxy::Proxy;
@@ -43,7 +43,7 @@ const SHARED: &str = "/api/v1/namespaces/default/configmaps/shared";
 const CHANGES: usize = 20;
 
 /// An API server, with a proxy that offers it over plain HTTP on loopback.
-pub struct Api {
+pub struct ApiServer {
     server: CapturedProcess,
     _proxy: CapturedProcess,
     /// The port of the proxy.
@@ -51,13 +51,13 @@ pub struct Api {
     /// The port of the API server.
     secure_port: u16,
     /// The folder has the server's tokens and its self-signed certificate.
-    folder: TempDir,
+    dir: TempDir,
 }
 
-impl Api {
+impl ApiServer {
     /// Starts kube-apiserver and its proxy, kubectl, without waiting until they are ready.
-    fn start(programs: (&Path, &Path), store: &Store, more_flags: &[&str]) -> Self {
-        Self::start_on(programs, &store.urls, &store.authority, more_flags)
+    fn start(binaries: (&Path, &Path), store: &Store, more_flags: &[&str]) -> Self {
+        Self::start_on(binaries, &store.urls, &store.authority, more_flags)
     }
 
     /// The same for any members with these client URLs.
@@ -67,12 +67,10 @@ impl Api {
         authority: &Authority,
         more_flags: &[&str],
     ) -> Self {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        let dir = tempfile::tempdir().expect("a temporary folder");
         let secure_port = free_port();
         let server = CapturedProcess::spawn(
-            Command::new(api_server)
-                .args(flags(urls, authority, folder.path(), secure_port))
-                .args(more_flags),
+            Command::new(api_server).args(flags(urls, authority, dir.path(), secure_port)).args(more_flags),
         );
         let mut proxy = Command::new(kubectl);
         proxy.args(["proxy", "--port=0", "--token=secret", "--insecure-skip-tls-verify"]);
@@ -81,7 +79,7 @@ impl Api {
         let line = String::from_utf8_lossy(&line).trim().to_owned();
         let port = line.rsplit(':').next().and_then(|port| port.parse().ok());
         let port = port.unwrap_or_else(|| panic!("the proxy printed no port: {line:?}"));
-        Self { server, _proxy: proxy, port, secure_port, folder }
+        Self { server, _proxy: proxy, port, secure_port, dir }
     }
 
     /// The URL of the API server without the proxy.
@@ -91,10 +89,10 @@ impl Api {
 
     /// The path of a file in the server's folder.
     fn file(&self, name: &str) -> String {
-        self.folder.path().join(name).display().to_string()
+        self.dir.path().join(name).display().to_string()
     }
 
-    fn send(&self, method: &str, path: &str, body: &str) -> io::Result<Answer> {
+    fn send(&self, method: &str, path: &str, body: &str) -> io::Result<HttpResponse> {
         let kind = if method == "PATCH" { "application/merge-patch+json" } else { "application/json" };
         let request = format!(
             "{method} {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n\
@@ -105,20 +103,20 @@ impl Api {
     }
 
     /// The status and the object of the answer. Without an answer, the status is 0.
-    pub fn ask(&self, method: &str, path: &str, object: &Value) -> (u16, Value) {
+    pub fn request(&self, method: &str, path: &str, object: &Value) -> (u16, Value) {
         match self.send(method, path, &object.to_string()) {
-            Ok(answer) => (answer.status, serde_json::from_str(&answer.body).unwrap_or_default()),
+            Ok(response) => (response.status, serde_json::from_str(&response.body).unwrap_or_default()),
             Err(_) => (0, Value::Null),
         }
     }
 
     pub fn get(&self, path: &str) -> (u16, Value) {
-        self.ask("GET", path, &Value::Null)
+        self.request("GET", path, &Value::Null)
     }
 
     /// Changes only the given fields. Returns the status of the answer.
     fn merge(&self, path: &str, fields: &Value) -> u16 {
-        self.ask("PATCH", path, fields).0
+        self.request("PATCH", path, fields).0
     }
 
     pub async fn wait_until_ready(&self) {
@@ -128,7 +126,7 @@ impl Api {
 
     /// Adds a field to the shared object as controllers do: read, replace, and retry after a conflict.
     /// A write without an answer may have succeeded.
-    fn add(&self, field: &str) {
+    fn add_field(&self, field: &str) {
         let deadline = Instant::now() + LIMIT;
         while Instant::now() < deadline {
             let (status, mut object) = self.get(SHARED);
@@ -137,7 +135,7 @@ impl Api {
             }
             if status == 200 {
                 object["data"][field] = "here".into();
-                self.ask("PUT", SHARED, &object);
+                self.request("PUT", SHARED, &object);
             }
         }
         panic!("{field} cannot be added; {}", self.server.output_so_far());
@@ -147,8 +145,8 @@ impl Api {
     /// change. Each watch ends after two seconds, and the next one continues from its last version.
     fn watch(&self, mut version: String, last: &str) -> Vec<usize> {
         let deadline = Instant::now() + 2 * LIMIT;
-        let (mut field_counts, mut is_over) = (Vec::new(), false);
-        while !is_over {
+        let (mut field_counts, mut is_done) = (Vec::new(), false);
+        while !is_done {
             assert!(
                 Instant::now() < deadline,
                 "the watch delivered only {field_counts:?}; {}",
@@ -157,8 +155,8 @@ impl Api {
             let shared = "fieldSelector=metadata.name%3Dshared";
             let path = format!("{CONFIG_MAPS}?watch=1&timeoutSeconds=2&{shared}&resourceVersion={version}");
             // After a refused or broken watch, the next one delivers the rest.
-            let answer = self.send("GET", &path, "").ok().filter(|answer| answer.status == 200);
-            let events = answer.map_or_else(String::new, |answer| answer.body);
+            let response = self.send("GET", &path, "").ok().filter(|response| response.status == 200);
+            let events = response.map_or_else(String::new, |response| response.body);
             for event in events.lines() {
                 let event: Value = serde_json::from_str(event).expect("an event is JSON");
                 if event["type"] == "ERROR" {
@@ -167,7 +165,7 @@ impl Api {
                 assert_eq!(event["type"], "MODIFIED", "{event}");
                 version = version_of(&event["object"]);
                 field_counts.push(field_count(&event["object"]));
-                is_over = event["object"]["data"][last].is_string();
+                is_done = event["object"]["data"][last].is_string();
             }
         }
         field_counts
@@ -183,8 +181,8 @@ fn field_count(object: &Value) -> usize {
 }
 
 /// The flags of an API server with its files in `folder`.
-fn flags(urls: &[String], authority: &Authority, folder: &Path, port: u16) -> Vec<String> {
-    let at = |name: &str| folder.join(name).display().to_string();
+fn flags(urls: &[String], authority: &Authority, dir: &Path, port: u16) -> Vec<String> {
+    let at = |name: &str| dir.join(name).display().to_string();
     std::fs::write(at("tokens"), "secret,admin,1,\"system:masters\"\n").expect("the file can be written");
     vec![
         format!("--etcd-servers={}", urls.join(",")),
@@ -195,7 +193,7 @@ fn flags(urls: &[String], authority: &Authority, folder: &Path, port: u16) -> Ve
         "--bind-address=127.0.0.1".to_owned(),
         // Nothing connects to this address, but it must not be a loopback address.
         "--advertise-address=192.0.2.10".to_owned(),
-        format!("--cert-dir={}", folder.display()),
+        format!("--cert-dir={}", dir.display()),
         format!("--token-auth-file={}", at("tokens")),
         "--authorization-mode=RBAC".to_owned(),
         "--service-account-issuer=https://kubernetes.default.svc".to_owned(),
@@ -212,7 +210,7 @@ struct Store {
     /// The client URLs with TLS.
     urls: Vec<String>,
     authority: Authority,
-    _folder: TempDir,
+    _dir: TempDir,
 }
 
 impl Store {
@@ -225,18 +223,18 @@ impl Store {
     }
 
     async fn start_customized(customize: impl Fn(&mut Launch)) -> Self {
-        let (folder, authority) = tls::authority();
+        let (dir, authority) = tls::authority();
         let mut launches = MEMBERS.map(|_| Launch::new(decklog_program(), &[]));
         let urls = MEMBERS.map(|_| format!("https://127.0.0.1:{}", free_port()));
         let peer_urls = launches.each_ref().map(|launch| format!("https://127.0.0.1:{}", launch.peer_port));
         let all = MEMBERS.iter().zip(&peer_urls).map(|(name, url)| format!("{name}={url}"));
         let all = format!("--initial-cluster={}", all.collect::<Vec<_>>().join(","));
-        for (place, launch) in launches.iter_mut().enumerate() {
-            let (plain, peer) = (launch.client_url(), &peer_urls[place]);
+        for (index, launch) in launches.iter_mut().enumerate() {
+            let (plain, peer) = (launch.client_url(), &peer_urls[index]);
             launch.more_flags = vec![
-                format!("--name={}", MEMBERS[place]),
+                format!("--name={}", MEMBERS[index]),
                 // The test itself connects without TLS.
-                format!("--listen-client-urls={plain},{}", urls[place]),
+                format!("--listen-client-urls={plain},{}", urls[index]),
                 format!("--listen-peer-urls={peer}"),
                 format!("--initial-advertise-peer-urls={peer}"),
                 all.clone(),
@@ -251,30 +249,30 @@ impl Store {
             }
             customize(launch);
         }
-        let mut members: Vec<Server> = launches.into_iter().map(Server::begin).collect();
+        let mut members: Vec<Server> = launches.into_iter().map(Server::spawn).collect();
         for member in &mut members {
             member.wait_until_it_serves().await;
         }
-        Self { members, urls: urls.to_vec(), authority, _folder: folder }
+        Self { members, urls: urls.to_vec(), authority, _dir: dir }
     }
 }
 
 /// Kills the leader and starts it again.
 async fn kill_leader(members: &mut Vec<Server>) {
     // On a busy machine an election may be under way.
-    let place = wait_for(async || place_of_leader(members).await).await.expect("the cluster has a leader");
-    let leader = members.remove(place);
+    let index = wait_for(async || leader_index(members).await).await.expect("the cluster has a leader");
+    let leader = members.remove(index);
     leader.signal("KILL");
     let (_, launch) = leader.ended().await;
     members.push(Server::launch(launch).await);
 }
 
-async fn place_of_leader(members: &[Server]) -> Option<usize> {
-    for (place, member) in members.iter().enumerate() {
+async fn leader_index(members: &[Server]) -> Option<usize> {
+    for (index, member) in members.iter().enumerate() {
         let status = MaintenanceClient::new(member.channel.clone()).status(StatusRequest {}).await;
         let status = status.expect("the member answers").into_inner();
         if status.header.expect("an answer has a header").member_id == status.leader {
-            return Some(place);
+            return Some(index);
         }
     }
     None
@@ -286,44 +284,48 @@ pub fn config_map(name: &str) -> Value {
 
 /// Writers on both API servers change one object while the leader is killed. Each change must take effect once, and
 /// watchers on both API servers must see all changes in order.
-async fn check_changes_while_the_leader_dies(apis: &[Arc<Api>; 2], members: &mut Vec<Server>) {
-    let (status, shared) = apis[0].ask("POST", CONFIG_MAPS, &config_map("shared"));
+async fn check_changes_while_the_leader_dies(apis: &[Arc<ApiServer>; 2], members: &mut Vec<Server>) {
+    let (status, shared) = apis[0].request("POST", CONFIG_MAPS, &config_map("shared"));
     assert_eq!(status, 201, "{shared}");
-    assert_eq!(apis[1].ask("POST", CONFIG_MAPS, &config_map("shared")).0, 409, "the object already exists");
+    assert_eq!(
+        apis[1].request("POST", CONFIG_MAPS, &config_map("shared")).0,
+        409,
+        "the object already exists"
+    );
     let watchers = apis.clone().map(|api| {
         let version = version_of(&shared);
         thread::spawn(move || api.watch(version, "last"))
     });
-    let is_over = Arc::new(AtomicBool::new(false));
+    let is_done = Arc::new(AtomicBool::new(false));
     let writers = [0, 1, 2, 3].map(|writer| {
-        let (api, is_over) = (apis[writer % apis.len()].clone(), is_over.clone());
+        let (api, is_done) = (apis[writer % apis.len()].clone(), is_done.clone());
         thread::spawn(move || {
-            let writes = (0..).take_while(|_| !is_over.load(Ordering::Relaxed));
-            writes.inspect(|write| api.add(&format!("{writer}-{write}"))).count()
+            let writes = (0..).take_while(|_| !is_done.load(Ordering::Relaxed));
+            writes.inspect(|write| api.add_field(&format!("{writer}-{write}"))).count()
         })
     });
     until("the writers have begun", async || field_count(&apis[1].get(SHARED).1) >= CHANGES).await;
     kill_leader(members).await;
     until("the writers continue", async || field_count(&apis[1].get(SHARED).1) >= 3 * CHANGES).await;
-    is_over.store(true, Ordering::Relaxed);
+    is_done.store(true, Ordering::Relaxed);
     let written: usize = writers.map(|writer| writer.join().expect("the writer succeeds")).iter().sum();
-    apis[0].add("last");
+    apis[0].add_field("last");
     assert_eq!(field_count(&apis[1].get(SHARED).1), written + 1);
     for watcher in watchers {
         let field_counts = watcher.join().expect("the watcher sees the last change");
         assert_eq!(field_counts, (1..=written + 1).collect::<Vec<_>>());
     }
-    assert_eq!(apis[0].ask("PUT", SHARED, &shared).0, 409, "the object has changed since");
+    assert_eq!(apis[0].request("PUT", SHARED, &shared).0, 409, "the object has changed since");
 }
 
 /// Objects that are created while a client reads page after page must not appear on any page.
-fn check_pages_share_a_revision(api: &Api) {
+fn check_pages_share_a_revision(api: &ApiServer) {
     let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "pages"}});
-    api.ask("POST", "/api/v1/namespaces", &namespace); // For the second API server, the namespace exists.
+    api.request("POST", "/api/v1/namespaces", &namespace); // For the second API server, the namespace exists.
     let all = "/api/v1/namespaces/pages/configmaps";
     let names: Vec<String> = (10..22).map(|number| format!("n{number}")).collect();
     for name in &names {
-        assert_eq!(api.ask("POST", all, &config_map(name)).0, 201);
+        assert_eq!(api.request("POST", all, &config_map(name)).0, 201);
     }
     let (mut found, mut versions, mut next) = (Vec::new(), Vec::new(), String::new());
     loop {
@@ -337,22 +339,22 @@ fn check_pages_share_a_revision(api: &Api) {
             break;
         }
         let late = format!("n{}-late", 10 + found.len());
-        assert_eq!(api.ask("POST", all, &config_map(&late)).0, 201);
+        assert_eq!(api.request("POST", all, &config_map(&late)).0, 201);
     }
     assert_eq!(found, names);
     assert_eq!(versions, vec![versions[0].clone(); 3]);
-    assert_eq!(api.ask("DELETE", all, &Value::Null).0, 200);
+    assert_eq!(api.request("DELETE", all, &Value::Null).0, 200);
     assert_eq!(api.get(all).1["items"], json!([]));
 }
 
 /// Events expire with their lease, and compactions by the API server remove old revisions.
-async fn check_expiry_and_compaction(apis: &[Arc<Api>; 2], members: &[Server]) {
+async fn check_expiry_and_compaction(apis: &[Arc<ApiServer>; 2], members: &[Server]) {
     let event = json!({
         "apiVersion": "v1", "kind": "Event", "metadata": {"name": "short", "namespace": "default"},
         "involvedObject": {"kind": "Pod", "namespace": "default", "name": "pod"}, "reason": "Test", "type": "Normal",
     });
-    let (status, answer) = apis[0].ask("POST", EVENTS, &event);
-    assert_eq!(status, 201, "{answer}");
+    let (status, response) = apis[0].request("POST", EVENTS, &event);
+    assert_eq!(status, 201, "{response}");
     until("the event has expired", async || apis[1].get(&format!("{EVENTS}/short")).0 == 404).await;
     until("every member has compacted", async || {
         members.iter().all(|member| member.metric("etcd_debugging_mvcc_compact_revision") > 0.0)
@@ -362,16 +364,16 @@ async fn check_expiry_and_compaction(apis: &[Arc<Api>; 2], members: &[Server]) {
 
 #[tokio::test]
 async fn kubernetes_runs_on_three_members() {
-    let programs = ["kube-apiserver", "kubectl"].map(|name| peer_or_skip(TEST, name));
-    let [Some(api_server), Some(kubectl)] = &programs else { return };
+    let binaries = ["kube-apiserver", "kubectl"].map(|name| peer_or_skip(TEST, name));
+    let [Some(api_server), Some(kubectl)] = &binaries else { return };
     check_api_servers((api_server, kubectl), Store::start().await).await;
 }
 
 #[tokio::test]
 async fn kubernetes_runs_through_the_proxy() {
-    let programs =
+    let binaries =
         ["kube-apiserver", "kubectl"].map(|name| peer_or_skip("kubernetes_runs_through_the_proxy", name));
-    let [Some(api_server), Some(kubectl)] = &programs else { return };
+    let [Some(api_server), Some(kubectl)] = &binaries else { return };
     let store = Store::start().await;
     let flags = ["--namespace=cluster-1", "--trusted-ca-file", &store.authority.file("ca.crt")];
     let proxy = Proxy::grpc_with_tls(&store.urls, &store.authority, &flags).await;
@@ -381,7 +383,7 @@ async fn kubernetes_runs_through_the_proxy() {
 async fn check_api_servers((api_server, kubectl): (&Path, &Path), mut store: Store) {
     let cached: &[&str] = &["--event-ttl=5s", "--etcd-compaction-interval=10s"];
     let apis = [cached, &["--watch-cache=false"]]
-        .map(|flags| Arc::new(Api::start((api_server, kubectl), &store, flags)));
+        .map(|flags| Arc::new(ApiServer::start((api_server, kubectl), &store, flags)));
     for api in &apis {
         api.wait_until_ready().await;
     }

@@ -29,8 +29,8 @@ fn run_profile(server: &Server, seconds: &str) -> Value {
     result
 }
 
-async fn assert_profile_runs(program: &Path, list: &str) -> Server {
-    let server = Server::start(program, &[]).await;
+async fn assert_profile_runs(binary: &Path, list: &str) -> Server {
+    let server = Server::start(binary, &[]).await;
     let result = run_profile(&server, "3");
     let items = |phase: &str, request: &str| result[phase]["requests"][request]["items"].as_u64();
     assert_eq!((items("fill", "create pod"), items("fill", "create events")), (Some(250), Some(2000)));
@@ -67,7 +67,7 @@ async fn a_quota_beyond_the_memory_gets_a_warning() {
 
 /// Prevents this bug: each compaction replaced the running one, so none ended if they came faster than they finished.
 #[tokio::test]
-async fn slow_compactions_end_although_more_arrive() {
+async fn slow_compactions_finish_although_more_arrive() {
     let flags =
         ["--compaction-batch-limit=1", "--compaction-sleep-interval=100ms", "--backend-batch-interval=10ms"];
     let server = Server::start(decklog_program(), &flags).await;
@@ -88,7 +88,7 @@ async fn slow_compactions_end_although_more_arrive() {
 }
 
 /// The bytes that the server has read from files and sockets, and written to them.
-fn moved_bytes(server: &Server) -> [u64; 2] {
+fn io_bytes(server: &Server) -> [u64; 2] {
     let text = std::fs::read_to_string(format!("/proc/{}/io", server.process.id())).expect("the server runs");
     let number = |name| text.lines().find_map(|line| line.strip_prefix(name)?.parse().ok());
     ["rchar: ", "wchar: "].map(|name| number(name).expect("the kernel counts them"))
@@ -103,28 +103,28 @@ async fn compactions_read_and_write_only_what_they_drop() {
         let puts = keys.into_iter().map(async |key| {
             let (key, value) = (format!("key-{key}").into(), vec![7; VALUE_BYTES as usize].into());
             let put = PutRequest { key, value, ..PutRequest::default() };
-            let answer = KvClient::new(server.channel.clone()).put(put).await.expect("it is written");
-            answer.into_inner().header.expect("a header").revision
+            let response = KvClient::new(server.channel.clone()).put(put).await.expect("it is written");
+            response.into_inner().header.expect("a header").revision
         });
         futures_util::future::join_all(puts).await.into_iter().max().expect("there are keys")
     };
     // It also moves the last batch of values.
-    let values_moved_by_compaction = async |server: &Server, revision| {
-        let (before, compact) = (moved_bytes(server), CompactionRequest { revision, physical: true });
+    let compaction_io_in_values = async |server: &Server, revision| {
+        let (before, compact) = (io_bytes(server), CompactionRequest { revision, physical: true });
         KvClient::new(server.channel.clone()).compact(compact).await.expect("it is compacted");
-        let after = moved_bytes(server);
-        [0, 1].map(|way| (after[way] - before[way]) / VALUE_BYTES)
+        let after = io_bytes(server);
+        [0, 1].map(|direction| (after[direction] - before[direction]) / VALUE_BYTES)
     };
     let server = Server::start(decklog_program(), &[]).await;
     put(&server, (0..VALUES).collect()).await;
     let mut server = Server::launch(server.stop().await).await;
     assert!(server.wait_for_log("verified all data").await);
     let revision = put(&server, (VALUES..VALUES + 500).collect()).await;
-    let [read, _] = values_moved_by_compaction(&server, revision).await;
+    let [read, _] = compaction_io_in_values(&server, revision).await;
     assert!(read < 100, "{read} values were read");
 
     let revision = put(&server, (0..VALUES).step_by(10).collect()).await;
-    let [read, written] = values_moved_by_compaction(&server, revision).await;
+    let [read, written] = compaction_io_in_values(&server, revision).await;
     assert!(read < 300 && written < 300, "{read} values were read and {written} written, to drop 200");
 }
 

@@ -38,8 +38,8 @@ async fn queue_length(server: &Server, name: &str) -> i64 {
     KvClient::new(server.channel.clone()).range(range).await.expect("the server answers").into_inner().count
 }
 
-async fn check_lock_order(program: &std::path::Path) {
-    let server = Server::start(program, &[]).await;
+async fn check_lock_order(binary: &std::path::Path) {
+    let server = Server::start(binary, &[]).await;
     let lock = |id: i64| LockRequest { name: "lock".into(), lease: id };
     let mut client = LockClient::new(server.channel.clone());
     for id in 1..=5 {
@@ -58,13 +58,13 @@ async fn check_lock_order(program: &std::path::Path) {
                 // This client gives up.
                 request.set_timeout(Duration::from_millis(300));
             }
-            let answer = client.lock(request).await.map(|answer| answer.into_inner().key);
-            sender.send((id, answer)).await.expect("the test waits for results");
+            let result = client.lock(request).await.map(|result| result.into_inner().key);
+            sender.send((id, result)).await.expect("the test waits for results");
         });
         until("the client is queued", async || queue_length(&server, "lock").await == id).await;
     }
-    let (id, answer) = results.recv().await.expect("the client that gives up");
-    assert!(id == 3 && answer.is_err(), "{id}: {answer:?}");
+    let (id, result) = results.recv().await.expect("the client that gives up");
+    assert!(id == 3 && result.is_err(), "{id}: {result:?}");
     until("the key of the client is deleted", async || queue_length(&server, "lock").await == 4).await;
     client.unlock(UnlockRequest { key: held }).await.expect("the lock is released");
     let (id, key) = results.recv().await.expect("the next holder");
@@ -94,7 +94,7 @@ async fn locks_are_granted_in_order() {
 /// As in etcd, a repeated call that gives up leaves the queue, although an earlier call has created its key. Otherwise a
 /// client that calls in a loop with a timeout could leave a place behind for ever.
 #[tokio::test]
-async fn a_repeated_lock_call_gives_up_its_place() {
+async fn a_cancelled_repeated_lock_call_leaves_the_queue() {
     let server = Server::start(decklog_program(), &[]).await;
     let lock = |id: i64| LockRequest { name: "lock".into(), lease: id };
     let mut client = LockClient::new(server.channel.clone());
@@ -120,8 +120,8 @@ async fn a_repeated_lock_call_gives_up_its_place() {
     waiting.await.expect("no panic").expect_err("a call without a place does not get the lock");
 }
 
-async fn check_elections(program: &std::path::Path) {
-    let server = Server::start(program, &[]).await;
+async fn check_elections(binary: &std::path::Path) {
+    let server = Server::start(binary, &[]).await;
     let mut client = ElectionClient::new(server.channel.clone());
     let name = || LeaderRequest { name: "election".into() };
     let campaign =

@@ -53,8 +53,8 @@ async fn set_alarm(server: &Server, action: AlarmAction) {
 /// Each of these requests logs a warning, because an alarm is active.
 fn request_health(server: &Server, times: usize) {
     for _ in 0..times {
-        let answer = http_client::get(server.launch.client_port, "/health");
-        assert!(answer.body.contains("ALARM NOSPACE"), "{answer:?}");
+        let response = http_client::get(server.launch.client_port, "/health");
+        assert!(response.body.contains("ALARM NOSPACE"), "{response:?}");
     }
 }
 
@@ -147,7 +147,7 @@ async fn logging_resumes_after_a_full_disk() {
     for path in [&stderr, &log] {
         assert!(read(path).matches(UNHEALTHY).count() < 500);
     }
-    disk.make_room();
+    disk.free_space();
     for path in [&stderr, &log] {
         until("all lines are written", async || read(path).matches(UNHEALTHY).count() == 500).await;
         parse_lines(&read(path));
@@ -156,8 +156,8 @@ async fn logging_resumes_after_a_full_disk() {
     disk.fill();
     request_health(&server, 100);
     let launch = server.stop().await;
-    disk.make_room();
-    let _folder = start(launch, open_to_append(&stderr)).await.stop().await;
+    disk.free_space();
+    let _launch = start(launch, open_to_append(&stderr)).await.stop().await;
     for path in [&stderr, &log] {
         let text = read(path);
         let is_joined = |line: &&str| line.rfind("{\"level\"").is_some_and(|position| position > 0);
@@ -198,9 +198,9 @@ async fn broken_stderr_does_not_change_the_exit_code() {
         let full = File::options().write(true).open("/dev/full").expect("/dev/full exists");
         let stderrs: [Stdio; 4] = [blocked.into(), closed.into(), full.into(), Stdio::null()];
         for (number, stderr) in stderrs.into_iter().enumerate() {
-            let folder = tempfile::tempdir().expect("a temporary folder");
+            let dir = tempfile::tempdir().expect("a temporary folder");
             let mut command = Command::new(decklog_program());
-            command.args(args).current_dir(folder.path()).stdin(Stdio::null()).stderr(stderr);
+            command.args(args).current_dir(dir.path()).stdin(Stdio::null()).stderr(stderr);
             let mut process = Process(command.spawn().expect("the server is started"));
             let status = process.ended().await;
             let status = status.expect("the process ends");
@@ -212,22 +212,22 @@ async fn broken_stderr_does_not_change_the_exit_code() {
 /// The test runs itself in a second process, which panics.
 #[test]
 fn panic_reason_is_logged() {
-    const FOLDER: &str = "DECKLOG_TEST_PANICS_IN";
-    if let Some(folder) = env::var_os(FOLDER) {
-        let log = Path::new(&folder).join("log").display().to_string();
+    const DIR_VARIABLE: &str = "DECKLOG_TEST_PANICS_IN";
+    if let Some(dir) = env::var_os(DIR_VARIABLE) {
+        let log = Path::new(&dir).join("log").display().to_string();
         let outputs = vec!["stderr".to_owned(), log];
         let config = LogConfig { level: "info".to_owned(), json: true, outputs };
         logging::begin(&config).expect("the outputs can be opened");
         process::abort_on_panic(logging::print_exit_reason);
         panic!("first\nsecond");
     }
-    let folder = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().expect("a temporary folder");
     let mut command = Command::new(env::current_exe().expect("the program has a path"));
     command.args(["--exact", "logging::panic_reason_is_logged", "--nocapture"]);
     let output =
-        CapturedProcess::run(command.env(FOLDER, folder.path()), "", LIMIT).expect("the process ends");
+        CapturedProcess::run(command.env(DIR_VARIABLE, dir.path()), "", LIMIT).expect("the process ends");
     assert_eq!(output.code, None, "a signal ends it");
-    let log = fs::read_to_string(folder.path().join("log")).expect("the log exists");
+    let log = fs::read_to_string(dir.path().join("log")).expect("the log exists");
     let stderr = output.stderr_text();
     let (line, last) = stderr.trim_end().rsplit_once('\n').expect("two lines");
     assert_eq!(line, log.trim_end());

@@ -15,7 +15,6 @@
 
 mod support;
 
-mod answers;
 mod audit;
 mod authority;
 mod auto_compaction;
@@ -39,7 +38,7 @@ mod gateway;
 mod http;
 mod http2;
 mod kubernetes;
-mod large_answers;
+mod large_responses;
 mod large_stores;
 mod locks;
 mod logging;
@@ -52,6 +51,7 @@ mod proxies;
 mod quiet_member;
 mod range_stream;
 mod released;
+mod responses;
 mod schedule;
 mod snapshots;
 mod startup;

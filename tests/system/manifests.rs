@@ -14,13 +14,13 @@ use serde_json::Value;
 use crate::support::peers::skip_on_this_machine;
 use crate::support::server::decklog_program;
 
-fn text_of(name: &str) -> String {
+fn read_deploy_file(name: &str) -> String {
     let path = format!("{}/deploy/{name}", env!("CARGO_MANIFEST_DIR"));
     fs::read_to_string(&path).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
 fn yaml(name: &str) -> Value {
-    serde_saphyr::from_str(&text_of(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
+    serde_saphyr::from_str(&read_deploy_file(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
 }
 
 fn words(value: &Value) -> Vec<String> {
@@ -46,7 +46,7 @@ fn load(args: &[String], variables: &[(OsString, OsString)]) -> Config {
 #[test]
 fn compose_file_forms_one_cluster_of_three() {
     // A variable of the image would conflict with the flag of the same name.
-    assert!(["Dockerfile", "etcd.Dockerfile"].iter().all(|name| !text_of(name).contains("ETCD_")));
+    assert!(["Dockerfile", "etcd.Dockerfile"].iter().all(|name| !read_deploy_file(name).contains("ETCD_")));
     let compose = yaml("compose.yaml");
     let services = compose["services"].as_object().expect("the file has services");
     let mut ids = Vec::new();
@@ -62,7 +62,7 @@ fn compose_file_forms_one_cluster_of_three() {
         assert!(service["healthcheck"].is_null(), "{service}");
         // The path is relative to the working directory of the image.
         assert_eq!(config.data_dir.to_str(), Some(format!("{name}.decklog").as_str()));
-        assert!(text_of("Dockerfile").contains("\nWORKDIR /data\n"));
+        assert!(read_deploy_file("Dockerfile").contains("\nWORKDIR /data\n"));
         let volumes = serde_json::json!([{"type": "volume", "source": name, "target": "/data"}]);
         assert_eq!(service["volumes"], volumes);
         assert_eq!(config.member.initial.len(), 3);
@@ -88,7 +88,7 @@ fn compose_file_forms_one_cluster_of_three() {
 #[test]
 fn image_from_source_has_the_same_settings() {
     let last_stage = |name| {
-        let text = text_of(name);
+        let text = read_deploy_file(name);
         let (_, stage) = text.split_once("\nFROM scratch\n").expect("the image has no base");
         stage.replace("--from=build ", "").replace("/image/", "")
     };
@@ -97,11 +97,11 @@ fn image_from_source_has_the_same_settings() {
 
 #[test]
 fn systemd_accepts_the_unit() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let path = folder.path().join("decklog.service");
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let path = dir.path().join("decklog.service");
     // systemd-analyze checks that the program exists.
-    let program = decklog_program().to_str().expect("the path is UTF-8");
-    let unit = text_of("decklog.service").replace("/usr/local/bin/decklog", program);
+    let binary = decklog_program().to_str().expect("the path is UTF-8");
+    let unit = read_deploy_file("decklog.service").replace("/usr/local/bin/decklog", binary);
     fs::write(&path, unit).expect("the file can be written");
     let output = match Command::new("systemd-analyze").arg("verify").arg(&path).output() {
         Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -116,20 +116,20 @@ fn systemd_accepts_the_unit() {
 
 #[test]
 fn unit_variables_start_a_member() {
-    let unit = text_of("decklog.service");
+    let unit = read_deploy_file("decklog.service");
     let value = |key: &str| -> Vec<&str> {
         unit.lines().filter_map(|line| line.strip_prefix(key)?.strip_prefix('=')).collect()
     };
     assert_eq!(value("ExecStart"), ["/usr/local/bin/decklog"]);
-    let variables_of_unit: Vec<_> = value("Environment").into_iter().map(variable).collect();
+    let unit_variables: Vec<_> = value("Environment").into_iter().map(variable).collect();
     // The unit must work alone, and with the example in its comment.
-    let config = load(&[], &variables_of_unit);
+    let config = load(&[], &unit_variables);
     let state = format!("/var/lib/{}", value("StateDirectory")[0]);
     assert_eq!(config.data_dir.to_str(), Some(state.as_str()));
     let lines = unit.lines().filter_map(|line| line.strip_prefix("#   ETCD_"));
     let example: Vec<_> = lines.map(|line| variable(&format!("ETCD_{line}"))).collect();
     assert_eq!(example.len(), 8);
-    let config = load(&[], &[variables_of_unit, example].concat());
+    let config = load(&[], &[unit_variables, example].concat());
     // The example has no certificates, and its comment says so.
     assert_eq!((config.warnings.len(), config.member.initial.len()), (1, 3), "{:?}", config.warnings);
     assert!(

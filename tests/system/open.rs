@@ -1,7 +1,7 @@
 //! `decklog open`, and `decklog restore --into` from a snapshot file.
 
 mod access;
-mod ending;
+mod cleanup;
 mod namespaces;
 mod packed;
 mod sources;
@@ -21,25 +21,25 @@ use crate::support::server::{Server, decklog_program};
 use crate::support::until::LIMIT;
 
 /// The working directory of a test's commands, which is also their `$TMPDIR`.
-struct Desk(TempDir);
+struct Sandbox(TempDir);
 
 /// A running `decklog open`.
 struct OpenCopy {
     process: CapturedProcess,
-    greeting: String,
+    banner: String,
     endpoint: String,
 }
 
-impl Desk {
+impl Sandbox {
     fn new() -> Self {
         Self(tempfile::tempdir().expect("a temporary folder"))
     }
 
     /// With the snapshot `saved`, in which the key `a` has the value `1`.
     async fn with_snapshot() -> Self {
-        let (desk, server) = (Self::new(), Server::start(decklog_program(), &[]).await);
-        desk.ctl(&server.launch.client_url(), "put a 1; snapshot save saved");
-        desk
+        let (sandbox, server) = (Self::new(), Server::start(decklog_program(), &[]).await);
+        sandbox.ctl(&server.launch.client_url(), "put a 1; snapshot save saved");
+        sandbox
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -67,12 +67,12 @@ impl Desk {
 
     fn open(&self, words: &str) -> OpenCopy {
         let process = CapturedProcess::spawn(&mut self.command(&format!("open {words}")));
-        let greeting = String::from_utf8(process.wait_for_lines(4, LIMIT).expect("it serves")).expect("text");
-        let (_, endpoint) = greeting.trim().split_once("export ETCDCTL_ENDPOINTS=").expect("an endpoint");
-        OpenCopy { process, endpoint: endpoint.to_owned(), greeting }
+        let banner = String::from_utf8(process.wait_for_lines(4, LIMIT).expect("it serves")).expect("text");
+        let (_, endpoint) = banner.trim().split_once("export ETCDCTL_ENDPOINTS=").expect("an endpoint");
+        OpenCopy { process, endpoint: endpoint.to_owned(), banner }
     }
 
-    fn copies(&self) -> Vec<PathBuf> {
+    fn copy_dirs(&self) -> Vec<PathBuf> {
         let paths = fs::read_dir(&self.0).expect("listed").map(|entry| entry.expect("listed").path());
         paths
             .filter(|path| {
@@ -99,15 +99,15 @@ fn succeeds(command: &mut Command) -> Output {
 }
 
 /// The command must fail with one line, which has this text.
-fn is_refused(command: &mut Command, reason: &str) {
+fn assert_refused(command: &mut Command, reason: &str) {
     let output = output(command);
-    let said = output.stderr_text();
+    let stderr = output.stderr_text();
     assert!(
-        output.code == Some(1) && said.lines().count() == 1 && said.contains(reason),
-        "{command:?}: {said}"
+        output.code == Some(1) && stderr.lines().count() == 1 && stderr.contains(reason),
+        "{command:?}: {stderr}"
     );
 }
 
-async fn grant(channel: &Channel, id: i64, ttl: i64) {
+async fn grant_lease(channel: &Channel, id: i64, ttl: i64) {
     LeaseClient::new(channel.clone()).lease_grant(LeaseGrantRequest { id, ttl }).await.expect("granted");
 }

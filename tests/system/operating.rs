@@ -3,7 +3,7 @@
 mod access;
 mod alarms;
 mod inspect;
-mod lost_log;
+mod lost_wal;
 mod members;
 mod probes;
 mod waiting;

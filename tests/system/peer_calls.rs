@@ -30,7 +30,7 @@ struct Caller {
 }
 
 impl Caller {
-    async fn of(server: &Server) -> Self {
+    async fn connect(server: &Server) -> Self {
         let (cluster, members) = members(server).await;
         let channel = Endpoint::from_shared(server.launch.peer_url()).expect("an address").connect_lazy();
         Self { peer: PeerClient::new(channel), cluster, to: members[0].id }
@@ -64,7 +64,7 @@ fn learner(id: u64, url: &str) -> Member {
 #[tokio::test]
 async fn invalid_member_changes_from_peers_are_refused() {
     let server = Server::start(decklog_program(), &[]).await;
-    let caller = Caller::of(&server).await;
+    let caller = Caller::connect(&server).await;
     caller.change(0, Change::Add(learner(5, UNUSED_URL))).await.expect("the learner is added");
     let before = members(&server).await;
     let invalid = [
@@ -80,17 +80,17 @@ async fn invalid_member_changes_from_peers_are_refused() {
 
 /// A caller without an id may take the steps of `--rejoin`. All other requests are only for members.
 #[tokio::test]
-async fn callers_that_are_no_members_are_refused() {
+async fn callers_that_are_not_members_are_refused() {
     let mut server = Server::start(decklog_program(), &[]).await;
-    let (mut caller, before) = (Caller::of(&server).await, members(&server).await);
-    let (own, unknown) = (caller.to, "the caller is not a known member");
+    let (mut caller, before) = (Caller::connect(&server).await, members(&server).await);
+    let (local_id, unknown) = (caller.to, "the caller is not a known member");
     for (from, change, error) in [
         (1, Change::Add(learner(7, UNUSED_URL)), unknown),
-        (own, Change::Add(learner(7, UNUSED_URL)), "the caller uses this member's ID"),
+        (local_id, Change::Add(learner(7, UNUSED_URL)), "the caller uses this member's ID"),
         (0, Change::Add(Member { is_learner: false, ..learner(7, UNUSED_URL) }), unknown),
-        (0, Change::Update(learner(own, UNUSED_URL)), unknown),
+        (0, Change::Update(learner(local_id, UNUSED_URL)), unknown),
         (0, Change::Promote(7), unknown),
-        (0, Change::Remove(own), "is running, so --rejoin cannot replace it"),
+        (0, Change::Remove(local_id), "is running, so --rejoin cannot replace it"),
     ] {
         let refusal = caller.change(from, change.clone()).await.expect_err("the change is refused");
         assert!(refusal.contains(error), "{change:?}: {refusal}");
@@ -98,8 +98,8 @@ async fn callers_that_are_no_members_are_refused() {
     for from in [0, 1] {
         let renewal = caller.request(from, LeaseKeepAliveRequest { id: 1 });
         assert_eq!(caller.peer.renew_lease(renewal).await.expect_err("refused").message(), unknown);
-        let question = caller.request(from, LeaseTimeToLiveRequest { id: 1, keys: true });
-        assert_eq!(caller.peer.lease_time_to_live(question).await.expect_err("refused").message(), unknown);
+        let request = caller.request(from, LeaseTimeToLiveRequest { id: 1, keys: true });
+        assert_eq!(caller.peer.lease_time_to_live(request).await.expect_err("refused").message(), unknown);
     }
     assert_eq!(members(&server).await, before);
     let change = format!("add 7 at {UNUSED_URL}");
@@ -113,8 +113,8 @@ async fn callers_that_are_no_members_are_refused() {
 
 #[tokio::test]
 async fn refused_peers_are_denied_in_the_audit_log() {
-    let server = Server::start(decklog_program(), &[audit::FLAG]).await;
-    let mut caller = Caller::of(&server).await;
+    let server = Server::start(decklog_program(), &[audit::AUDIT_FLAG]).await;
+    let mut caller = Caller::connect(&server).await;
     for error in ["the caller is not a known member", "cluster ID mismatch"] {
         assert_eq!(caller.change(1, Change::Add(learner(7, UNUSED_URL))).await, Err(error.to_owned()));
         let line = json!({"api": "peer", "call": "ChangeMembers", "result": "denied", "error": error});
@@ -127,7 +127,7 @@ async fn refused_peers_are_denied_in_the_audit_log() {
 #[tokio::test]
 async fn repeated_refusals_of_a_peer_are_logged_once() {
     let server = Server::start(decklog_program(), &[]).await;
-    let mut caller = Caller::of(&server).await;
+    let mut caller = Caller::connect(&server).await;
     caller.to ^= 1;
     for error in ["member ID mismatch", "cluster ID mismatch"] {
         for from in [1, 2, 1, 2, 1, 2] {

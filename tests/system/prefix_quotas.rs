@@ -57,14 +57,14 @@ pub fn full(prefix: &str, quota: &str) -> Result<(), String> {
 }
 
 /// All output of a command, with single spaces.
-fn tool(words: &[&str]) -> String {
+fn run_tool(words: &[&str]) -> String {
     let output =
         CapturedProcess::run(Command::new(decklog_program()).args(words), "", LIMIT).expect("it ends");
     Vec::from_iter((output.stdout_text() + &output.stderr_text()).split_whitespace()).join(" ")
 }
 
 pub fn du(url: &str, words: &[&str]) -> Value {
-    let text = tool(
+    let text = run_tool(
         &[&["du", "-w", "json", "--dial-timeout=50s", "--command-timeout=50s", "--endpoints", url], words]
             .concat(),
     );
@@ -80,7 +80,7 @@ async fn status(server: &Server) -> pb::StatusResponse {
 }
 
 /// Runs the writes in order. A refusal must change nothing, and raise no alarm.
-async fn expect(server: &Server, steps: &[(Operation, Result<(), String>)]) {
+async fn check_writes(server: &Server, steps: &[(Operation, Result<(), String>)]) {
     for (step, (operation, expected)) in steps.iter().enumerate() {
         let before = status(server).await.header.map(|header| header.revision);
         assert_eq!(write(&server.channel, operation.clone()).await, *expected, "step {step}");
@@ -112,7 +112,7 @@ async fn a_full_prefix_refuses_only_new_keys_and_large_growth() {
         (put("/secret/c", 4000), Ok(())),
         (put("/secret/b", 500), refused()),
     ];
-    expect(&server, &steps).await;
+    check_writes(&server, &steps).await;
     assert_eq!(server.metric("decklog_prefix_quota_refusals_total"), 5.0);
     assert!(!http_client::get(server.launch.client_port, "/metrics").body.contains("secret"));
     let too_large = write(&server.channel, put("other", 1_100_000)).await;
@@ -140,11 +140,11 @@ async fn a_transaction_counts_with_its_larger_branch() {
         (delete("a/1"), Ok(())),
         (key("3"), Ok(())),
     ];
-    expect(&server, &steps).await;
+    check_writes(&server, &steps).await;
 }
 
 #[tokio::test]
-async fn named_children_replace_the_star_and_other_rules_all_apply() {
+async fn explicit_rules_override_the_wildcard_and_nested_rules_all_apply() {
     let flags =
         ["--prefix-quota=/r/*/=1key,/r/pods/=3keys,/r/pods/*/=2keys", "--prefix-quota=/r/=7keys,/r/=1MB"];
     let server = Server::start(decklog_program(), &flags).await;
@@ -162,8 +162,8 @@ async fn named_children_replace_the_star_and_other_rules_all_apply() {
         (txn(&["/r/1", "/r/11", "/r/111"].map(|key| put(key, 10_000)), &[]), Ok(())),
         (put("/r/2", 0), full("/r/", "7 keys")),
     ];
-    expect(&server, &steps).await;
-    let text = tool(&["du", "/r/pods/b/", "--endpoints", &server.launch.client_url()]);
+    check_writes(&server, &steps).await;
+    let text = run_tool(&["du", "/r/pods/b/", "--endpoints", &server.launch.client_url()]);
     let table = "FULL USED QUOTA PREFIX 100 % 7 keys 7 keys /r/ 100 % 3 keys 3 keys /r/pods/ \
                  50 % 1 keys 2 keys /r/pods/b/ 3 % 30 kB 1.0 MB /r/";
     assert!(text.ends_with(table), "{text}");
@@ -171,12 +171,12 @@ async fn named_children_replace_the_star_and_other_rules_all_apply() {
     let mut launch = server.stop().await;
     launch.more_flags.clear();
     let server = Server::launch(launch).await;
-    expect(&server, &[(put("/r/2", 0), Ok(()))]).await;
+    check_writes(&server, &[(put("/r/2", 0), Ok(()))]).await;
     assert_eq!(du(&server.launch.client_url(), &[]).get("quotas"), None);
 }
 
 #[tokio::test]
-async fn locks_json_and_v2_obey_and_leases_continue() {
+async fn quotas_apply_to_locks_json_and_v2_but_not_to_leases() {
     let server = Server::start(decklog_program(), &["--prefix-quota=*/=1key", "--enable-v2"]).await;
     let port = server.launch.client_port;
     // In Base64, `YQ==` is `a`, and `YS8x` is `a/1`.
@@ -190,8 +190,8 @@ async fn locks_json_and_v2_obey_and_leases_continue() {
         ("lease/revoke", r#"{"ID": 1}"#, 200, "header"),
         ("kv/put", r#"{"key": "YS8y"}"#, 200, "header"),
     ] {
-        let answer = http_client::post(port, &format!("/v3/{path}"), body);
-        assert!(answer.status == status && answer.body.contains(text), "{path}: {}", answer.body);
+        let response = http_client::post(port, &format!("/v3/{path}"), body);
+        assert!(response.status == status && response.body.contains(text), "{path}: {}", response.body);
     }
     for (method, path, text) in [
         ("PUT", "a?value=1&ttl=600", "createdIndex"),
@@ -199,16 +199,16 @@ async fn locks_json_and_v2_obey_and_leases_continue() {
         ("PUT", "a?refresh=true&ttl=600", "createdIndex"),
         ("DELETE", "a", "createdIndex"),
     ] {
-        let answer = http_client::ask(port, method, &format!("/v2/keys/{path}")).body;
-        assert!(answer.contains(text), "{method} {path}: {answer}");
+        let response = http_client::send(port, method, &format!("/v2/keys/{path}")).body;
+        assert!(response.contains(text), "{method} {path}: {response}");
     }
     let mut leases = pb::lease_client::LeaseClient::new(server.channel.clone());
     until("the refused write has left no lease", async || {
         for lease in leases.lease_leases(pb::LeaseLeasesRequest {}).await.expect("listed").into_inner().leases
         {
-            let asked =
+            let ttl_response =
                 leases.lease_time_to_live(pb::LeaseTimeToLiveRequest { id: lease.id, keys: false }).await;
-            if asked.expect("answered").into_inner().granted_ttl == 9000 {
+            if ttl_response.expect("answered").into_inner().granted_ttl == 9000 {
                 return false;
             }
         }
@@ -230,7 +230,7 @@ async fn a_thousand_rules_and_ten_thousand_children() {
         (txn(&[put("/t/998/b", 1), put("/t/998/c", 1)], &[]), Ok(())),
         (delete("/t/5000/"), Ok(())),
     ];
-    expect(&server, &steps).await;
+    check_writes(&server, &steps).await;
     let report = du(&server.launch.client_url(), &["--limit=2"]);
     assert_eq!([0, 1].map(|row| &report["quotas"][row]["prefix"]), ["/t/9980/", "/t/998/"]);
     assert_eq!(report["other_quotas"], 9997);
@@ -238,29 +238,30 @@ async fn a_thousand_rules_and_ten_thousand_children() {
 
 #[tokio::test]
 async fn a_full_prefix_does_not_keep_other_keys_from_being_restored() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let backup = folder.path().join("backup").display().to_string();
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let backup = dir.path().join("backup").display().to_string();
     let source = Server::start(decklog_program(), &[&format!("--backup-to={backup}")]).await;
-    expect(&source, &[(txn(&[put("/a/1", 2000), put("/b/1", 2000)], &[]), Ok(()))]).await;
+    check_writes(&source, &[(txn(&[put("/a/1", 2000), put("/b/1", 2000)], &[]), Ok(()))]).await;
     let target = Server::start(decklog_program(), &["--prefix-quota=/a/=1kB"]).await;
-    let mut said = String::new();
+    let mut output = String::new();
     until("the backup has the keys", async || {
-        said = tool(&["restore", "--from", &backup, "--into", &target.launch.client_url(), "--prefix=/"]);
-        println!("{said}");
-        said.contains("has reached its quota of 1 kB")
+        output =
+            run_tool(&["restore", "--from", &backup, "--into", &target.launch.client_url(), "--prefix=/"]);
+        println!("{output}");
+        output.contains("has reached its quota of 1 kB")
     })
     .await;
-    assert!(said.contains("Keys restored: 1"), "{said}");
+    assert!(output.contains("Keys restored: 1"), "{output}");
 }
 
 #[tokio::test]
-async fn a_burst_keeps_its_recent_history_and_its_alarm_ends() {
+async fn compact_when_full_keeps_recent_history_and_the_alarm_clears() {
     let flags = ["--quota-backend-bytes=1000000", "--compact-when-full=2s", "--clear-nospace-alarm"];
     let server = Server::start(decklog_program(), &flags).await;
-    expect(&server, &[(put("key", 850_000), Ok(()))]).await;
+    check_writes(&server, &[(put("key", 850_000), Ok(()))]).await;
     until("the store has the value", async || status(&server).await.db_size_in_use > 850_000).await;
     let replaced = Instant::now();
-    expect(&server, &[(put("key", 100_000), Ok(()))]).await;
+    check_writes(&server, &[(put("key", 100_000), Ok(()))]).await;
     write(&server.channel, put("key", 1_000_000)).await.expect_err("the store is full");
     let mut kv = KvClient::new(server.channel.clone());
     until("the first value is compacted", async || {

@@ -44,8 +44,8 @@ async fn put(
     value: impl Into<Bytes>,
 ) -> Result<pb::ResponseHeader, Status> {
     let request = pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() };
-    let answer = in_time(KvClient::new(channel.clone()).put(request)).await?;
-    Ok(answer.into_inner().header.expect("a header"))
+    let response = with_timeout(KvClient::new(channel.clone()).put(request)).await?;
+    Ok(response.into_inner().header.expect("a header"))
 }
 
 /// The pairs of a serializable read, as `key=value`. etcd's proxy answers such reads from its cache.
@@ -57,8 +57,8 @@ async fn read(
 ) -> Result<Vec<String>, Status> {
     let range =
         pb::RangeRequest { key: key.into(), range_end: end.into(), serializable: true, ..Default::default() };
-    let answer = in_time(KvClient::new(channel.clone()).range(with_token(range, token))).await?;
-    Ok(answer.into_inner().kvs.iter().map(pair_text).collect())
+    let response = with_timeout(KvClient::new(channel.clone()).range(with_token(range, token))).await?;
+    Ok(response.into_inner().kvs.iter().map(pair_text).collect())
 }
 
 fn pair_text(pair: &decklog::wire::EncodedKeyValue) -> String {
@@ -74,13 +74,16 @@ fn create(key: &'static str) -> RequestUnion {
 async fn watch(channel: &Channel, token: &str, requests: Vec<RequestUnion>) -> Streaming<pb::WatchResponse> {
     let requests = requests.into_iter().map(|request| pb::WatchRequest { request_union: Some(request) });
     let requests = with_token(tokio_stream::iter(requests).chain(tokio_stream::pending()), token);
-    in_time(WatchClient::new(channel.clone()).watch(requests)).await.expect("the stream opens").into_inner()
+    with_timeout(WatchClient::new(channel.clone()).watch(requests))
+        .await
+        .expect("the stream opens")
+        .into_inner()
 }
 
 async fn next<T>(stream: &mut Streaming<T>) -> T {
-    in_time(stream.message()).await.expect("the stream works").expect("the stream is open")
+    with_timeout(stream.message()).await.expect("the stream works").expect("the stream is open")
 }
 
-async fn in_time<T>(work: impl Future<Output = T>) -> T {
+async fn with_timeout<T>(work: impl Future<Output = T>) -> T {
     timeout(LIMIT, work).await.expect("an answer arrives in time")
 }

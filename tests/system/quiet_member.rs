@@ -16,9 +16,9 @@ use crate::support::until::until;
 const WRITES: u64 = 200;
 const PUTS_PER_WRITE: u64 = 50;
 /// Each key is written twice, so that it has a history. One turn prunes at most 1536 such keys.
-const MIN_PRUNING_TURNS: u64 = WRITES * PUTS_PER_WRITE / 2 / 1536;
+const MIN_PRUNING_BATCHES: u64 = WRITES * PUTS_PER_WRITE / 2 / 1536;
 
-fn wake_ups_of_apply(server: &Server) -> u64 {
+fn apply_wake_ups(server: &Server) -> u64 {
     let threads = fs::read_dir(format!("/proc/{}/task", server.process.id())).expect("the process exists");
     let mut statuses = threads.flatten().flat_map(|thread| fs::read_to_string(thread.path().join("status")));
     let status = statuses.find(|status| status.starts_with("Name:\tapply\n")).expect("the thread exists");
@@ -30,7 +30,7 @@ fn wake_ups_of_apply(server: &Server) -> u64 {
 async fn apply_sleeps_until_a_compaction_needs_it() {
     let server = Server::start(decklog_program(), &[]).await;
     let mut kv = KvClient::connect(server.launch.client_url()).await.expect("the server listens");
-    let (before, mut revision) = (wake_ups_of_apply(&server), 0);
+    let (before, mut revision) = (apply_wake_ups(&server), 0);
     for write in 0..WRITES {
         let put =
             |number| PutRequest { key: format!("{}/{number}", write / 2).into(), ..PutRequest::default() };
@@ -39,25 +39,26 @@ async fn apply_sleeps_until_a_compaction_needs_it() {
             TxnRequest { success: (0..PUTS_PER_WRITE).map(operation).collect(), ..TxnRequest::default() };
         revision = kv.txn(txn).await.expect("it is written").into_inner().header.expect("a header").revision;
     }
-    let wake_ups = wake_ups_of_apply(&server) - before;
+    let wake_ups = apply_wake_ups(&server) - before;
     assert!(wake_ups < WRITES / 2, "{wake_ups} wake-ups for {WRITES} writes");
 
     kv.compact(CompactionRequest { revision, physical: false }).await.expect("it is compacted");
-    let turns = || server.metric("etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds_count");
-    until("the index is pruned without further writes", async || turns() >= MIN_PRUNING_TURNS as f64).await;
+    let batches = || server.metric("etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds_count");
+    until("the index is pruned without further writes", async || batches() >= MIN_PRUNING_BATCHES as f64)
+        .await;
 }
 
 /// The first role raises the format of the data directory, and that fails without the file that names the format.
 #[tokio::test]
-async fn an_error_in_a_direct_turn_stops_the_member() {
+async fn an_error_in_direct_apply_stops_the_member() {
     let server = Server::start(decklog_program(), &[]).await;
     let mut kv = KvClient::new(server.channel.clone());
     let mut acknowledged = 0;
     until("the consensus thread applies a write", async || {
-        let before = wake_ups_of_apply(&server);
+        let before = apply_wake_ups(&server);
         kv.put(PutRequest { key: "key".into(), ..PutRequest::default() }).await.expect("it is written");
         acknowledged += 1;
-        wake_ups_of_apply(&server) == before
+        apply_wake_ups(&server) == before
     })
     .await;
 
@@ -86,7 +87,7 @@ async fn an_error_in_a_direct_turn_stops_the_member() {
 
 /// At this level, other threads log the end of their connections while the process ends.
 #[tokio::test]
-async fn no_line_follows_the_cause_of_an_exit() {
+async fn the_cause_of_an_exit_is_the_last_log_line() {
     for state in ["new", "new", "auto"] {
         let server =
             Server::start(decklog_program(), &["--log-level=debug", "--initial-cluster-state", state]).await;

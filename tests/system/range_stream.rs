@@ -26,19 +26,19 @@ async fn range_by_stream(
     request: &pb::RangeRequest,
 ) -> Result<(pb::RangeResponse, Vec<usize>), Status> {
     let mut messages = kv.range_stream(request.clone()).await?.into_inner();
-    let (mut whole, mut sizes) = (pb::RangeResponse::default(), Vec::new());
+    let (mut merged, mut sizes) = (pb::RangeResponse::default(), Vec::new());
     while let Some(message) = messages.message().await? {
         let part = message.range_response.expect("a part of the answer");
-        assert!(whole.header.is_none(), "a message after the one with the header");
+        assert!(merged.header.is_none(), "a message after the one with the header");
         let bytes: usize = part.kvs.iter().map(|pair| pair.as_bytes().len()).sum();
         assert!(bytes < MAX_REQUEST_BYTES + LARGE_BYTES + 1024, "a message of {bytes} bytes");
         assert!(part.header.is_some() || (part.count == 0 && !part.more), "{:?}", (part.count, part.more));
         sizes.push(part.kvs.len());
-        whole.kvs.extend(part.kvs);
-        (whole.header, whole.count, whole.more) = (part.header, part.count, part.more);
+        merged.kvs.extend(part.kvs);
+        (merged.header, merged.count, merged.more) = (part.header, part.count, part.more);
     }
-    assert!(whole.header.is_some(), "no message with the header");
-    Ok((whole, sizes))
+    assert!(merged.header.is_some(), "no message with the header");
+    Ok((merged, sizes))
 }
 
 fn key(number: u32) -> String {
@@ -78,7 +78,7 @@ fn random_request(random: &mut SmallRng, revision: i64) -> pb::RangeRequest {
 }
 
 #[tokio::test]
-async fn streamed_messages_equal_the_answer_of_range() {
+async fn streamed_messages_equal_the_range_response() {
     let mut random = SmallRng::seed_from_u64(seed());
     let server = Server::start(decklog_program(), &[]).await;
     let mut kv = KvClient::new(server.channel.clone()).max_decoding_message_size(usize::MAX);
@@ -91,8 +91,8 @@ async fn streamed_messages_equal_the_answer_of_range() {
         };
         let put =
             pb::PutRequest { key: key(number).into(), value: vec![1; length].into(), ..Default::default() };
-        let answer = kv.put(put).await.expect("the key is put").into_inner();
-        revision = answer.header.expect("a header").revision;
+        let response = kv.put(put).await.expect("the key is put").into_inner();
+        revision = response.header.expect("a header").revision;
     }
     let compacted = revision / 4;
     let compact = pb::CompactionRequest { revision: compacted, physical: true };
@@ -102,8 +102,8 @@ async fn streamed_messages_equal_the_answer_of_range() {
         let request = random_request(&mut random, revision + 3);
         let (range, stream) = (kv.range(request.clone()).await, range_by_stream(&mut kv, &request).await);
         match (range, stream) {
-            (Ok(range), Ok((whole, sizes))) => {
-                assert!(range.into_inner() == whole, "{request:?} differs when streamed in {sizes:?}");
+            (Ok(range), Ok((merged, sizes))) => {
+                assert!(range.into_inner() == merged, "{request:?} differs when streamed in {sizes:?}");
                 assert!(sizes[0] <= FIRST_CHUNK, "{sizes:?}");
                 assert!(!request.count_only || sizes == [0], "{sizes:?}");
                 compared += 1;
@@ -117,8 +117,8 @@ async fn streamed_messages_equal_the_answer_of_range() {
     assert!(compared > REQUESTS / 2, "{compared} of {REQUESTS}");
     let everything =
         pb::RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..Default::default() };
-    let (whole, sizes) = range_by_stream(&mut kv, &everything).await.expect("a stream");
-    assert_eq!((whole.kvs.len(), whole.count), (KEYS as usize, i64::from(KEYS)));
+    let (merged, sizes) = range_by_stream(&mut kv, &everything).await.expect("a stream");
+    assert_eq!((merged.kvs.len(), merged.count), (KEYS as usize, i64::from(KEYS)));
     assert!(sizes.len() > 3, "{sizes:?}");
 }
 

@@ -30,7 +30,7 @@ use crate::support::until::until;
 struct Release {
     commit: &'static str,
     /// HashKV of the single member.
-    hash_of_one: u32,
+    single_member_hash: u32,
     /// The directories of three members, each with its HashKV.
     clusters: &'static [(&'static str, u32)],
     /// The single member has the users `root` and `reader`, and there is a snapshot.
@@ -41,56 +41,56 @@ struct Release {
 const RELEASES: [Release; 8] = [
     Release {
         commit: "f862fe8",
-        hash_of_one: 3_824_729_120,
+        single_member_hash: 3_824_729_120,
         clusters: &[("three-stopped", 1_006_109_146)],
         has_users: false,
         has_backup: false,
     },
     Release {
         commit: "2b39058",
-        hash_of_one: 1_934_867_822,
+        single_member_hash: 1_934_867_822,
         clusters: &[("three-stopped", 3_973_858_040)],
         has_users: true,
         has_backup: false,
     },
     Release {
         commit: "db0c534",
-        hash_of_one: 3_592_470_890,
+        single_member_hash: 3_592_470_890,
         clusters: &[("three-stopped", 314_115_324), ("moved-stopped", 3_377_180_010)],
         has_users: true,
         has_backup: true,
     },
     Release {
         commit: "f7bf632",
-        hash_of_one: 3_443_418_010,
+        single_member_hash: 3_443_418_010,
         clusters: &[("three-stopped", 3_454_771_831), ("moved-stopped", 3_956_296_276)],
         has_users: true,
         has_backup: true,
     },
     Release {
         commit: "f974248",
-        hash_of_one: 3_402_704_263,
+        single_member_hash: 3_402_704_263,
         clusters: &[("three-stopped", 4_190_616_604), ("moved-stopped", 1_676_076_745)],
         has_users: true,
         has_backup: true,
     },
     Release {
         commit: "5d34dfa",
-        hash_of_one: 2_659_309_397,
+        single_member_hash: 2_659_309_397,
         clusters: &[("three-stopped", 2_029_959_482), ("moved-stopped", 1_315_002_227)],
         has_users: true,
         has_backup: true,
     },
     Release {
         commit: "3c17404",
-        hash_of_one: 4_291_622_484,
+        single_member_hash: 4_291_622_484,
         clusters: &[("three-stopped", 2_323_352_647), ("moved-stopped", 2_254_940_163)],
         has_users: true,
         has_backup: true,
     },
     Release {
         commit: "6f03ccc",
-        hash_of_one: 4_192_399_265,
+        single_member_hash: 4_192_399_265,
         clusters: &[("three-stopped", 41_116_328), ("moved-stopped", 359_719_189)],
         has_users: true,
         has_backup: true,
@@ -105,10 +105,10 @@ impl Release {
         Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/system/released").join(self.commit).join(name)
     }
 
-    fn unpack(&self, name: &str, folder: &Path) {
-        fs::create_dir_all(folder).expect("the folder is created");
+    fn unpack(&self, name: &str, dir: &Path) {
+        fs::create_dir_all(dir).expect("the folder is created");
         let archive = self.file(&format!("{name}.tar.xz"));
-        output(Command::new("tar").args(["--no-same-owner", "-xJf"]).arg(archive).arg("-C").arg(folder));
+        output(Command::new("tar").args(["--no-same-owner", "-xJf"]).arg(archive).arg("-C").arg(dir));
     }
 
     fn read(&self, name: &str) -> Vec<u8> {
@@ -119,22 +119,22 @@ impl Release {
     async fn check_pairs(&self, server: &Server) -> i64 {
         let mut kv = KvClient::new(server.channel.clone());
         let all = RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..RangeRequest::default() };
-        let answer = kv.range(all).await.expect("the server answers").into_inner();
-        let pairs = answer.kvs.iter().map(|pair| {
+        let response = kv.range(all).await.expect("the server answers").into_inner();
+        let pairs = response.kvs.iter().map(|pair| {
             let pair: KeyValue = pair.decode().expect("a pair");
             let (key, value) = (BASE64_STANDARD.encode(pair.key), BASE64_STANDARD.encode(pair.value));
             json!([key, value, pair.create_revision, pair.mod_revision, pair.version, pair.lease])
         });
         let expected: Value = serde_json::from_slice(&self.read("one.json")).expect("JSON");
         assert!(pairs.collect::<Value>() == expected["kvs"], "the pairs of {} differ", self.commit);
-        assert_eq!(answer.count, expected["count"], "{}", self.commit);
-        answer.header.expect("a header").revision - expected["revision"].as_i64().expect("a number")
+        assert_eq!(response.count, expected["count"], "{}", self.commit);
+        response.header.expect("a header").revision - expected["revision"].as_i64().expect("a number")
     }
 
     async fn check_single_member(&self, server: &Server) {
         let mut kv = KvClient::new(server.channel.clone());
         assert_eq!(self.check_pairs(server).await, 0, "{}", self.commit);
-        assert_eq!(hash(server).await, self.hash_of_one, "{}", self.commit);
+        assert_eq!(hash(server).await, self.single_member_hash, "{}", self.commit);
         let old = RangeRequest { key: "/registry/pods/p3".into(), revision: 210, ..RangeRequest::default() };
         let old = kv.range(old).await.expect("the revision is kept").into_inner();
         assert_eq!(old.kvs[0].decode().expect("a pair").value, "second 53");
@@ -153,15 +153,15 @@ fn put() -> PutRequest {
 }
 
 async fn hash(server: &Server) -> u32 {
-    let answer = MaintenanceClient::new(server.channel.clone()).hash_kv(HashKvRequest::default()).await;
-    answer.expect("a hash").into_inner().hash
+    let response = MaintenanceClient::new(server.channel.clone()).hash_kv(HashKvRequest::default()).await;
+    response.expect("a hash").into_inner().hash
 }
 
 async fn as_user<T>(server: &Server, (name, password): (&str, &str), message: T) -> Request<T> {
     let login = AuthenticateRequest { name: name.to_owned(), password: password.to_owned() };
-    let answer = AuthClient::new(server.channel.clone()).authenticate(login).await.expect("logged in");
+    let response = AuthClient::new(server.channel.clone()).authenticate(login).await.expect("logged in");
     let mut request = Request::new(message);
-    request.metadata_mut().insert("token", answer.into_inner().token.parse().expect("a plain token"));
+    request.metadata_mut().insert("token", response.into_inner().token.parse().expect("a plain token"));
     request
 }
 
@@ -237,13 +237,13 @@ async fn snapshots_are_restored() {
 async fn backups_are_verified_and_restored() {
     for release in RELEASES.iter().filter(|release| release.has_backup) {
         let launch = Launch::new(decklog_program(), &[]);
-        let (folder, peer) = (launch.folder.path(), launch.peer_url());
-        release.unpack("backup", &folder.join("backup"));
-        fs::write(folder.join("key"), BASE64_STANDARD.encode([0; 32])).expect("written");
+        let (dir, peer) = (launch.folder.path(), launch.peer_url());
+        release.unpack("backup", &dir.join("backup"));
+        fs::write(dir.join("key"), BASE64_STANDARD.encode([0; 32])).expect("written");
         let member = format!("--name=one --initial-cluster=one={peer} --initial-advertise-peer-urls={peer}");
         for words in ["backup verify backup", &format!("restore --from=backup --data-dir=data {member}")] {
             let mut command = Command::new(decklog_program());
-            output(command.current_dir(folder).env("ETCD_BACKUP_KEY_FILE", "key").args(words.split(' ')));
+            output(command.current_dir(dir).env("ETCD_BACKUP_KEY_FILE", "key").args(words.split(' ')));
         }
         assert!(
             release.check_pairs(&Server::launch(launch).await).await > 0,
@@ -256,12 +256,11 @@ async fn backups_are_verified_and_restored() {
 async fn directories_of_three_members_form_their_cluster() {
     let clusters = RELEASES.iter().flat_map(|release| release.clusters.iter().map(move |one| (release, one)));
     for (release, (directory, expected_hash)) in clusters {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        release.unpack(directory, folder.path());
+        let dir = tempfile::tempdir().expect("a temporary folder");
+        release.unpack(directory, dir.path());
         let mut servers = MEMBERS.map(|(name, peer_port)| {
-            let flags =
-                [format!("--name={name}"), format!("--data-dir={}", folder.path().join(name).display())];
-            Server::begin(Launch {
+            let flags = [format!("--name={name}"), format!("--data-dir={}", dir.path().join(name).display())];
+            Server::spawn(Launch {
                 peer_port,
                 more_flags: flags.into(),
                 ..Launch::new(decklog_program(), &[])
@@ -280,14 +279,14 @@ async fn directories_of_three_members_form_their_cluster() {
 async fn flags_are_accepted_with_their_defaults() {
     for release in &RELEASES {
         let mut launch = Launch::new(decklog_program(), &[]);
-        let usual = launch.args();
+        let test_flags = launch.args();
         let flags = fs::read_to_string(release.file("flags.txt")).expect("the flags are readable");
         let flags =
             flags.lines().filter_map(|line| line.split_once(' ')).filter(|(_, value)| !value.is_empty());
         launch.more_flags = flags.map(|(flag, value)| format!("{flag}={value}")).collect();
         assert!(launch.more_flags.len() > 20, "{:?}", launch.more_flags);
         // The ports and the folder of the test override the defaults.
-        launch.more_flags.extend(usual);
+        launch.more_flags.extend(test_flags);
         let server = Server::launch(launch).await;
         KvClient::new(server.channel.clone()).put(put()).await.expect("written");
     }

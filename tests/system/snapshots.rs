@@ -75,34 +75,34 @@ struct State {
 async fn read_state(server: &Server) -> (State, Vec<EncodedKeyValue>) {
     let mut kv = KvClient::new(server.channel.clone()).max_decoding_message_size(usize::MAX);
     let all = RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..RangeRequest::default() };
-    let answer = kv.range(all).await.expect("the server answers").into_inner();
-    let revision = answer.header.expect("a header").revision;
+    let response = kv.range(all).await.expect("the server answers").into_inner();
+    let revision = response.header.expect("a header").revision;
     let mut maintenance = MaintenanceClient::new(server.channel.clone());
     let hash = maintenance.hash_kv(HashKvRequest { revision }).await.expect("a hash").into_inner();
     let leases = LeaseClient::new(server.channel.clone()).lease_leases(LeaseLeasesRequest {}).await;
     let leases = leases.expect("answered").into_inner().leases.iter().map(|lease| lease.id).collect();
-    let (compacted, hash, pairs) = (hash.compact_revision, hash.hash, answer.kvs.len());
-    (State { revision, compacted, hash, pairs, leases }, answer.kvs)
+    let (compacted, hash, pairs) = (hash.compact_revision, hash.hash, response.kvs.len());
+    (State { revision, compacted, hash, pairs, leases }, response.kvs)
 }
 
-fn run(program: &Path, args: &[&str]) -> String {
-    let mut command = Command::new(program);
+fn run(binary: &Path, args: &[&str]) -> String {
+    let mut command = Command::new(binary);
     // Without authentication, the user is ignored.
     let output = CapturedProcess::run(command.env("ETCDCTL_USER", "root:secret").args(args), "", LIMIT);
     let output = output.expect("the program ends");
-    assert_eq!(output.code, Some(0), "{} {args:?}: {output:?}", program.display());
+    assert_eq!(output.code, Some(0), "{} {args:?}: {output:?}", binary.display());
     output.stdout_text()
 }
 
 /// The server and the tools of etcd or Decklog.
-struct Programs<'a> {
+struct Binaries<'a> {
     server: &'a Path,
     save_tool: &'a Path,
     restore_tool: &'a Path,
 }
 
 /// Saves a snapshot with the programs of one side, and restores and starts it with those of the other.
-async fn save_and_restore(server: &Server, from: &Programs<'_>, to: &Programs<'_>) -> Server {
+async fn save_and_restore(server: &Server, from: &Binaries<'_>, to: &Binaries<'_>) -> Server {
     let launch = Launch::new(to.server, &[]);
     let file = launch.folder.path().join("saved");
     let file = file.to_str().expect("a plain name");
@@ -124,7 +124,7 @@ async fn save_and_restore(server: &Server, from: &Programs<'_>, to: &Programs<'_
     Server::launch(launch).await
 }
 
-async fn check_restore(from: &Programs<'_>, to: &Programs<'_>) {
+async fn check_restore(from: &Binaries<'_>, to: &Binaries<'_>) {
     let server = Server::start(from.server, &[]).await;
     fill(&server).await;
     let (before, pairs) = read_state(&server).await;
@@ -151,28 +151,28 @@ async fn check_restore(from: &Programs<'_>, to: &Programs<'_>) {
 #[tokio::test]
 async fn snapshots_are_restored_in_both_directions() {
     let test = "snapshots_are_restored_in_both_directions";
-    let programs = ["etcd", "etcdctl", "etcdutl"].map(|name| peer_or_skip(test, name));
-    let [Some(etcd), Some(etcdctl), Some(etcdutl)] = programs else { return };
-    let etcd = Programs { server: &etcd, save_tool: &etcdctl, restore_tool: &etcdutl };
-    let own = decklog_program();
-    let decklog = Programs { server: own, save_tool: own, restore_tool: own };
+    let binaries = ["etcd", "etcdctl", "etcdutl"].map(|name| peer_or_skip(test, name));
+    let [Some(etcd), Some(etcdctl), Some(etcdutl)] = binaries else { return };
+    let etcd = Binaries { server: &etcd, save_tool: &etcdctl, restore_tool: &etcdutl };
+    let binary = decklog_program();
+    let decklog = Binaries { server: binary, save_tool: binary, restore_tool: binary };
     check_restore(&decklog, &etcd).await;
     check_restore(&etcd, &decklog).await;
     check_restore(&decklog, &decklog).await;
     // etcdctl can also save snapshots of Decklog.
-    check_restore(&Programs { save_tool: &etcdctl, ..decklog }, &decklog).await;
+    check_restore(&Binaries { save_tool: &etcdctl, ..decklog }, &decklog).await;
 }
 
 /// The key tree has 124 leaves, one more than a branch can hold. At a change below a branch with one child, bbolt panics.
 #[tokio::test]
 async fn restored_etcd_compacts_trees_of_any_size() {
     let test = "restored_etcd_compacts_trees_of_any_size";
-    let programs = ["etcd", "etcdctl", "etcdutl"].map(|name| peer_or_skip(test, name));
-    let [Some(etcd), Some(etcdctl), Some(etcdutl)] = programs else { return };
-    let etcd = Programs { server: &etcd, save_tool: &etcdctl, restore_tool: &etcdutl };
-    let own = decklog_program();
-    let decklog = Programs { server: own, save_tool: own, restore_tool: own };
-    let server = Server::start(own, &[]).await;
+    let binaries = ["etcd", "etcdctl", "etcdutl"].map(|name| peer_or_skip(test, name));
+    let [Some(etcd), Some(etcdctl), Some(etcdutl)] = binaries else { return };
+    let etcd = Binaries { server: &etcd, save_tool: &etcdctl, restore_tool: &etcdutl };
+    let binary = decklog_program();
+    let decklog = Binaries { server: binary, save_tool: binary, restore_tool: binary };
+    let server = Server::start(binary, &[]).await;
     let mut kv = KvClient::new(server.channel.clone());
     for number in 0..124 {
         // Larger than half a page, so each pair has a leaf of its own.
@@ -195,11 +195,11 @@ async fn restored_etcd_compacts_trees_of_any_size() {
 #[tokio::test]
 async fn snapshot_without_pairs_keeps_its_revision() {
     let test = "snapshot_without_pairs_keeps_its_revision";
-    let programs = ["etcd", "etcdctl", "etcdutl"].map(|name| peer_or_skip(test, name));
-    let [Some(etcd), Some(etcdctl), Some(etcdutl)] = programs else { return };
-    let etcd = Programs { server: &etcd, save_tool: &etcdctl, restore_tool: &etcdutl };
-    let own = decklog_program();
-    let decklog = Programs { server: own, save_tool: own, restore_tool: own };
+    let binaries = ["etcd", "etcdctl", "etcdutl"].map(|name| peer_or_skip(test, name));
+    let [Some(etcd), Some(etcdctl), Some(etcdutl)] = binaries else { return };
+    let etcd = Binaries { server: &etcd, save_tool: &etcdctl, restore_tool: &etcdutl };
+    let binary = decklog_program();
+    let decklog = Binaries { server: binary, save_tool: binary, restore_tool: binary };
     for (from, to) in [(&decklog, &etcd), (&etcd, &decklog), (&decklog, &decklog)] {
         let server = Server::start(from.server, &[]).await;
         let empty = save_and_restore(&server, from, to).await;
@@ -219,10 +219,10 @@ async fn snapshot_without_pairs_keeps_its_revision() {
 #[tokio::test]
 async fn users_and_roles_are_restored() {
     let test = "users_and_roles_are_restored";
-    let programs = ["etcd", "etcdctl", "etcdutl"].map(|name| peer_or_skip(test, name));
-    let [Some(etcd), Some(etcdctl), Some(etcdutl)] = programs else { return };
-    let own = decklog_program();
-    let decklog = Programs { server: own, save_tool: own, restore_tool: own };
+    let binaries = ["etcd", "etcdctl", "etcdutl"].map(|name| peer_or_skip(test, name));
+    let [Some(etcd), Some(etcdctl), Some(etcdutl)] = binaries else { return };
+    let binary = decklog_program();
+    let decklog = Binaries { server: binary, save_tool: binary, restore_tool: binary };
     let run_etcdctl = |server: &Server, args: &str| {
         let url = server.launch.client_url();
         let args: Vec<_> = args
@@ -231,7 +231,7 @@ async fn users_and_roles_are_restored() {
             .collect();
         run(&etcdctl, &args)
     };
-    let etcd = Programs { server: &etcd, save_tool: &etcdctl, restore_tool: &etcdutl };
+    let etcd = Binaries { server: &etcd, save_tool: &etcdctl, restore_tool: &etcdutl };
     for (from, to) in [(&decklog, &etcd), (&etcd, &decklog), (&decklog, &decklog)] {
         let server = Server::start(from.server, &[]).await;
         for args in [
@@ -254,8 +254,8 @@ async fn users_and_roles_are_restored() {
 
 #[tokio::test]
 async fn invalid_snapshots_are_refused_with_the_reason() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = |name: &str| folder.path().join(name).to_str().expect("a plain name").to_owned();
+    let dir = tempfile::tempdir().expect("a folder");
+    let path = |name: &str| dir.path().join(name).to_str().expect("a plain name").to_owned();
     let (file, copy, data) = (path("saved"), path("copy"), path("data"));
     let server = Server::start(decklog_program(), &[]).await;
     run(decklog_program(), &["snapshot", "save", &file, "--endpoints", &server.launch.client_url()]);
@@ -299,7 +299,7 @@ async fn invalid_snapshots_are_refused_with_the_reason() {
     assert!(code == 1 && text.contains("it has no valid bbolt header"), "{text}");
     assert!(refused(&["restore", &path("none"), "--data-dir", &data]).1.contains("No such file"));
     assert!(
-        refused(&["restore", &file, "--data-dir", folder.path().to_str().expect("plain")])
+        refused(&["restore", &file, "--data-dir", dir.path().to_str().expect("plain")])
             .1
             .contains("not empty")
     );

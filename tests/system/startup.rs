@@ -6,12 +6,12 @@ mod drop_in;
 mod files;
 mod hosts;
 mod ids;
-mod ignored_list;
+mod ignored_initial_cluster;
 mod installers;
 mod logs;
 mod memory;
 mod refused;
-mod stop;
+mod shutdown;
 
 use std::fs;
 use std::path::Path;
@@ -23,15 +23,15 @@ use crate::support::captured::{CapturedProcess, Output};
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// Runs a program to its end in `folder`, with additional environment variables.
-fn run_in(folder: &Path, program: &Path, args: &[&str], variables: &[(&str, &str)]) -> Output {
-    let mut command = Command::new(program);
-    command.args(args).current_dir(folder).envs(variables.iter().copied());
+fn run_in(dir: &Path, binary: &Path, args: &[&str], variables: &[(&str, &str)]) -> Output {
+    let mut command = Command::new(binary);
+    command.args(args).current_dir(dir).envs(variables.iter().copied());
     CapturedProcess::run(&mut command, "", LIMIT).unwrap_or_else(|fault| panic!("{args:?}: {fault}"))
 }
 
 /// The sorted names in a folder.
-fn names_in(folder: &Path) -> Vec<String> {
-    let entries = fs::read_dir(folder).expect("the folder exists");
+fn list_names(dir: &Path) -> Vec<String> {
+    let entries = fs::read_dir(dir).expect("the folder exists");
     let mut names: Vec<String> = entries
         .map(|entry| entry.expect("the folder can be listed").file_name().to_string_lossy().into_owned())
         .collect();

@@ -1,17 +1,17 @@
 //! Shared by the tests of real processes: starting servers and programs, ports, requests.
 
-pub mod absence;
 pub mod bad_disk;
+pub mod binaries;
 pub mod captured;
 pub mod certificates;
-pub mod folders;
+pub mod directories;
 pub mod http_client;
 pub mod libraries;
 pub mod limited;
+pub mod not_serving;
 pub mod peers;
 #[path = "../support/ports.rs"]
 pub mod ports;
-pub mod programs;
 pub mod proxy;
 pub mod roaming;
 pub mod scrape;

@@ -23,7 +23,7 @@ pub fn expect(server: &Server, words: &str, code: i32, part: &str) -> String {
 }
 
 #[tokio::test]
-async fn a_flag_or_the_variable_names_the_server() {
+async fn a_flag_or_the_variable_selects_the_server() {
     let (named, other) =
         (Server::start(decklog_program(), &[]).await, Server::start(decklog_program(), &[]).await);
     let (url, other_url) = (named.launch.client_url(), other.launch.client_url());
@@ -42,7 +42,7 @@ async fn a_flag_or_the_variable_names_the_server() {
 }
 
 #[tokio::test]
-async fn only_the_flag_overrides_a_domain() {
+async fn only_the_endpoints_flag_overrides_srv_discovery() {
     // The empty label keeps any lookup from leaving this machine.
     const DOMAIN: &str = "ETCDCTL_DISCOVERY_SRV=other..invalid";
     let server = Server::start(decklog_program(), &[]).await;

@@ -1,8 +1,8 @@
 //! TLS: the clients that each listener accepts, and the log lines about the others.
 
 mod auto;
+mod common_usage;
 mod files;
-mod habits;
 mod listeners;
 mod names;
 mod sockets;
@@ -22,11 +22,11 @@ use crate::support::server::Launch;
 
 /// A CA that has signed the certificates `server` and `client`.
 pub fn authority() -> (TempDir, Authority) {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let authority = Authority::new(&folder.path().join("pki"));
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let authority = Authority::new(&dir.path().join("pki"));
     authority.sign("server", &CertificateOptions::default());
     authority.sign("client", &CertificateOptions { serial: 2, ..CertificateOptions::default() });
-    (folder, authority)
+    (dir, authority)
 }
 
 /// The TLS flags of a client with this certificate.
@@ -45,8 +45,8 @@ pub fn client_tls(authority: &Authority, name: &str) -> TlsArguments {
 /// When the connection or the handshake fails.
 pub async fn get(url: &str, tls: &TlsArguments) -> Result<String, String> {
     const REQUEST: &[u8] = b"GET /version HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
-    let answer = exchange(url, tls, (WireProtocol::Http1, REQUEST)).await?;
-    Ok(String::from_utf8_lossy(&answer).into_owned())
+    let response = exchange(url, tls, (WireProtocol::Http1, REQUEST)).await?;
+    Ok(String::from_utf8_lossy(&response).into_owned())
 }
 
 /// Sends these bytes. Returns the first bytes of the answer.
@@ -60,19 +60,19 @@ pub async fn exchange(
 ) -> Result<[u8; 12], String> {
     let tls = tls.load().expect("the files are valid");
     let target = Target::of(url).expect("a valid URL");
-    let answer = async {
+    let response = async {
         let mut stream = target.connect(&tls, wire_protocol).await?;
         stream.write_all(bytes).await?;
-        let mut answer = [0; 12];
-        stream.read_exact(&mut answer).await?;
-        Ok::<_, std::io::Error>(answer)
+        let mut response = [0; 12];
+        stream.read_exact(&mut response).await?;
+        Ok::<_, std::io::Error>(response)
     };
-    answer.await.map_err(|error| error.to_string())
+    response.await.map_err(|error| error.to_string())
 }
 
 /// A server with TLS at the returned URL. Its usual URL accepts plain text, so that a test can wait until it serves.
-pub fn with_tls(program: &Path, authority: &Authority, flags: &[&str]) -> (Launch, String) {
-    let mut launch = Launch::new(program, &[]);
+pub fn with_tls(binary: &Path, authority: &Authority, flags: &[&str]) -> (Launch, String) {
+    let mut launch = Launch::new(binary, &[]);
     let url = format!("https://127.0.0.1:{}", free_port());
     launch.more_flags = vec![
         format!("--listen-client-urls={},{url}", launch.client_url()),

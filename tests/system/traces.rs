@@ -73,8 +73,8 @@ fn text(attributes: &[KeyValue], name: &str) -> Option<String> {
 }
 
 /// Both programs send a batch every 5 s, unless this variable says otherwise.
-async fn start(program: &std::path::Path, port: u16, (prefix, rate): (&str, u32)) -> Server {
-    let mut launch = Launch::new(program, &[&format!("--{prefix}enable-distributed-tracing")]);
+async fn start(binary: &std::path::Path, port: u16, (prefix, rate): (&str, u32)) -> Server {
+    let mut launch = Launch::new(binary, &[&format!("--{prefix}enable-distributed-tracing")]);
     let settings =
         [format!("address=127.0.0.1:{port}"), format!("sampling-rate={rate}"), "instance-id=a".into()];
     launch.more_flags.extend(settings.map(|setting| format!("--{prefix}distributed-tracing-{setting}")));
@@ -97,11 +97,11 @@ async fn put(server: &Server, parent: Option<(u8, &str)>) {
 #[tokio::test]
 async fn calls_are_sampled_as_in_etcd() {
     let etcd = peer_or_skip("calls_are_sampled_as_in_etcd", "etcd");
-    for program in etcd.as_deref().into_iter().chain([decklog_program()]) {
+    for binary in etcd.as_deref().into_iter().chain([decklog_program()]) {
         for (rate, roots) in [(0, 0), (1_000_000, 2)] {
             let port = free_port();
             let (receiver, server) =
-                (Receiver::start(port).await, start(program, port, ("experimental-", rate)).await);
+                (Receiver::start(port).await, start(binary, port, ("experimental-", rate)).await);
             // No context, an invalid one, one that is not sampled, and a sampled one.
             for parent in [None, Some((0, "01")), Some((1, "00")), Some((2, "01"))] {
                 put(&server, parent).await;
@@ -114,13 +114,13 @@ async fn calls_are_sampled_as_in_etcd() {
             let spans = receiver.spans(PUT);
             let mut parents: Vec<_> = spans.iter().map(|span| span.parent_span_id.clone()).collect();
             parents.sort_unstable();
-            assert_eq!(parents, [vec![vec![]; roots], vec![vec![2; 8]]].concat(), "{}", program.display());
+            assert_eq!(parents, [vec![vec![]; roots], vec![vec![2; 8]]].concat(), "{}", binary.display());
             assert!(spans.iter().all(|span| span.kind() == SpanKind::Server));
             // Older versions of etcd follow older conventions.
-            if program == decklog_program() || text(&spans[0].attributes, "rpc.system").is_none() {
+            if binary == decklog_program() || text(&spans[0].attributes, "rpc.system").is_none() {
                 let names = ["rpc.system.name", "rpc.method", "rpc.response.status_code"];
                 let found = names.map(|name| text(&spans[0].attributes, name).unwrap_or_default());
-                assert_eq!(found, ["grpc", PUT, "OK"], "{}", program.display());
+                assert_eq!(found, ["grpc", PUT, "OK"], "{}", binary.display());
             }
             let resource = ["service.name", "service.instance.id"].map(|name| receiver.resource(name));
             assert_eq!(resource, ["etcd", "a"].map(|value| Some(value.to_owned())));

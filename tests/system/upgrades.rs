@@ -7,7 +7,7 @@ use std::process::Command;
 use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 use decklog::wire::etcdserverpb::{HashKvRequest, StatusRequest};
 
-use crate::cluster::releases::{released_program, releases_directory};
+use crate::cluster::releases::{released_binary, releases_directory};
 use crate::support::captured::{CapturedProcess, Output};
 use crate::support::peers::peer_or_skip;
 use crate::support::server::{Launch, Server, decklog_program};
@@ -46,16 +46,16 @@ struct Members {
 }
 
 impl Members {
-    async fn start(program: &Path, etcdctl: &Path, state: &str) -> Self {
+    async fn start(binary: &Path, etcdctl: &Path, state: &str) -> Self {
         let mut launches =
-            [(); 3].map(|()| Launch::new(program, &[&format!("--initial-cluster-state={state}")]));
+            [(); 3].map(|()| Launch::new(binary, &[&format!("--initial-cluster-state={state}")]));
         // `decklog resize` needs names with ordinals.
         let list = [0, 1, 2].map(|member| format!("db-{member}={}", launches[member].peer_url())).join(",");
         for (member, launch) in launches.iter_mut().enumerate() {
             launch.more_flags.extend([format!("--name=db-{member}"), format!("--initial-cluster={list}")]);
         }
         let urls = launches.iter().map(Launch::client_url).collect();
-        let members = Self { etcdctl: etcdctl.to_owned(), urls, servers: launches.map(Server::begin).into() };
+        let members = Self { etcdctl: etcdctl.to_owned(), urls, servers: launches.map(Server::spawn).into() };
         members.wait_until_healthy().await;
         members
     }
@@ -87,9 +87,9 @@ impl Members {
         self.wait_until_healthy().await;
         let mut hashes = Vec::new();
         for server in &self.servers {
-            let answer =
+            let response =
                 MaintenanceClient::new(server.channel.clone()).hash_kv(HashKvRequest::default()).await;
-            hashes.push(answer.expect("the member has a hash").into_inner().hash);
+            hashes.push(response.expect("the member has a hash").into_inner().hash);
         }
         assert_eq!(hashes, [hashes[0]; 3], "the members have different hashes");
         hashes[0]
@@ -123,7 +123,7 @@ fn each_release_has_a_test() {
 
 async fn upgrade_from(commit: &str) {
     let directory = tempfile::tempdir().expect("a temporary directory");
-    let Some(old) = released_program(commit, directory.path()) else { return };
+    let Some(old) = released_binary(commit, directory.path()) else { return };
     let Some(etcdctl) = peer_or_skip("upgrades", "etcdctl") else { return };
     rolling_upgrade(Members::start(&old, &etcdctl, "new").await).await;
     if run(&old, "resize --help").stdout_text().contains("decklog resize") {
@@ -145,7 +145,7 @@ async fn rolling_upgrade(mut members: Members) {
     for member in 0..3 {
         let stopped = members.servers.remove(member).stop().await;
         put_some(&members);
-        members.servers.insert(member, Server::begin(upgraded(stopped)));
+        members.servers.insert(member, Server::spawn(upgraded(stopped)));
         members.wait_until_healthy().await;
         put_some(&members);
     }
@@ -166,7 +166,7 @@ async fn upgrade_of_aged_cluster(mut members: Members, old: &Path) {
     members.servers.iter().for_each(|server| server.signal("KILL"));
     let killed: Vec<_> = members.servers.drain(..).map(Server::kill).collect();
     for (member, launch) in killed.into_iter().enumerate() {
-        members.servers.push(Server::begin(if member < 2 { upgraded(launch) } else { launch }));
+        members.servers.push(Server::spawn(if member < 2 { upgraded(launch) } else { launch }));
     }
     assert!(members.content().await == before, "the upgrade has changed the data");
     members.churn(old, 2000).await;
@@ -178,7 +178,7 @@ fn upgraded(launch: Launch) -> Launch {
 }
 
 /// Each space ends an argument, so a trailing one adds an empty argument.
-fn run(program: &Path, words: &str) -> Output {
-    let output = CapturedProcess::run(Command::new(program).args(words.split(' ')), "", LIMIT * 3);
+fn run(binary: &Path, words: &str) -> Output {
+    let output = CapturedProcess::run(Command::new(binary).args(words.split(' ')), "", LIMIT * 3);
     output.unwrap_or_else(|error| panic!("{words}: {error}"))
 }

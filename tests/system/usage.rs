@@ -42,7 +42,7 @@ fn summary(share: &Share) -> (&[u8], i64, i64, i64) {
 }
 
 /// Whether a tool succeeds, and its output with single spaces.
-fn tool(server: &Server, words: &[&str]) -> (bool, Vec<String>) {
+fn run_tool(server: &Server, words: &[&str]) -> (bool, Vec<String>) {
     let mut command = Command::new(decklog_program());
     let output =
         command.args(words).args(["--endpoints", &server.launch.client_url()]).output().expect("it runs");
@@ -84,22 +84,22 @@ async fn space_follows_writes_restarts_and_compactions() {
         (after.children.len(), after.total),
         (3, before.total.map(|it| Share { history_bytes: 0, ..it }))
     );
-    let answer = http_client::post(server.launch.client_port, "/v3/usage/space", "{}").body;
-    assert_eq!(serde_json::from_str::<Value>(&answer).expect("JSON")["total"]["keys"], "5", "{answer}");
+    let response = http_client::post(server.launch.client_port, "/v3/usage/space", "{}").body;
+    assert_eq!(serde_json::from_str::<Value>(&response).expect("JSON")["total"]["keys"], "5", "{response}");
 }
 
 #[tokio::test]
-async fn du_and_top_name_the_largest_and_busiest() {
+async fn du_and_top_list_the_largest_and_busiest_prefixes() {
     let server = Server::start(decklog_program(), &[]).await;
     fill(&server).await;
-    let (succeeded, lines) = tool(&server, &["du"]);
+    let (succeeded, lines) = run_tool(&server, &["du"]);
     assert!(succeeded, "{lines:?}");
     assert_eq!(
         lines[..3],
         ["KEYS LIVE HISTORY PREFIX", "2 30 kB 0 B /registry/pods/", "1 2.0 kB 8.1 kB /registry/leases/"]
     );
     assert!(lines[5].ends_with(r"odd\n\u{1b}\xff") && lines[6] == "5 33 kB 12 kB (total)", "{lines:?}");
-    let lines = tool(&server, &["du", "/registry/pods", "--limit=1"]).1;
+    let lines = run_tool(&server, &["du", "/registry/pods", "--limit=1"]).1;
     assert_eq!(lines[1..3], ["1 20 kB 0 B /registry/pods/a/", "1 10 kB 0 B (1 more)"]);
 
     let mut reader = KvClient::connect(server.launch.client_url()).await.expect("a second connection");
@@ -116,11 +116,13 @@ async fn du_and_top_name_the_largest_and_busiest() {
     let load = UsageClient::new(server.channel.clone()).load(LoadRequest::default()).await.expect("a report");
     let calls = load.get_ref().clients.iter().filter_map(|row| row.traffic).map(|it| (it.reads, it.writes));
     assert_eq!(calls.collect::<Vec<_>>(), [(10, 0), (0, 11)]);
-    let (succeeded, lines) = tool(&server, &["top"]);
+    let (succeeded, lines) = run_tool(&server, &["top"]);
     assert!(succeeded && lines[3] == "10 301 kB 2 30 kB /registry/pods/", "{lines:?}");
     assert!(lines.iter().any(|line| line.starts_with("10 301 kB 0 0 B 127.0.0.1:")), "{lines:?}");
     assert!(
-        tool(&server, &["top", "/registry/pods/"]).1.contains(&"0 0 B 1 20 kB /registry/pods/a/".to_owned())
+        run_tool(&server, &["top", "/registry/pods/"])
+            .1
+            .contains(&"0 0 B 1 20 kB /registry/pods/a/".to_owned())
     );
 }
 
@@ -129,7 +131,7 @@ async fn the_tools_say_that_etcd_has_no_report() {
     let Some(etcd) = peer_or_skip("usage of etcd", "etcd") else { return };
     let server = Server::start(&etcd, &["--unsafe-no-fsync"]).await;
     for name in ["du", "top"] {
-        let (succeeded, lines) = tool(&server, &[name]);
+        let (succeeded, lines) = run_tool(&server, &[name]);
         assert!(!succeeded && lines[0].contains("runs etcd or an older Decklog"), "{lines:?}");
     }
 }
@@ -164,7 +166,7 @@ async fn metrics_show_few_prefixes_and_only_by_flag() {
 }
 
 #[tokio::test]
-async fn nospace_is_announced_and_ends_by_flag() {
+async fn warnings_precede_nospace_and_the_flag_clears_it() {
     let flags = ["--quota-backend-bytes=10000000", "--clear-nospace-alarm"];
     let (mut clearing, keeping) =
         (Server::start(decklog_program(), &flags).await, Server::start(decklog_program(), &flags[..1]).await);
@@ -213,7 +215,7 @@ async fn keys_without_slashes_are_grouped_at_a_colon() {
     for key in ["session:1", "session:2", "session:3", "/roles/system:a", "/roles/system:b"] {
         put(&server, key, 4000).await.expect("written");
     }
-    assert_eq!(tool(&server, &["du"]).1[1], "3 12 kB 0 B session:");
+    assert_eq!(run_tool(&server, &["du"]).1[1], "3 12 kB 0 B session:");
     assert_eq!(space(&server, "session:", 0).await.children.len(), 3);
     assert_eq!(space(&server, "/roles/", 0).await.children.len(), 2);
 }

@@ -9,7 +9,7 @@ use std::net::TcpStream;
 
 use serde_json::{Value, json};
 
-use crate::support::http_client::{self, Answer};
+use crate::support::http_client::{self, HttpResponse};
 use crate::support::peers::peer_or_skip;
 use crate::support::server::{Server, decklog_program};
 
@@ -33,12 +33,12 @@ fn send(port: u16, line: &str, headers: &str) -> TcpStream {
     stream
 }
 
-fn ask(port: u16, line: &str) -> Answer {
+fn call(port: u16, line: &str) -> HttpResponse {
     http_client::read(&mut send(port, line, "")).expect(line)
 }
 
-fn body(answer: &Answer) -> Value {
-    serde_json::from_str(&answer.body).unwrap_or_else(|_| json!(answer.body))
+fn body(response: &HttpResponse) -> Value {
+    serde_json::from_str(&response.body).unwrap_or_else(|_| json!(response.body))
 }
 
 /// Reads an open answer through the first `text`.
@@ -54,7 +54,7 @@ fn read_through(stream: &mut TcpStream, text: &str) -> String {
 
 /// Writes a key until the index is 20, so that both servers continue with the same numbers.
 fn align(port: u16) {
-    while body(&ask(port, "PUT /keys/_align value=1"))["node"]["modifiedIndex"].as_u64().expect("an index")
+    while body(&call(port, "PUT /keys/_align value=1"))["node"]["modifiedIndex"].as_u64().expect("an index")
         < 20
     {}
 }
@@ -75,20 +75,20 @@ fn without_times(value: &mut Value) {
 }
 
 #[tokio::test]
-async fn requests_get_the_answers_of_etcd() {
-    let Some(etcd) = peer_or_skip("requests_get_the_answers_of_etcd", "etcd") else { return };
+async fn responses_match_etcd() {
+    let Some(etcd) = peer_or_skip("responses_match_etcd", "etcd") else { return };
     let servers: [Server; 2] = tokio::join!(Server::start(&etcd, &["--enable-v2"]), start()).into();
     let ports = servers.each_ref().map(|server| server.launch.client_port);
     ports.into_iter().for_each(align);
     let mut wrong = Vec::new();
     for line in REQUESTS.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let [expected, found] = ports.map(|port| {
-            let answer = ask(port, line);
-            let mut body = body(&answer);
+            let response = call(port, line);
+            let mut body = body(&response);
             without_times(&mut body);
             let headers =
-                ["x-etcd-index", "content-type", "allow", "location"].map(|name| answer.header(name));
-            format!("{} {headers:?} {body}", answer.status)
+                ["x-etcd-index", "content-type", "allow", "location"].map(|name| response.header(name));
+            format!("{} {headers:?} {body}", response.status)
         });
         if expected != found {
             wrong.push(format!("{line}\n  etcd: {expected}\n  ours: {found}"));

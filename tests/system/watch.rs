@@ -19,18 +19,18 @@ async fn watch_continues_after_the_last_request() {
     let create = pb::WatchCreateRequest { key: "key".into(), ..Default::default() };
     let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let mut client = WatchClient::new(server.channel.clone());
-    let answers = client.watch(tokio_stream::iter([request])).await;
-    let mut answers = answers.expect("a stream").into_inner();
-    let created = answers.message().await.expect("an answer").expect("the stream is open");
+    let responses = client.watch(tokio_stream::iter([request])).await;
+    let mut responses = responses.expect("a stream").into_inner();
+    let created = responses.message().await.expect("an answer").expect("the stream is open");
     assert!(created.created, "{created:?}");
     let mut kv = KvClient::new(server.channel.clone());
     for _ in 0..2 {
         kv.put(pb::PutRequest { key: "key".into(), ..Default::default() }).await.expect("the key is put");
-        let answer = answers.message().await.expect("an answer").expect("the stream is open");
-        assert_eq!(answer.events.len(), 1, "{answer:?}");
+        let response = responses.message().await.expect("an answer").expect("the stream is open");
+        assert_eq!(response.events.len(), 1, "{response:?}");
     }
     assert_eq!(server.metric(OPEN_STREAMS), 1.0);
-    drop(answers);
+    drop(responses);
     until("the stream ends with its client", async || server.metric(OPEN_STREAMS) == 0.0).await;
 }
 
@@ -58,16 +58,16 @@ async fn watchers_that_replay_together_get_their_own_events() {
     let requests = creates.clone().into_iter().map(RequestUnion::CreateRequest);
     let requests =
         tokio_stream::iter(requests.map(|create| pb::WatchRequest { request_union: Some(create) }));
-    let mut answers =
+    let mut responses =
         WatchClient::new(server.channel.clone()).watch(requests).await.expect("a stream").into_inner();
     let revisions = |create: &pb::WatchCreateRequest| {
         (create.start_revision..PUTS + 2).step_by(if create.range_end.is_empty() { 2 } else { 1 })
     };
     let mut expected: Vec<_> = creates.iter().map(revisions).collect();
     while expected.iter().any(|left| left.clone().next().is_some()) {
-        let answer = answers.message().await.expect("an answer").expect("the stream is open");
-        let watcher = usize::try_from(answer.watch_id).expect("the id is that of a watcher");
-        for event in answer.events {
+        let response = responses.message().await.expect("an answer").expect("the stream is open");
+        let watcher = usize::try_from(response.watch_id).expect("the id is that of a watcher");
+        for event in response.events {
             let event = event.decode().expect("an event");
             let revision = event.kv.expect("a pair").decode().expect("a pair").mod_revision;
             assert_eq!(Some(revision), expected[watcher].next(), "watcher {watcher}");
@@ -87,14 +87,14 @@ async fn progress_arrives_at_the_configured_interval() {
     let server = Server::start(decklog_program(), &["--watch-progress-notify-interval=200ms"]).await;
     let create = pb::WatchCreateRequest { key: "key".into(), progress_notify: true, ..Default::default() };
     let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let answers = WatchClient::new(server.channel.clone()).watch(tokio_stream::iter([request])).await;
-    let mut answers = answers.expect("a stream").into_inner();
-    assert!(answers.message().await.expect("an answer").expect("the stream is open").created);
-    let began = Instant::now();
+    let responses = WatchClient::new(server.channel.clone()).watch(tokio_stream::iter([request])).await;
+    let mut responses = responses.expect("a stream").into_inner();
+    assert!(responses.message().await.expect("an answer").expect("the stream is open").created);
+    let started = Instant::now();
     for _ in 0..NOTIFICATIONS {
-        let answer = answers.message().await.expect("an answer").expect("the stream is open");
-        assert!(answer.events.is_empty() && !answer.canceled, "{answer:?}");
+        let response = responses.message().await.expect("an answer").expect("the stream is open");
+        assert!(response.events.is_empty() && !response.canceled, "{response:?}");
     }
-    let interval = began.elapsed() / NOTIFICATIONS;
+    let interval = started.elapsed() / NOTIFICATIONS;
     assert!((190..500).contains(&interval.as_millis()), "{interval:?}");
 }

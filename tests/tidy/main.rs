@@ -41,11 +41,11 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
             "src/base/system/",
             "src/base/whole_file.rs",
             "src/backup/key.rs",
-            "src/backup/destination/folder.rs",
+            "src/backup/destination/directory.rs",
             "src/backup/destination/mounts.rs",
             "src/backup/destination/s3/credentials.rs",
             "src/cluster/peers/etcd/snapshots.rs",
-            "src/cluster/backup_writer/note.rs",
+            "src/cluster/backup_writer/state_file.rs",
             "src/cluster/backup_writer/unsaved.rs",
             "src/config/file.rs",
             "src/config/help.rs",
@@ -114,7 +114,7 @@ fn the_project_is_one_package() {
 
 /// Packagers build with `--all-features`, which must give the same server.
 #[test]
-fn no_cargo_feature_changes_the_program() {
+fn no_cargo_feature_changes_the_binary() {
     let script = fs::read_to_string("build.rs").expect("the build script is readable");
     assert!(!script.contains("CARGO_FEATURE_"), "build.rs tests a feature");
     for file in rust_files("src") {
@@ -144,8 +144,8 @@ fn source_files_are_short_and_documented() {
 #[test]
 fn sources_contain_no_banned_words() {
     let mut wrong = Vec::new();
-    for (folder, words, exceptions) in BANNED {
-        for file in rust_files(folder) {
+    for (dir, words, exceptions) in BANNED {
+        for file in rust_files(dir) {
             if exceptions
                 .iter()
                 .any(|name| file.name == *name || (name.ends_with('/') && file.name.starts_with(name)))
@@ -223,9 +223,8 @@ fn test_deadlines_are_long_enough() {
 #[test]
 fn known_bug_patches_apply() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let folder = fs::read_dir(root.join("tests/bugs")).expect("tests/bugs is readable");
-    let mut patches: Vec<PathBuf> =
-        folder.map(|entry| entry.expect("the entry is readable").path()).collect();
+    let dir = fs::read_dir(root.join("tests/bugs")).expect("tests/bugs is readable");
+    let mut patches: Vec<PathBuf> = dir.map(|entry| entry.expect("the entry is readable").path()).collect();
     patches.retain(|path| path.extension().is_some_and(|extension| extension == "patch"));
     patches.sort();
     for (number, patch) in patches.iter().enumerate().skip(1) {
@@ -250,8 +249,8 @@ fn known_bug_patches_apply() {
 /// Without the baseline of x86-64, the gate would skip the guard.
 #[test]
 fn committed_baselines_are_complete() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("benches/guard");
-    let files = fs::read_dir(folder)
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("benches/guard");
+    let files = fs::read_dir(dir)
         .expect("benches/guard is readable")
         .map(|entry| entry.expect("the entry is readable").path());
     let files: Vec<_> =
@@ -297,15 +296,15 @@ impl SourceFile {
 }
 
 /// Every Rust file below a directory of the project.
-fn rust_files(folder: &str) -> Vec<SourceFile> {
+fn rust_files(dir: &str) -> Vec<SourceFile> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let mut folders: Vec<PathBuf> = vec![root.join(folder)];
+    let mut dirs: Vec<PathBuf> = vec![root.join(dir)];
     let mut files = Vec::new();
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(&folder).expect("the directory is readable") {
+    while let Some(dir) = dirs.pop() {
+        for entry in fs::read_dir(&dir).expect("the directory is readable") {
             let path = entry.expect("a readable entry").path();
             if path.is_dir() {
-                folders.push(path);
+                dirs.push(path);
             } else if path.extension().is_some_and(|extension| extension == "rs") {
                 let name = path
                     .strip_prefix(root)
@@ -316,11 +315,11 @@ fn rust_files(folder: &str) -> Vec<SourceFile> {
             }
         }
     }
-    assert!(!files.is_empty(), "{folder} has no Rust files");
+    assert!(!files.is_empty(), "{dir} has no Rust files");
     files
 }
 
-fn word(text: &str) -> String {
+fn leading_word(text: &str) -> String {
     text.chars().take_while(|letter| letter.is_ascii_alphanumeric() || *letter == '_').collect()
 }
 

@@ -15,10 +15,10 @@ const MAX_WORDS_FOR_USERS: usize = 44_000;
 const GENERATED: [&str; 3] = ["docs/commands.md", "docs/flags.md", "docs/metrics.md"];
 
 /// Pages that have moved, and only say where to.
-const POINTERS: [&str; 2] = ["docs/operations.md", "docs/overload.md"];
+const REDIRECTS: [&str; 2] = ["docs/operations.md", "docs/overload.md"];
 
 /// What released programs, units, charts and alert rules tell their users to read. Those texts cannot change any more.
-const NAMED_BY_RELEASES: &[&str] = &[
+const REFERENCED_BY_RELEASES: &[&str] = &[
     "backup.md",
     "cluster.md#compare-the-data",
     "disasters.md",
@@ -69,11 +69,11 @@ fn the_manual_for_users_stays_short() {
 }
 
 #[test]
-fn each_folder_lists_its_pages() {
+fn each_directory_index_lists_its_pages() {
     let pages = pages();
-    for name in pages.keys().filter(|name| !name.ends_with(README) && !POINTERS.contains(&name.as_str())) {
-        let (folder, file) = name.rsplit_once('/').expect("each page is in a folder");
-        let index = format!("{folder}/{README}");
+    for name in pages.keys().filter(|name| !name.ends_with(README) && !REDIRECTS.contains(&name.as_str())) {
+        let (dir, file) = name.rsplit_once('/').expect("each page is in a folder");
+        let index = format!("{dir}/{README}");
         assert!(links(&pages[&index]).any(|(listed, _)| listed == file), "{index} does not list {file}");
     }
 }
@@ -96,15 +96,15 @@ fn links_lead_to_files_and_headings() {
 }
 
 #[test]
-fn paths_that_releases_name_still_exist() {
+fn pages_referenced_by_releases_still_exist() {
     let pages = pages();
-    for path in NAMED_BY_RELEASES {
+    for path in REFERENCED_BY_RELEASES {
         let (file, anchor) = path.split_once('#').unwrap_or((path, ""));
         let text = pages.get(&format!("docs/{file}"));
         let is_there = text.is_some_and(|text| anchor.is_empty() || has_anchor(text, anchor));
         assert!(is_there, "a release names docs/{path}: keep it, or leave a pointer");
     }
-    for name in POINTERS {
+    for name in REDIRECTS {
         assert!(links(&pages[name]).next().is_some(), "{name} points nowhere");
     }
 }
@@ -119,9 +119,9 @@ fn links_and_anchors_are_found() {
 
 /// The README and the pages in `docs` and `docs/internals`, by their paths in the project.
 fn pages() -> BTreeMap<String, String> {
-    let names = ["docs", "docs/internals"].into_iter().flat_map(|folder| {
-        let files = fs::read_dir(Path::new(ROOT).join(folder)).expect("the folder is readable");
-        files.map(move |file| format!("{folder}/{}", file.expect("a readable entry").file_name().display()))
+    let names = ["docs", "docs/internals"].into_iter().flat_map(|dir| {
+        let files = fs::read_dir(Path::new(ROOT).join(dir)).expect("the folder is readable");
+        files.map(move |file| format!("{dir}/{}", file.expect("a readable entry").file_name().display()))
     });
     let names = names.filter(|name| name.ends_with(".md")).chain([README.to_owned()]);
     names.map(|name| (name.clone(), read(&name))).collect()

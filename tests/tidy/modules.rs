@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{rust_files, word};
+use super::{leading_word, rust_files};
 
 /// From the top to the bottom.
 const LAYERS: &str = "tools embed server api cluster telemetry client_error pipeline backup state storage net config wire base";
@@ -16,7 +16,7 @@ type Module = (String, String);
 fn uses() -> BTreeSet<(Module, Module)> {
     let mut uses = BTreeSet::new();
     for file in rust_files("src").into_iter().filter(|file| !file.is_test()) {
-        let mut parts = file.name.split('/').skip(1).map(word);
+        let mut parts = file.name.split('/').skip(1).map(leading_word);
         let user = (parts.next().expect("the file is below src"), parts.next().unwrap_or_default());
         uses.extend(used_paths(&file.text).into_iter().map(|used| (user.clone(), used)));
     }
@@ -65,9 +65,9 @@ fn used_paths(text: &str) -> Vec<(String, String)> {
     for path in
         code.match_indices("crate::").flat_map(|(index, prefix)| branches(&code[index + prefix.len()..]))
     {
-        let first = word(path);
+        let first = leading_word(path);
         let rest = path[first.len()..].strip_prefix("::").unwrap_or_default();
-        found.extend(branches(rest).into_iter().map(|second| (first.clone(), word(second))));
+        found.extend(branches(rest).into_iter().map(|second| (first.clone(), leading_word(second))));
     }
     found
 }

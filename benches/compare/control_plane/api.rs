@@ -62,23 +62,23 @@ impl Api {
 
     pub async fn text(&self, path: &str) -> Result<String, String> {
         let read = async { text_of(self.send("GET", path, String::new()).await?).await };
-        let answer = tokio::time::timeout(READ_LIMIT, read).await;
-        answer.map_err(|_elapsed| format!("the API server did not answer GET {path} in {READ_LIMIT:?}"))?
+        let response = tokio::time::timeout(READ_LIMIT, read).await;
+        response.map_err(|_elapsed| format!("the API server did not answer GET {path} in {READ_LIMIT:?}"))?
     }
 
     /// Sends an object or a patch, and returns the object of the response.
-    pub async fn ask(&self, method: &str, path: &str, object: &Value) -> Result<Value, String> {
+    pub async fn request(&self, method: &str, path: &str, object: &Value) -> Result<Value, String> {
         let text = text_of(self.send(method, path, object.to_string()).await?).await?;
         serde_json::from_str(&text).map_err(|error| format!("{method} {path}: {error}"))
     }
 
     /// Gives each event of a watch to `take`, until the server ends it.
-    pub async fn watch(&self, path: &str, mut take: impl FnMut(Value)) -> Result<(), String> {
+    pub async fn watch(&self, path: &str, mut on_event: impl FnMut(Value)) -> Result<(), String> {
         let (mut body, mut unread) = (self.send("GET", path, String::new()).await?, Vec::new());
         while let Some(frame) = body.frame().await {
             unread.extend(frame.map_err(|error| error.to_string())?.into_data().unwrap_or_default());
             while let Some(end) = unread.iter().position(|byte| *byte == b'\n') {
-                take(serde_json::from_slice(&unread[..end]).map_err(|error| error.to_string())?);
+                on_event(serde_json::from_slice(&unread[..end]).map_err(|error| error.to_string())?);
                 unread.drain(..=end);
             }
         }

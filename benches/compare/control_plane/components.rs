@@ -29,15 +29,15 @@ struct Component {
 
 impl Component {
     fn start(name: &'static str, flags: &[String], files: &Certificates) -> Result<Self, String> {
-        let program = servers::find_program(name, "kubernetes")?;
+        let binary = servers::find_binary(name, "kubernetes")?;
         let log = files.file(&format!("{name}.log"));
         let output = File::create(&log).map_err(|error| format!("{log}: {error}"))?;
-        let mut command = Command::new(program);
+        let mut command = Command::new(binary);
         command.args(flags);
         Ok(Self { name, process: Process::spawn(command, output), log })
     }
 
-    fn check_runs(&mut self) -> Result<(), String> {
+    fn check_running(&mut self) -> Result<(), String> {
         let Some(status) = self.process.status() else { return Ok(()) };
         let log = std::fs::read_to_string(&self.log).unwrap_or_default();
         Err(format!("{} ended: {status}; {}", self.name, log.lines().last().unwrap_or_default()))
@@ -55,12 +55,12 @@ impl Components {
         let port = free_port();
         write_credentials(port, files).map_err(|error| format!("credentials: {error}"))?;
         let mut server = Component::start("kube-apiserver", &api_server_flags(store, port, files), files)?;
-        let began = Instant::now();
+        let started = Instant::now();
         let api = loop {
-            server.check_runs()?;
+            server.check_running()?;
             match Api::connect(port, files.file("ca.crt").as_ref()).await {
                 Ok(api) => break api,
-                Err(error) if began.elapsed() > START_LIMIT => {
+                Err(error) if started.elapsed() > START_LIMIT => {
                     return Err(format!("kube-apiserver: {error}"));
                 }
                 Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
@@ -83,10 +83,10 @@ impl Components {
     }
 
     async fn wait_for(&mut self, path: &str) -> Result<(), String> {
-        let began = Instant::now();
+        let started = Instant::now();
         while let Err(error) = self.api.text(path).await {
-            self.check_run()?;
-            if began.elapsed() > START_LIMIT {
+            self.check_all_running()?;
+            if started.elapsed() > START_LIMIT {
                 return Err(error);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -94,8 +94,8 @@ impl Components {
         Ok(())
     }
 
-    pub fn check_run(&mut self) -> Result<(), String> {
-        self.processes.iter_mut().try_for_each(Component::check_runs)
+    pub fn check_all_running(&mut self) -> Result<(), String> {
+        self.processes.iter_mut().try_for_each(Component::check_running)
     }
 }
 

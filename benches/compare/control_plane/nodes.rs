@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 use super::api::Api;
-use super::workload::Tallies;
+use super::workload::SharedTally;
 
 /// A kubelet's defaults: it renews its lease every 10 s, and reports an unchanged status every 5 minutes.
 const LEASE_INTERVAL: Duration = Duration::from_secs(10);
@@ -43,37 +43,37 @@ pub struct Node {
 impl Node {
     pub async fn register(api: Api, number: u32) -> Result<Self, String> {
         let name = format!("node-{number}");
-        let room = json!({"cpu": "8", "memory": "32Gi", "pods": "110"});
+        let capacity = json!({"cpu": "8", "memory": "32Gi", "pods": "110"});
         let image =
             |image| json!({"names": [format!("image-{image}@sha256:{image:064}")], "sizeBytes": 1 << 27});
         let node = json!({
             "metadata": {"name": name, "labels": {"kubernetes.io/hostname": name, "kubernetes.io/os": "linux"}},
             "status": {
-                "capacity": room, "allocatable": room, "conditions": conditions(),
+                "capacity": capacity, "allocatable": capacity, "conditions": conditions(),
                 "images": (0..IMAGES).map(image).collect::<Vec<_>>(),
             },
         });
-        let uid = api.ask("POST", "/api/v1/nodes", &node).await?["metadata"]["uid"].take();
+        let uid = api.request("POST", "/api/v1/nodes", &node).await?["metadata"]["uid"].take();
         let owner = json!({"apiVersion": "v1", "kind": "Node", "name": name, "uid": uid});
         let lease = json!({
             "metadata": {"name": name, "ownerReferences": [owner]},
             "spec": {"holderIdentity": name, "leaseDurationSeconds": 40, "renewTime": precise_now()},
         });
-        let lease = api.ask("POST", LEASES, &lease).await?;
+        let lease = api.request("POST", LEASES, &lease).await?;
         Ok(Self { api, number, name, lease })
     }
 
     /// The renewals of all `nodes` are spread over the interval.
-    pub async fn run(mut self, nodes: u32, tallies: Tallies) {
-        let mut turns = interval_at(Instant::now() + LEASE_INTERVAL * self.number / nodes, LEASE_INTERVAL);
-        turns.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        for turn in self.number.. {
-            turns.tick().await;
-            tallies.note(self.renew().await);
-            if turn.is_multiple_of(RENEWALS_PER_STATUS) {
+    pub async fn run(mut self, nodes: u32, tally: SharedTally) {
+        let mut ticks = interval_at(Instant::now() + LEASE_INTERVAL * self.number / nodes, LEASE_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        for renewal in self.number.. {
+            ticks.tick().await;
+            tally.record_error(self.renew().await);
+            if renewal.is_multiple_of(RENEWALS_PER_STATUS) {
                 let path = format!("/api/v1/nodes/{}/status", self.name);
-                tallies.note(
-                    self.api.ask("PATCH", &path, &json!({"status": {"conditions": conditions()}})).await,
+                tally.record_error(
+                    self.api.request("PATCH", &path, &json!({"status": {"conditions": conditions()}})).await,
                 );
             }
         }
@@ -83,11 +83,11 @@ impl Node {
         let path = format!("{LEASES}/{}", self.name);
         // After a failure, the version of the lease is unknown.
         let mut lease = match self.lease.take() {
-            Value::Null => self.api.ask("GET", &path, &Value::Null).await?,
+            Value::Null => self.api.request("GET", &path, &Value::Null).await?,
             known => known,
         };
         lease["spec"]["renewTime"] = precise_now().into();
-        self.lease = self.api.ask("PUT", &path, &lease).await?;
+        self.lease = self.api.request("PUT", &path, &lease).await?;
         Ok(())
     }
 }
@@ -101,7 +101,7 @@ fn conditions() -> Value {
 
 /// Starts and stops the pods of all nodes. One watch serves them all; the API server would answer the watches of real
 /// kubelets from its cache, so the store sees no difference.
-pub async fn run_pods(api: Api, tallies: Tallies) {
+pub async fn run_pods(api: Api, tally: SharedTally) {
     let (mut is_stopping, mut tasks, mut version, mut count) =
         (HashMap::new(), JoinSet::new(), String::new(), 0);
     loop {
@@ -118,16 +118,16 @@ pub async fn run_pods(api: Api, tallies: Tallies) {
                 is_stopping.remove(uid);
             } else if is_stopping.insert(uid.to_owned(), stops) != Some(stops) {
                 count += 1;
-                let (pod, tallies) = (Pod { api: api.clone(), object, number: count }, tallies.clone());
+                let (pod, tally) = (Pod { api: api.clone(), object, number: count }, tally.clone());
                 tasks.spawn(async move {
                     match stops {
-                        true => tallies.note(pod.stop().await),
-                        false => tallies.note(pod.start().await.map(|()| tallies.count_started_pod())),
+                        true => tally.record_error(pod.stop().await),
+                        false => tally.record_error(pod.start().await.map(|()| tally.count_started_pod())),
                     }
                 });
             }
         });
-        tallies.note(watched.await);
+        tally.record_error(watched.await);
         tokio::time::sleep(WATCH_PAUSE).await;
     }
 }
@@ -153,7 +153,7 @@ impl Pod {
         tokio::time::sleep(CONTAINER_TIME).await;
         self.report("Succeeded", json!({"terminated": {"exitCode": 0, "finishedAt": now()}})).await?;
         let path = format!("{PODS}/{}", self.name());
-        self.api.ask("DELETE", &path, &json!({"gracePeriodSeconds": 0})).await.map(drop)
+        self.api.request("DELETE", &path, &json!({"gracePeriodSeconds": 0})).await.map(drop)
     }
 
     fn name(&self) -> &str {
@@ -184,7 +184,7 @@ impl Pod {
             status["podIP"] = address.to_string().into();
         }
         let path = format!("{PODS}/{}/status", self.name());
-        self.api.ask("PATCH", &path, &json!({"status": status})).await.map(drop)
+        self.api.request("PATCH", &path, &json!({"status": status})).await.map(drop)
     }
 
     async fn send_event(&self, reason: &str) -> Result<(), String> {
@@ -196,6 +196,6 @@ impl Pod {
             "source": {"component": "kubelet", "host": self.object["spec"]["nodeName"]},
             "count": 1, "firstTimestamp": now(), "lastTimestamp": now(),
         });
-        self.api.ask("POST", "/api/v1/namespaces/default/events", &event).await.map(drop)
+        self.api.request("POST", "/api/v1/namespaces/default/events", &event).await.map(drop)
     }
 }

@@ -6,7 +6,7 @@ use super::StoreUsage;
 use crate::figures::figure;
 use crate::report::{ONCE, Report, number, spread};
 
-pub const NEEDED_MEMORY: &str = "minimum memory limit";
+pub const MINIMUM_MEMORY: &str = "minimum memory limit";
 /// This case describes the load, and has no ratio.
 pub const LOAD: &str = "load";
 
@@ -49,7 +49,7 @@ pub(super) fn rates(store: &StoreUsage) -> Value {
 /// The page, around the table of `ratios`.
 pub fn table(report: &Report, ratios: &str) -> String {
     let case = |name| report.cases.iter().find(|case| case.name == name);
-    let (Some(load), Some(memory)) = (case(LOAD), case(NEEDED_MEMORY)) else { return ratios.to_owned() };
+    let (Some(load), Some(memory)) = (case(LOAD), case(MINIMUM_MEMORY)) else { return ratios.to_owned() };
     let of_first = |rounds: &[Value], field: &str| {
         rounds.first().and_then(|round| round[field].as_str()).unwrap_or_default().to_owned()
     };
@@ -61,9 +61,9 @@ pub fn table(report: &Report, ratios: &str) -> String {
     let [etcd_half, our_half] = [&memory.etcd, &memory.decklog].map(|rounds| {
         // The table shows the median limit, which may differ from that of the first round.
         let median = spread(rounds, ONCE).median;
-        let place = rounds.iter().position(|round| (number(round, ONCE) - median).abs() < 1.0).unwrap_or(0);
+        let index = rounds.iter().position(|round| (number(round, ONCE) - median).abs() < 1.0).unwrap_or(0);
         // The body of a failed response would repeat its status.
-        of_first(&rounds[place..], "with_half").split(": {").next().unwrap_or_default().to_owned()
+        of_first(&rounds[index..], "with_half").split(": {").next().unwrap_or_default().to_owned()
     });
     let mut text = format!(
         "\n{METHOD}\n\nThe cluster has {}. It wrote {our_puts} keys per second to Decklog and {etcd_puts} to etcd. \

@@ -58,10 +58,10 @@ pub struct Tally {
 
 /// The tally that all tasks share.
 #[derive(Clone, Default)]
-pub struct Tallies(Arc<Mutex<Tally>>);
+pub struct SharedTally(Arc<Mutex<Tally>>);
 
-impl Tallies {
-    pub fn note<T>(&self, result: Result<T, String>) {
+impl SharedTally {
+    pub fn record_error<T>(&self, result: Result<T, String>) {
         if let Err(failure) = result {
             self.0.lock().first_failure.get_or_insert(failure);
         }
@@ -75,51 +75,52 @@ impl Tallies {
 /// The driver's tasks. They end when this is dropped.
 pub struct Workload {
     tasks: JoinSet<()>,
-    tallies: Tallies,
+    tally: SharedTally,
 }
 
 impl Workload {
     /// Registers the nodes and creates the Deployments. Returns when their pods run, and the rolling has begun.
     pub async fn start(api: &Api, size: Size) -> Result<Self, String> {
-        let mut this = Self { tasks: JoinSet::new(), tallies: Tallies::default() };
+        let mut this = Self { tasks: JoinSet::new(), tally: SharedTally::default() };
         let mut registered = Vec::new();
         for number in 0..size.nodes {
             registered.push(Node::register(api.clone(), number).await?);
         }
         for node in registered {
-            this.tasks.spawn(node.run(size.nodes, this.tallies.clone()));
+            this.tasks.spawn(node.run(size.nodes, this.tally.clone()));
         }
-        this.tasks.spawn(nodes::run_pods(api.clone(), this.tallies.clone()));
+        this.tasks.spawn(nodes::run_pods(api.clone(), this.tally.clone()));
         for number in 0..size.deployments {
-            api.ask("POST", DEPLOYMENTS, &deployment(number)).await?;
-            api.ask("POST", "/api/v1/namespaces/default/services", &service(number)).await?;
+            api.request("POST", DEPLOYMENTS, &deployment(number)).await?;
+            api.request("POST", "/api/v1/namespaces/default/services", &service(number)).await?;
         }
-        let began = Instant::now();
-        while this.tallies.0.lock().started_pods < size.pods() {
-            this.tallies.0.lock().first_failure.take().map_or(Ok(()), Err)?;
-            if began.elapsed() > START_LIMIT {
+        let started = Instant::now();
+        while this.tally.0.lock().started_pods < size.pods() {
+            this.tally.0.lock().first_failure.take().map_or(Ok(()), Err)?;
+            if started.elapsed() > START_LIMIT {
                 return Err("the pods do not start in time: this machine needs fewer --nodes".to_owned());
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        this.tasks.spawn(roll(api.clone(), size, this.tallies.clone()));
+        this.tasks.spawn(roll(api.clone(), size, this.tally.clone()));
         Ok(this)
     }
 
     pub fn take_tally(&self) -> Tally {
-        std::mem::take(&mut self.tallies.0.lock())
+        std::mem::take(&mut self.tally.0.lock())
     }
 }
 
 /// Changes one Deployment after the other, as `kubectl rollout restart` does.
-async fn roll(api: Api, size: Size, tallies: Tallies) {
-    let mut turns = tokio::time::interval(ROLL_PERIOD / size.deployments);
-    turns.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
-    for turn in 0.. {
-        turns.tick().await;
-        let change = json!({"spec": {"template": {"metadata": {"annotations": {"turn": turn.to_string()}}}}});
-        let path = format!("{DEPLOYMENTS}/{}", name(turn % size.deployments));
-        tallies.note(api.ask("PATCH", &path, &change).await);
+async fn roll(api: Api, size: Size, tally: SharedTally) {
+    let mut ticks = tokio::time::interval(ROLL_PERIOD / size.deployments);
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
+    for rollout in 0.. {
+        ticks.tick().await;
+        let change =
+            json!({"spec": {"template": {"metadata": {"annotations": {"turn": rollout.to_string()}}}}});
+        let path = format!("{DEPLOYMENTS}/{}", name(rollout % size.deployments));
+        tally.record_error(api.request("PATCH", &path, &change).await);
     }
 }
 
@@ -129,7 +130,7 @@ fn name(number: u32) -> String {
 
 fn deployment(number: u32) -> Value {
     let labels = json!({"app": name(number)});
-    let variable = |place| json!({"name": format!("SETTING_{place}"), "value": format!("{place:032}")});
+    let variable = |index| json!({"name": format!("SETTING_{index}"), "value": format!("{index:032}")});
     let container = json!({
         "name": "web", "image": "web:1", "ports": [{"containerPort": 8080}],
         "env": (0..VARIABLES).map(variable).collect::<Vec<_>>(),

@@ -43,7 +43,7 @@ struct Activity {
 struct Responses {
     body: RecvStream,
     /// The error of a response that has only headers.
-    refusal: Option<http::HeaderValue>,
+    header_error: Option<http::HeaderValue>,
     unread: BytesMut,
     activity: Arc<Activity>,
 }
@@ -141,8 +141,8 @@ impl Connection {
 
     async fn responses(&self, response: ResponseFuture) -> Result<Responses, h2::Error> {
         let (mut head, body) = response.await?.into_parts();
-        let refusal = head.headers.remove("grpc-message");
-        Ok(Responses { body, refusal, unread: BytesMut::new(), activity: Arc::clone(&self.activity) })
+        let header_error = head.headers.remove("grpc-message");
+        Ok(Responses { body, header_error, unread: BytesMut::new(), activity: Arc::clone(&self.activity) })
     }
 }
 
@@ -157,7 +157,7 @@ impl Responses {
             }
             let Some(data) = self.body.data().await.transpose()? else {
                 let mut trailers = self.body.trailers().await?.unwrap_or_default();
-                let cause = trailers.remove("grpc-message").or(self.refusal.take());
+                let cause = trailers.remove("grpc-message").or(self.header_error.take());
                 return Err(format!("the server ended a request: {cause:?}").into());
             };
             self.body.flow_control().release_capacity(data.len())?;

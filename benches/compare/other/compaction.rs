@@ -31,10 +31,10 @@ pub async fn measure(options: &Options) -> Result<(), String> {
 
 /// Returns the milliseconds of the command, and those of the server's CPU.
 async fn compact(member: &Member, tool: &str) -> Result<(f64, f64), String> {
-    let (pid, endpoint) = (member.running()?, member.endpoint());
+    let (pid, endpoint) = (member.running_pid()?, member.endpoint());
     let revision = client::known_revision(&client::channel(&endpoint)?).await?;
-    let words = format!("ctl --endpoints={endpoint} --command-timeout=1h compaction --physical {revision}");
-    let (began, before) = (Instant::now(), usage::cpu_seconds(pid)?);
-    output_of(Command::new(tool).args(words.split(' ')))?;
-    Ok((milliseconds_since(began), (usage::cpu_seconds(pid)? - before) * 1e3))
+    let args = format!("ctl --endpoints={endpoint} --command-timeout=1h compaction --physical {revision}");
+    let (started, before) = (Instant::now(), usage::cpu_seconds(pid)?);
+    output_of(Command::new(tool).args(args.split(' ')))?;
+    Ok((milliseconds_since(started), (usage::cpu_seconds(pid)? - before) * 1e3))
 }

@@ -29,7 +29,7 @@ const CURL: &str = "--silent --fail --noproxy * --max-time 0.5 --data-binary @pu
 /// Large values soon use up the space that the servers have allocated in advance.
 const VALUE_BYTES: usize = 128 << 10;
 const CALL_LIMIT: Duration = Duration::from_millis(500);
-const LIMIT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const TIME_UNDER_NEW_LEADER: Duration = Duration::from_secs(3);
 
 /// Runs its command in the folder when it is dropped.
@@ -46,9 +46,9 @@ impl Drop for Cleanup<'_> {
 pub async fn measure(options: &Options) -> Result<(), String> {
     let mut result = Ok(());
     println!("| program | disk | pause, ms | outcome |\n| --- | --- | --- | --- |");
-    for (name, program) in [("Decklog", &options.decklog), ("etcd", &options.etcd()?)] {
+    for (name, binary) in [("Decklog", &options.decklog), ("etcd", &options.etcd()?)] {
         for (fault, command, limit) in FAULTS {
-            let (pause, outcome) = run(program, command).await?;
+            let (pause, outcome) = run(binary, command).await?;
             println!(
                 "| {name} | {fault} | {} | {} |",
                 pause.as_millis(),
@@ -63,34 +63,36 @@ pub async fn measure(options: &Options) -> Result<(), String> {
 }
 
 /// Returns the longest pause, and what went wrong.
-async fn run(program: &str, fault: &str) -> Result<(Duration, Result<(), &'static str>), String> {
-    let folder = tempfile::tempdir().map_err(|error| error.to_string())?;
-    let folder = folder.path();
+async fn run(binary: &str, fault: &str) -> Result<(Duration, Result<(), &'static str>), String> {
+    let dir = tempfile::tempdir().map_err(|error| error.to_string())?;
+    let dir = dir.path();
     let value = BASE64_STANDARD.encode(Vec::from_iter(rand::random_iter::<u8>().take(VALUE_BYTES)));
     let put = serde_json::json!({"key": "a2V5", "value": value});
-    std::fs::write(folder.join("put"), put.to_string()).map_err(|error| error.to_string())?;
-    shell(folder, MOUNT)?;
-    let _unmount = Cleanup(folder, "umount disk");
-    let mut cluster = Cluster::prepare(Machine::Shared, program, 3, &[])?;
-    cluster.members[0].settings.more_flags.push(format!("--data-dir={}/disk/data", folder.display()));
+    std::fs::write(dir.join("put"), put.to_string()).map_err(|error| error.to_string())?;
+    shell(dir, MOUNT)?;
+    let _unmount = Cleanup(dir, "umount disk");
+    let mut cluster = Cluster::prepare(Machine::Shared, binary, 3, &[])?;
+    cluster.members[0].settings.more_flags.push(format!("--data-dir={}/disk/data", dir.display()));
     let cluster = cluster.launch().await?;
     let first = make_first_lead(&cluster.endpoints()).await?;
     // This is dropped before the cluster, because a process on a frozen disk cannot end. It fails on other disks.
-    let _thaw = Cleanup(folder, "fsfreeze --unfreeze disk || true");
-    shell(folder, fault)?;
+    let _thaw = Cleanup(dir, "fsfreeze --unfreeze disk || true");
+    shell(dir, fault)?;
 
     let follower = cluster.members[1].endpoint();
     let mut curl = Command::new("curl");
-    curl.args(CURL.split(' ')).arg(format!("{follower}/v3/kv/put")).current_dir(folder);
+    curl.args(CURL.split(' ')).arg(format!("{follower}/v3/kv/put")).current_dir(dir);
     let (mut last, mut longest, mut outcome) = (Instant::now(), Duration::ZERO, Err("the leader stays"));
-    let mut end = last + LIMIT;
+    let mut end = last + TIMEOUT;
     while Instant::now() < end {
         tokio::task::yield_now().await;
         if !curl.output().map_err(|error| format!("curl: {error}"))?.status.success() {
             continue;
         }
         (longest, last) = (longest.max(last.elapsed()), Instant::now());
-        if outcome.is_err() && ids(&follower).await.is_some_and(|(_, leader)| ![0, first].contains(&leader)) {
+        if outcome.is_err()
+            && member_and_leader_ids(&follower).await.is_some_and(|(_, leader)| ![0, first].contains(&leader))
+        {
             (outcome, end) = (Ok(()), last + TIME_UNDER_NEW_LEADER);
         }
     }
@@ -100,9 +102,11 @@ async fn run(program: &str, fault: &str) -> Result<(Duration, Result<(), &'stati
 
 /// Returns the id of the first member, once the second one follows it.
 async fn make_first_lead(endpoints: &[String]) -> Result<u64, String> {
-    let began = Instant::now();
-    while began.elapsed() < LIMIT {
-        if let (Some((first, _)), Some((_, leader))) = (ids(&endpoints[0]).await, ids(&endpoints[1]).await) {
+    let started = Instant::now();
+    while started.elapsed() < TIMEOUT {
+        if let (Some((first, _)), Some((_, leader))) =
+            (member_and_leader_ids(&endpoints[0]).await, member_and_leader_ids(&endpoints[1]).await)
+        {
             if leader == first {
                 return Ok(first);
             }
@@ -118,12 +122,12 @@ async fn make_first_lead(endpoints: &[String]) -> Result<u64, String> {
 }
 
 /// The id of the member, and that of its leader.
-async fn ids(endpoint: &str) -> Option<(u64, u64)> {
+async fn member_and_leader_ids(endpoint: &str) -> Option<(u64, u64)> {
     let mut member = MaintenanceClient::new(client::channel(endpoint).ok()?);
     let status = tokio::time::timeout(CALL_LIMIT, member.status(pb::StatusRequest {})).await.ok()?.ok()?;
     Some((status.get_ref().header.as_ref()?.member_id, status.get_ref().leader))
 }
 
-fn shell(folder: &Path, command: &str) -> Result<(), String> {
-    output_of(Command::new("sh").args(["-c", command]).current_dir(folder)).map(drop)
+fn shell(dir: &Path, command: &str) -> Result<(), String> {
+    output_of(Command::new("sh").args(["-c", command]).current_dir(dir)).map(drop)
 }

@@ -16,9 +16,8 @@ const MAX_RATIO: f64 = 1.2;
 
 pub async fn measure(options: &Options) -> Result<(), String> {
     let describe = |error: std::io::Error| format!("below $TMPDIR: {error}");
-    let folder = tempfile::tempdir().map_err(describe)?;
-    let run =
-        |words: &str| output_of(Command::new(&options.decklog).args(words.split(' ')).current_dir(&folder));
+    let dir = tempfile::tempdir().map_err(describe)?;
+    let run = |args: &str| output_of(Command::new(&options.decklog).args(args.split(' ')).current_dir(&dir));
     let cluster = Cluster::start(&options.decklog, 1, &[QUOTA]).await?;
     let keys = options.megabytes.unwrap_or(2000) * 1_000_000 / VALUE_BYTES;
     put_keys(&cluster, options, &format!("fill --keys {keys} --value-size {VALUE_BYTES}"))?;
@@ -27,18 +26,18 @@ pub async fn measure(options: &Options) -> Result<(), String> {
     let (mut restores, mut opens) = (Vec::new(), Vec::new());
     for _ in 0..options.rounds {
         rustix::fs::sync();
-        let began = Instant::now();
+        let started = Instant::now();
         run("snapshot restore snapshot --data-dir data")?;
-        restores.push(milliseconds_since(began));
-        fs::remove_dir_all(folder.path().join("data")).map_err(describe)?;
+        restores.push(milliseconds_since(started));
+        fs::remove_dir_all(dir.path().join("data")).map_err(describe)?;
         rustix::fs::sync();
-        let began = UNIX_EPOCH.elapsed().map_err(|error| error.to_string())?;
+        let started = UNIX_EPOCH.elapsed().map_err(|error| error.to_string())?;
         // The command runs as soon as the copy has answered its first read.
         let served = run("open snapshot -- date +%s%3N")?;
         let served: f64 = served.trim().parse().map_err(|error| format!("{served}: {error}"))?;
-        opens.push(served - began.as_secs_f64() * 1e3);
+        opens.push(served - started.as_secs_f64() * 1e3);
     }
-    let megabytes = fs::metadata(folder.path().join("snapshot")).map_err(describe)?.len() / 1_000_000;
+    let megabytes = fs::metadata(dir.path().join("snapshot")).map_err(describe)?.len() / 1_000_000;
     let (restore, open) = (median(restores), median(opens));
     println!("snapshot: {megabytes} MB, restore: {restore:.0} ms, open: {open:.0} ms");
     if open > MAX_RATIO * restore {

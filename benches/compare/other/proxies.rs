@@ -22,7 +22,7 @@ use crate::servers::{Cluster, etcd_version};
 const MEMORY: &str = "/server_resident_bytes";
 const WATCHERS: &str = "watch-fanout --clients 1000 --streams 10";
 /// This case measures the member. All others measure the proxy.
-const OF_MEMBER: &str = "1,000 watchers on one key: member CPU per event (µs)";
+const MEMBER_CPU_CASE: &str = "1,000 watchers on one key: member CPU per event (µs)";
 /// The name, the JSON pointer to the figure, and the arguments of `decklog bench`.
 const COSTS: [(&str, &str, &str); 8] = [
     ("CPU per put, 1 client (µs)", CPU, "put --clients 1 --connections 1"),
@@ -32,7 +32,7 @@ const COSTS: [(&str, &str, &str); 8] = [
     ("CPU per serializable get, which etcd caches (µs)", CPU, "range --serializable"),
     ("memory with 1,000 busy connections (MB)", MEMORY, "range --clients 1000 --connections 1000"),
     ("1,000 watchers on one key: CPU per event (µs)", CPU, WATCHERS),
-    (OF_MEMBER, CPU, WATCHERS),
+    (MEMBER_CPU_CASE, CPU, WATCHERS),
 ];
 /// With few tasks, those of healthy connections would take over the others' share. With more, they would end too late.
 const CONNECTED: &str = "put --connections 6 --clients 240 --rate 30 --command-timeout 1s";
@@ -59,17 +59,21 @@ async fn costs(etcd: &str, options: &Options) -> Result<(), String> {
         "| `grpc-proxy` | Decklog | etcd {} | Decklog vs. etcd |\n| --- | --- | --- | --- |",
         etcd_version(etcd)?
     );
-    for (name, pointer, words) in COSTS {
-        let cost = async |program: &str| {
-            let proxy = Proxy::start(program, "grpc-proxy", &cluster).await?;
-            let pid = if name == OF_MEMBER { cluster.first()?.running()? } else { proxy.process.id() };
-            let load = proxy.load(&options.decklog, &format!("{words} --keys 1000"), &[pid]);
+    for (name, pointer, args) in COSTS {
+        let cost = async |binary: &str| {
+            let proxy = Proxy::start(binary, "grpc-proxy", &cluster).await?;
+            let pid =
+                if name == MEMBER_CPU_CASE { cluster.first()?.running_pid()? } else { proxy.process.id() };
+            let load = proxy.load(&options.decklog, &format!("{args} --keys 1000"), &[pid]);
             let result = load.seconds(options.seconds).run();
-            let figure = number(&result.map_err(|error| format!("through {program}: {error}"))?, pointer);
+            let figure = number(&result.map_err(|error| format!("through {binary}: {error}"))?, pointer);
             Ok::<_, String>(if pointer == MEMORY { figure / 1e6 } else { figure })
         };
-        let (theirs, ours) = (cost(etcd).await?, cost(&options.decklog).await?);
-        println!("| {name} | {ours:.2} | {theirs:.2} | **{}** |", describe(ours / theirs, pointer));
+        let (etcd_cost, decklog_cost) = (cost(etcd).await?, cost(&options.decklog).await?);
+        println!(
+            "| {name} | {decklog_cost:.2} | {etcd_cost:.2} | **{}** |",
+            describe(decklog_cost / etcd_cost, pointer)
+        );
     }
     Ok(())
 }
@@ -79,10 +83,10 @@ async fn hanging_member(etcd: &str, tool: &str) -> Result<(), String> {
     let cluster = Cluster::start(tool, 3, &[]).await?;
     let follower = &cluster.members[if client::leader(&cluster.endpoints()).await? == 2 { 1 } else { 2 }];
     let (mut names, mut proxies) = (Vec::new(), Vec::new());
-    for (name, program) in [("etcd", etcd), ("decklog", tool)] {
+    for (name, binary) in [("etcd", etcd), ("decklog", tool)] {
         for command in ["grpc-proxy", "gateway"] {
             names.push(format!("{name} {command}"));
-            proxies.push(Proxy::start(program, command, &cluster).await?);
+            proxies.push(Proxy::start(binary, command, &cluster).await?);
         }
     }
     // The two groups connect one after the other, so that each is spread evenly over the members.
@@ -104,25 +108,22 @@ async fn hanging_member(etcd: &str, tool: &str) -> Result<(), String> {
         "\n| one of three members hangs | failed puts in the first 30 s | afterwards | failed new clients | \
          slowest other new client |\n| --- | --- | --- | --- | --- |"
     );
-    for (place, name) in names.iter().enumerate() {
-        println!("| `{name}` | {} % | {} % | {} |", early[place], late[place], new[place]);
+    for (index, name) in names.iter().enumerate() {
+        println!("| `{name}` | {} % | {} % | {} |", early[index], late[index], new[index]);
     }
     Ok(())
 }
 
 impl Proxy {
-    async fn start(program: &str, kind: &str, cluster: &Cluster) -> Result<Self, String> {
-        let (address, folder) =
-            (format!("127.0.0.1:{}", free_port()), cluster.first()?.settings.folder.path());
+    async fn start(binary: &str, kind: &str, cluster: &Cluster) -> Result<Self, String> {
+        let (address, dir) = (format!("127.0.0.1:{}", free_port()), cluster.first()?.settings.folder.path());
         let endpoints = cluster.endpoints().join(",").replace("http://", "");
-        let mut command = Command::new(program);
-        command
-            .args([kind, "start", "--listen-addr", &address, "--endpoints", &endpoints])
-            .current_dir(folder);
+        let mut command = Command::new(binary);
+        command.args([kind, "start", "--listen-addr", &address, "--endpoints", &endpoints]).current_dir(dir);
         if kind == "grpc-proxy" {
             command.args(["--advertise-client-url", &address]);
         }
-        let (log, began) = (folder.join(&address), Instant::now());
+        let (log, started) = (dir.join(&address), Instant::now());
         let mut process = Process::spawn(command, File::create(&log).map_err(|error| error.to_string())?);
         // A probe would take a turn in the gateway's choice of members.
         loop {
@@ -130,15 +131,15 @@ impl Proxy {
             if text.contains("ready to proxy client requests") || text.contains("started gRPC proxy") {
                 return Ok(Self { process, address });
             }
-            if process.status().is_some() || began.elapsed() > START_LIMIT {
-                return Err(format!("{program} {kind} does not serve:\n{text}"));
+            if process.status().is_some() || started.elapsed() > START_LIMIT {
+                return Err(format!("{binary} {kind} does not serve:\n{text}"));
             }
             sleep(Duration::from_millis(50)).await;
         }
     }
 
-    fn load(&self, tool: &str, words: &str, pids: &[u32]) -> Load {
-        Load::of(tool, &Vec::from_iter(words.split(' ')), std::slice::from_ref(&self.address), pids)
+    fn load(&self, tool: &str, args: &str, pids: &[u32]) -> Load {
+        Load::of(tool, &Vec::from_iter(args.split(' ')), std::slice::from_ref(&self.address), pids)
     }
 
     /// The count of errors includes the warm-up, so this counts the missing successes, in steps of 5 %.
@@ -163,8 +164,8 @@ impl Proxy {
         ]);
         let times = tokio::task::spawn_blocking(move || {
             let time = |_| {
-                let began = Instant::now();
-                output_of(&mut put).ok().map(|_| began.elapsed().as_millis())
+                let started = Instant::now();
+                output_of(&mut put).ok().map(|_| started.elapsed().as_millis())
             };
             Vec::from_iter((0..NEW_CLIENTS).filter_map(time))
         });

@@ -7,7 +7,7 @@ use super::put_keys;
 use crate::options::Options;
 use crate::servers::{self, Cluster, Member};
 
-const LIMIT: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub async fn measure(options: &Options) -> Result<(), String> {
@@ -17,27 +17,27 @@ pub async fn measure(options: &Options) -> Result<(), String> {
     }
     let keys = options.megabytes.unwrap_or(100) * 1000;
     put_keys(&cluster, options, &format!("fill --keys {keys} --value-size 1000"))?;
-    for (place, member) in cluster.members.iter_mut().enumerate() {
+    for (index, member) in cluster.members.iter_mut().enumerate() {
         member.kill();
         std::fs::remove_dir_all(member.settings.data_dir()).map_err(|error| error.to_string())?;
         member.launch();
-        println!("m{place} votes after {} ms", time_until_ready(member).await?.as_millis());
+        println!("m{index} votes after {} ms", time_until_ready(member).await?.as_millis());
     }
     Ok(())
 }
 
 /// A learner is healthy, but not ready.
 async fn time_until_ready(member: &mut Member) -> Result<Duration, String> {
-    let (port, began) = (member.settings.client_port, Instant::now());
+    let (port, started) = (member.settings.client_port, Instant::now());
     loop {
-        let answer = servers::get(port, "/readyz").unwrap_or_default();
-        if began.elapsed() > LIMIT {
-            return Err(format!("a member does not vote within {LIMIT:?}\n{}", member.end_of_log()));
+        let response = servers::get(port, "/readyz").unwrap_or_default();
+        if started.elapsed() > TIMEOUT {
+            return Err(format!("a member does not vote within {TIMEOUT:?}\n{}", member.log_tail()));
         }
-        if answer.split(' ').nth(1) == Some("200") {
-            return Ok(began.elapsed());
+        if response.split(' ').nth(1) == Some("200") {
+            return Ok(started.elapsed());
         }
-        member.check_runs()?;
+        member.check_running()?;
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

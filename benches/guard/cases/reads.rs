@@ -57,9 +57,9 @@ fn read(
     requests: Vec<RangeRequest>,
 ) {
     // The cache does not keep a block on its first miss.
-    answer(machine, pairs, &requests);
+    respond(machine, pairs, &requests);
     let inputs = [requests.clone(), requests];
-    counter.count(case, inputs[0].len(), inputs, |requests| answer(machine, pairs, &requests));
+    counter.count(case, inputs[0].len(), inputs, |requests| respond(machine, pairs, &requests));
 }
 
 /// Pages with different first keys.
@@ -73,7 +73,7 @@ fn range_request(key: Bytes, range_end: &'static [u8], limit: usize) -> RangeReq
 }
 
 /// Answers requests from the newest snapshot. Each response has `pairs` pairs.
-fn answer(machine: &StateMachine, pairs: usize, requests: &[RangeRequest]) {
+fn respond(machine: &StateMachine, pairs: usize, requests: &[RangeRequest]) {
     for request in requests {
         match machine.reader.snapshot().answer(request, &ResponseHeader::default()) {
             Ok(RangeOutput::Complete(Reply::Whole(message))) => {
@@ -81,8 +81,8 @@ fn answer(machine: &StateMachine, pairs: usize, requests: &[RangeRequest]) {
                 assert!(message.len() > pairs * value_bytes);
             }
             Ok(RangeOutput::Complete(Reply::Streamed(mut message))) => {
-                let pieces = std::iter::from_fn(|| message.next_piece());
-                assert!(pieces.map(|piece| piece.len()).sum::<usize>() > pairs * VALUE_BYTES);
+                let chunks = std::iter::from_fn(|| message.next_piece());
+                assert!(chunks.map(|chunk| chunk.len()).sum::<usize>() > pairs * VALUE_BYTES);
             }
             _ => panic!("the range fails or is too large"),
         }

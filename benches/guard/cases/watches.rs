@@ -85,20 +85,20 @@ impl WatchedHub {
         let mut events = 0;
         for (_, responses) in &mut self.streams {
             // As in the server, the messages of a stream share pieces.
-            let mut piece = WatchPiece::default();
+            let mut chunk = WatchPiece::default();
             while let Poll::Ready(Some(queued)) = responses.poll_next(&mut context()) {
-                if let HubResponse::Events { id, revision, events: of_answer, .. } = queued.answer {
-                    events += of_answer.len();
-                    piece.expect_messages(1 + responses.buffered());
+                if let HubResponse::Events { id, revision, events: batch, .. } = queued.answer {
+                    events += batch.len();
+                    chunk.expect_messages(1 + responses.buffered());
                     let header =
                         |revision: Revision| ResponseHeader { revision: revision.0, ..Default::default() };
-                    piece.add_events(id, revision, &of_answer, header).expect("the events fit");
+                    chunk.add_events(id, revision, &batch, header).expect("the events fit");
                 }
-                if piece.is_full() {
-                    black_box(std::mem::take(&mut piece).into_bytes());
+                if chunk.is_full() {
+                    black_box(std::mem::take(&mut chunk).into_bytes());
                 }
             }
-            black_box(piece.into_bytes());
+            black_box(chunk.into_bytes());
         }
         events
     }

@@ -18,9 +18,9 @@ use crate::client_error::ClientError;
 const CALL_BYTES: usize = 4 << 10;
 pub const TINY_BYTES: usize = 512;
 /// A large request exists about this many times on its way through the log.
-const COPIES: usize = 3;
+const REQUEST_COPIES: usize = 3;
 /// A transaction with a longer list is checked against `--max-txn-ops` before it is decoded.
-const LONG_LIST: usize = 1024;
+const LONG_TXN_LIST: usize = 1024;
 pub(super) const MAX_STREAM_WINDOW_BYTES: usize = 1 << 20;
 
 /// The bytes that a client may send ahead on a stream. With less than 16 GiB of memory, it is smaller than 1 MiB. About
@@ -45,7 +45,7 @@ pub fn open_call(
 
 /// The memory of a request, until its call has an answer.
 pub struct AdmittedRequest {
-    _kept: Permit,
+    _calls_permit: Permit,
     /// Only for a large request.
     large: Option<WritePermit>,
 }
@@ -63,7 +63,7 @@ pub struct RequestKind {
     /// `--max-txn-ops`, for a transaction.
     pub max_txn_ops: Option<usize>,
     /// The call waits for other clients, so it must not hold memory for which they wait.
-    pub has_no_end: bool,
+    pub is_long_lived: bool,
 }
 
 /// Waits for the memory of a request, and reads it.
@@ -75,40 +75,41 @@ pub async fn read_request(
     (body, start): (&mut RequestBody, MessageStart),
     kind: RequestKind,
 ) -> Result<(Bytes, AdmittedRequest), Status> {
-    let mut kept = account.take_now(Lane::Calls, start.length.min(start.received + stream_window_bytes()))?;
+    let mut calls_permit =
+        account.take_now(Lane::Calls, start.length.min(start.received + stream_window_bytes()))?;
     let mut large = take_if_large(account, start.length).await?;
     if body.is_compressed() && start.length > TINY_BYTES {
         // These bytes may become megabytes.
-        drop(account.turn().await);
+        drop(account.yield_to_others().await);
     }
-    let message = take_message(&mut account.receiving(body)).await?;
+    let message = take_message(&mut account.track_request_body(body)).await?;
     if message.len() > start.length.max(SMALL_BYTES) {
         // The message was compressed.
         drop(large);
-        kept.grow_now(message.len())?;
+        calls_permit.grow_now(message.len())?;
         large = take_if_large(account, message.len()).await?;
     }
-    let mut kept_bytes = 0;
+    let mut calls_bytes = 0;
     if let Some(max_ops) = kind.max_txn_ops {
         let size = TxnSize::of(&message);
-        if size.longest_list > max_ops.max(LONG_LIST) {
+        if size.longest_list > max_ops.max(LONG_TXN_LIST) {
             return Err(ClientError::TooManyOps.into());
         }
-        kept_bytes += size.decoded_bytes();
+        calls_bytes += size.decoded_bytes();
     }
-    let large = large.filter(|_| !kind.has_no_end).map(WritePermit::new);
-    kept_bytes += if large.is_none() { message.len() } else { 0 };
-    if !kept.try_resize(kept_bytes) {
-        kept.grow_now(kept_bytes)?;
+    let large = large.filter(|_| !kind.is_long_lived).map(WritePermit::new);
+    calls_bytes += if large.is_none() { message.len() } else { 0 };
+    if !calls_permit.try_resize(calls_bytes) {
+        calls_permit.grow_now(calls_bytes)?;
     }
-    Ok((message, AdmittedRequest { _kept: kept, large }))
+    Ok((message, AdmittedRequest { _calls_permit: calls_permit, large }))
 }
 
 async fn take_if_large(account: &Account, bytes: usize) -> Result<Option<Permit>, Status> {
     if bytes <= SMALL_BYTES {
         return Ok(None);
     }
-    account.take(Lane::Requests, COPIES * bytes).await.map(Some)
+    account.take(Lane::Requests, REQUEST_COPIES * bytes).await.map(Some)
 }
 
 /// Waits for the memory to read and convert a body that is not gRPC.

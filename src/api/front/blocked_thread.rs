@@ -17,13 +17,13 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A parked thread that woke less often since the last check is idle. This exceeds the wake-ups that probes cause.
 const BUSY_WAKE_UPS: u64 = 16;
 
-type Cut = Box<dyn Fn() + Send>;
+type Disconnect = Box<dyn Fn() + Send>;
 
 /// The connections of one front-end thread.
 #[derive(Default)]
 pub(crate) struct ThreadConnections {
     /// Behind a lock, which is taken only to add, remove or cut connections.
-    open: Mutex<BTreeMap<u64, Cut>>,
+    open: Mutex<BTreeMap<u64, Disconnect>>,
     missed_checks: AtomicU32,
     runtime: OnceLock<RuntimeMetrics>,
     /// Notified at each check, unless the thread is idle. The thread responds with `note_running`.
@@ -31,15 +31,15 @@ pub(crate) struct ThreadConnections {
 }
 
 /// Keeps a connection in the list until it is dropped.
-pub(super) struct ListedConnection(Arc<ThreadConnections>, u64);
+pub(super) struct RegisteredConnection(Arc<ThreadConnections>, u64);
 
 impl ThreadConnections {
-    pub(super) fn add(self: &Arc<Self>, cut: Cut) -> ListedConnection {
+    pub(super) fn add(self: &Arc<Self>, disconnect: Disconnect) -> RegisteredConnection {
         let mut open = self.open.lock();
-        self.note_running();
-        let number = open.last_key_value().map_or(0, |(last, _)| last + 1);
-        open.insert(number, cut);
-        ListedConnection(self.clone(), number)
+        self.mark_running();
+        let id = open.last_key_value().map_or(0, |(last, _)| last + 1);
+        open.insert(id, disconnect);
+        RegisteredConnection(self.clone(), id)
     }
 
     /// Lets the checks see whether the current thread is parked, so that they need not wake it.
@@ -47,13 +47,13 @@ impl ThreadConnections {
         self.runtime.get_or_init(|| Handle::current().metrics());
     }
 
-    pub(super) fn note_running(&self) {
+    pub(super) fn mark_running(&self) {
         self.missed_checks.store(0, Ordering::Relaxed);
     }
 
     /// Runs on another thread, until it is dropped. It counts checks instead of time, because a pause of the whole
     /// process holds up the checks, too.
-    pub(crate) async fn cut_when_blocked(self: Arc<Self>, request_timeout: Duration) {
+    pub(crate) async fn disconnect_when_blocked(self: Arc<Self>, request_timeout: Duration) {
         let (mut ticks, mut previous) = (ticks::every(CHECK_INTERVAL), 0);
         loop {
             ticks.tick().await;
@@ -61,19 +61,19 @@ impl ThreadConnections {
             let count = self.runtime.get().map_or(0, |runtime| runtime.worker_park_unpark_count(0));
             let wake_ups = (count - std::mem::replace(&mut previous, count)) / 2;
             if count % 2 == 1 && wake_ups < BUSY_WAKE_UPS {
-                self.note_running();
+                self.mark_running();
                 continue;
             }
             let open = self.open.lock();
             if CHECK_INTERVAL * self.missed_checks.fetch_add(1, Ordering::Relaxed) >= request_timeout {
-                open.values().for_each(|cut| cut());
+                open.values().for_each(|disconnect| disconnect());
             }
             self.probe.notify_one();
         }
     }
 }
 
-impl Drop for ListedConnection {
+impl Drop for RegisteredConnection {
     fn drop(&mut self) {
         self.0.open.lock().remove(&self.1);
     }
@@ -91,12 +91,12 @@ mod tests {
     async fn a_blocked_thread_loses_its_connections_but_a_paused_process_does_not() {
         let (connections, is_cut) = (Arc::<ThreadConnections>::default(), Arc::new(AtomicBool::new(false)));
         let cut = is_cut.clone();
-        let _listed = connections.add(Box::new(move || cut.store(true, Ordering::Relaxed)));
-        tokio::spawn(connections.clone().cut_when_blocked(7 * CHECK_INTERVAL));
+        let _registered = connections.add(Box::new(move || cut.store(true, Ordering::Relaxed)));
+        tokio::spawn(connections.clone().disconnect_when_blocked(7 * CHECK_INTERVAL));
         sleep(CHECK_INTERVAL).await;
         advance(60 * CHECK_INTERVAL).await;
         sleep(CHECK_INTERVAL).await;
-        connections.note_running();
+        connections.mark_running();
         sleep(6 * CHECK_INTERVAL).await;
         assert!(!is_cut.load(Ordering::Relaxed));
         sleep(3 * CHECK_INTERVAL).await;
@@ -106,15 +106,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_parked_thread_keeps_its_connections_until_it_blocks() {
         let (connections, is_cut) = (Arc::<ThreadConnections>::default(), Arc::new(AtomicBool::new(false)));
-        let (cut, of_thread) = (is_cut.clone(), connections.clone());
-        let _listed = connections.add(Box::new(move || cut.store(true, Ordering::Relaxed)));
+        let (cut, thread_connections) = (is_cut.clone(), connections.clone());
+        let _registered = connections.add(Box::new(move || cut.store(true, Ordering::Relaxed)));
         let (wake, woken) = tokio::sync::oneshot::channel();
         let (block, unblock) = std::sync::mpsc::sync_channel(0);
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
         let metrics = runtime.metrics();
         let thread = std::thread::spawn(move || {
             runtime.block_on(async {
-                of_thread.register_thread();
+                thread_connections.register_thread();
                 woken.await.expect("the test wakes it");
                 (0..2).for_each(|_| block.send(()).expect("the test receives"));
             });
@@ -122,7 +122,7 @@ mod tests {
         while metrics.worker_park_unpark_count(0) == 0 {
             std::thread::yield_now();
         }
-        tokio::spawn(connections.cut_when_blocked(7 * CHECK_INTERVAL));
+        tokio::spawn(connections.disconnect_when_blocked(7 * CHECK_INTERVAL));
         sleep(60 * CHECK_INTERVAL).await;
         assert!(!is_cut.load(Ordering::Relaxed));
         wake.send(()).expect("the thread waits");

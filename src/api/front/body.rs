@@ -34,40 +34,40 @@ struct MessageCounts {
     bytes: u64,
     largest: usize,
     /// The highest compression flag of these messages. 0 is uncompressed.
-    format: u8,
+    compression_flag: u8,
 }
 
 /// Finds the messages in a body that arrives in chunks of any size.
 #[derive(Default)]
 struct Framing {
     prefix: [u8; PREFIX_BYTES],
-    have: usize,
-    left: usize,
+    prefix_len: usize,
+    remaining: usize,
 }
 
 impl Framing {
     /// Scans a chunk, and counts the messages that begin in it.
-    fn pass(&mut self, mut data: &[u8]) -> MessageCounts {
+    fn scan(&mut self, mut data: &[u8]) -> MessageCounts {
         let mut counts = MessageCounts::default();
         while !data.is_empty() {
-            if self.left > 0 {
-                let skip = self.left.min(data.len());
-                self.left -= skip;
+            if self.remaining > 0 {
+                let skip = self.remaining.min(data.len());
+                self.remaining -= skip;
                 data = &data[skip..];
                 continue;
             }
-            let take = (PREFIX_BYTES - self.have).min(data.len());
-            self.prefix[self.have..self.have + take].copy_from_slice(&data[..take]);
-            self.have += take;
+            let take = (PREFIX_BYTES - self.prefix_len).min(data.len());
+            self.prefix[self.prefix_len..self.prefix_len + take].copy_from_slice(&data[..take]);
+            self.prefix_len += take;
             data = &data[take..];
-            if self.have == PREFIX_BYTES {
+            if self.prefix_len == PREFIX_BYTES {
                 let [format, length @ ..] = self.prefix;
-                self.left = u32::from_be_bytes(length) as usize;
-                self.have = 0;
+                self.remaining = u32::from_be_bytes(length) as usize;
+                self.prefix_len = 0;
                 counts.messages += 1;
-                counts.bytes += self.left as u64;
-                counts.largest = counts.largest.max(self.left);
-                counts.format = counts.format.max(format);
+                counts.bytes += self.remaining as u64;
+                counts.largest = counts.largest.max(self.remaining);
+                counts.compression_flag = counts.compression_flag.max(format);
             }
         }
         counts
@@ -149,7 +149,7 @@ impl RequestBody {
     }
 
     /// Closes the body. It is not polled after that.
-    fn end<T>(&mut self) -> Poll<Option<T>> {
+    fn close<T>(&mut self) -> Poll<Option<T>> {
         self.cancellation = None;
         Poll::Ready(None)
     }
@@ -158,8 +158,8 @@ impl RequestBody {
     ///
     /// # Errors
     /// If a message is too large, or its compression flag is set.
-    fn pass(&mut self, data: &[u8]) -> Result<(), Status> {
-        let MessageCounts { messages, bytes, largest, format } = self.framing.pass(data);
+    fn scan(&mut self, data: &[u8]) -> Result<(), Status> {
+        let MessageCounts { messages, bytes, largest, compression_flag: format } = self.framing.scan(data);
         self.messages.inc_by(messages);
         self.bytes.inc_by(bytes);
         if largest > self.max_message_bytes {
@@ -190,7 +190,7 @@ impl Body for RequestBody {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         if self.is_cancelled(Cancellation::poll_events, context) {
-            return self.end();
+            return self.close();
         }
         let frame = match &mut self.inner {
             RequestMessages::Plain(inner) => Pin::new(inner).poll_frame(context),
@@ -198,14 +198,14 @@ impl Body for RequestBody {
         };
         match frame {
             Poll::Ready(Some(Ok(frame))) => {
-                let passed = frame.data_ref().map_or(Ok(()), |data| self.pass(data));
-                Poll::Ready(Some(passed.map(|()| frame).map_err(Into::into)))
+                let scanned = frame.data_ref().map_or(Ok(()), |data| self.scan(data));
+                Poll::Ready(Some(scanned.map(|()| frame).map_err(Into::into)))
             }
-            Poll::Pending if self.is_cancelled(Cancellation::poll_deadline, context) => self.end(),
+            Poll::Pending if self.is_cancelled(Cancellation::poll_deadline, context) => self.close(),
             // The client has disconnected, and hyper will soon drop the call. Before that, a stream is closed, and a
             // single message stays pending.
             Poll::Ready(Some(Err(error))) if error.is::<hyper::Error>() => match self.cancellation {
-                Some(_) => self.end(),
+                Some(_) => self.close(),
                 None => Poll::Pending,
             },
             end => end,
@@ -276,16 +276,16 @@ impl ResponseBody {
                 call.is_answered();
                 Self::Unary { message, call: Some(call) }
             }
-            Reply::Streamed(answer) => {
-                Self::grpc(streamed_body::long_answer_body(answer), &HeaderMap::new(), call, cancellation)
+            Reply::Streamed(streamed) => {
+                Self::grpc(streamed_body::long_response_body(streamed), &HeaderMap::new(), call, cancellation)
             }
         });
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         response
     }
 
-    pub fn of_http(answer: http::Response<Full<Bytes>>) -> http::Response<Self> {
-        answer.map(Self::Http)
+    pub fn of_http(response: http::Response<Full<Bytes>>) -> http::Response<Self> {
+        response.map(Self::Http)
     }
 
     /// A response between members, which is not counted.
@@ -313,9 +313,9 @@ impl Body for ResponseBody {
             Self::Stream(lines) => lines.poll_next_unpin(context).map(|line| line.map(Frame::data).map(Ok)),
             Self::Unary { message, call } => {
                 let message = std::mem::take(message);
-                Poll::Ready(if let Some(open) = call.as_ref().filter(|_| !message.is_empty()) {
-                    open.rpc.sent.inc();
-                    open.metrics.sent_bytes.inc_by((message.len() - PREFIX_BYTES) as u64);
+                Poll::Ready(if let Some(open_call) = call.as_ref().filter(|_| !message.is_empty()) {
+                    open_call.rpc.sent.inc();
+                    open_call.metrics.sent_bytes.inc_by((message.len() - PREFIX_BYTES) as u64);
                     Some(Ok(Frame::data(message)))
                 } else {
                     call.take().map(|call| Ok(Frame::trailers(success_trailers(call))))
@@ -338,11 +338,11 @@ impl Body for ResponseBody {
                 {
                     return Poll::Ready(close_with(inner, call, &status));
                 }
-                if let (Some(Ok(frame)), Some(open)) = (&frame, &call) {
+                if let (Some(Ok(frame)), Some(open_call)) = (&frame, &call) {
                     if let Some(data) = frame.data_ref() {
-                        let counts = framing.0.pass(data);
-                        open.rpc.sent.inc_by(counts.messages);
-                        open.metrics.sent_bytes.inc_by(counts.bytes);
+                        let counts = framing.0.scan(data);
+                        open_call.rpc.sent.inc_by(counts.messages);
+                        open_call.metrics.sent_bytes.inc_by(counts.bytes);
                     } else if let Some(trailers) = frame.trailers_ref()
                         && let Some(call) = call.take()
                     {

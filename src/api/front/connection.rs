@@ -63,7 +63,7 @@ const MAX_LATE_FRAMES: usize = 1 << 20;
 /// The same minimum as in Go's gRPC.
 const MIN_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// When the member becomes absent, writes that are under way have this time to finish.
-const LAST_CALLS_TIME: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A member with a bad certificate reconnects every second for as long as it runs, so the log names each host and reason
 /// only now and then.
@@ -146,33 +146,33 @@ pub async fn serve(
     // A connection between members must not make its thread sleep. A snapshot to one member would then delay messages
     // to others.
     let stream = batch_writes(stream, serves.grpc);
-    let _listed = dispatcher.connections.add(stream.1.cutter());
+    let _registered = dispatcher.connections.add(stream.1.disconnector());
     let is_client = serves.grpc || serves.http == HttpScope::All;
     let account = match is_client {
         true => Account::open(&dispatcher.budget, caller.to_string()),
         false => Account::internal().clone(),
     };
-    let answer = move |request| dispatcher.clone().call(request, serves, &caller);
-    let answer = (answer, &account);
+    let handler = move |request| dispatcher.clone().call(request, serves, &caller);
+    let handler = (handler, &account);
     if protocol == DetectedProtocol::Http2 {
         // A whole snapshot arrives on one stream. With the window that clients get from a server with little memory, it
         // would wait for a round trip after every few values.
         let window_bytes =
             if serves.peer && !is_client { MAX_STREAM_WINDOW_BYTES } else { stream_window_bytes() };
-        return serve_http2(stream, answer, (options, window_bytes), close_signal).await;
+        return serve_http2(stream, handler, (options, window_bytes), close_signal).await;
     }
     tokio::select! {
         biased;
-        ended = serve_http1(stream, answer, close_signal) => ended,
+        ended = serve_http1(stream, handler, close_signal) => ended,
         () = account.must_close() => Ok(()),
     }
 }
 
 /// Asks a connection to close when the member becomes absent, and returns when it must be cut.
-pub(super) async fn send_away(mut absence: EndSignal, slot: &ConnectionSlot) {
-    poll_fn(|context| absence.poll(context)).await;
-    slot.ask_to_close();
-    tokio::time::sleep(LAST_CALLS_TIME).await;
+pub(super) async fn drain_when_not_serving(mut not_serving: EndSignal, slot: &ConnectionSlot) {
+    poll_fn(|context| not_serving.poll(context)).await;
+    slot.request_close();
+    tokio::time::sleep(DRAIN_TIMEOUT).await;
 }
 
 /// Waits for the client's first bytes, which tell the protocol. `None` if the connection must close before.
@@ -188,27 +188,26 @@ async fn detect_protocol<S: AsyncRead + Unpin>(
 }
 
 /// Answers a request. The request gets the account, and the response is charged to it.
-fn charged(
+fn handle_request(
     account: &Account,
     mut request: Request<Incoming>,
-    answer: &dyn Fn(Request<Incoming>) -> ResponseFuture,
+    handler: &dyn Fn(Request<Incoming>) -> ResponseFuture,
 ) -> impl Future<Output = Result<Response<ChargedBody>, Infallible>> + use<> {
     let wrap = ChargedBody::wrapper(request.uri().path(), account);
     request.extensions_mut().insert(account.clone());
-    answer(request).map(|response| Ok(response.map(wrap)))
+    handler(request).map(|response| Ok(response.map(wrap)))
 }
 
 async fn serve_http2<S: AsyncRead + AsyncWrite + Cork + Unpin>(
     (stream, output): (BatchedStream<S>, FlushHandle<S>),
-    (answer, account): (impl Fn(Request<Incoming>) -> ResponseFuture, &Account),
+    (handler, account): (impl Fn(Request<Incoming>) -> ResponseFuture, &Account),
     (options, window_bytes): (ConnectionOptions, usize),
     mut close_signal: CloseSignal<'_>,
 ) -> Result<(), BoxError> {
     let ConnectionOptions { max_concurrent_streams, keepalive_interval, keepalive_timeout } = options;
     let sends_pings = !keepalive_interval.is_zero() && !keepalive_timeout.is_zero();
-    let service = service_fn(|request| charged(account, request, &answer));
-    let within =
-        |bytes: usize, range: RangeInclusive<usize>| bytes.clamp(*range.start(), *range.end()) as u32;
+    let service = service_fn(|request| handle_request(account, request, &handler));
+    let clamp = |bytes: usize, range: RangeInclusive<usize>| bytes.clamp(*range.start(), *range.end()) as u32;
     let mut builder = http2::Builder::new(close_signal.slot.calls());
     builder
         .timer(TokioTimer::new())
@@ -217,8 +216,8 @@ async fn serve_http2<S: AsyncRead + AsyncWrite + Cork + Unpin>(
         .max_concurrent_streams(max_concurrent_streams)
         .max_header_list_size(MAX_HEADER_BYTES)
         .initial_stream_window_size(window_bytes as u32)
-        .initial_connection_window_size(within(memory::part(4, usize::MAX), CONNECTION_WINDOW_BYTES))
-        .max_frame_size(within(window_bytes / 2, FRAME_BYTES))
+        .initial_connection_window_size(clamp(memory::part(4, usize::MAX), CONNECTION_WINDOW_BYTES))
+        .max_frame_size(clamp(window_bytes / 2, FRAME_BYTES))
         .max_pending_accept_reset_streams(MAX_PENDING_CANCELLED_CALLS)
         .max_local_error_reset_streams(MAX_LATE_FRAMES)
         .keep_alive_interval(sends_pings.then(|| keepalive_interval.max(MIN_KEEPALIVE_INTERVAL)))
@@ -240,13 +239,13 @@ async fn serve_http2<S: AsyncRead + AsyncWrite + Cork + Unpin>(
     tokio::select! {
         biased;
         ended = served => return ended,
-        () = account.must_close() => output.try_last_frame(&stalled_frame()),
+        () = account.must_close() => output.try_last_frame(&stalled_goaway_frame()),
     }
     Ok(())
 }
 
 /// A GOAWAY frame with the cause, which hyper cannot send. It names the highest stream, because any may have run.
-fn stalled_frame() -> Vec<u8> {
+fn stalled_goaway_frame() -> Vec<u8> {
     const CAUSE: &[u8] =
         b"decklog: this connection stopped reading or sending while requests waited for its memory";
     const GOAWAY: u8 = 7;
@@ -257,7 +256,7 @@ fn stalled_frame() -> Vec<u8> {
 
 async fn serve_http1<S: AsyncRead + AsyncWrite + Cork + Unpin + Send + 'static>(
     (stream, output): (BatchedStream<S>, FlushHandle<S>),
-    (answer, account): (impl Fn(Request<Incoming>) -> ResponseFuture, &Account),
+    (handler, account): (impl Fn(Request<Incoming>) -> ResponseFuture, &Account),
     mut close_signal: CloseSignal<'_>,
 ) -> Result<(), BoxError> {
     let slot = close_signal.slot;
@@ -269,7 +268,9 @@ async fn serve_http1<S: AsyncRead + AsyncWrite + Cork + Unpin + Send + 'static>(
         slot.set_http1();
         request.extensions_mut().insert(upgrade_task.clone());
         request.extensions_mut().insert(input.clone());
-        charged(account, request, &|request| fault(&request).map_or_else(|| answer(request), refuse))
+        handle_request(account, request, &|request| {
+            host_header_error(&request).map_or_else(|| handler(request), refuse)
+        })
     });
     let mut builder = http1::Builder::new();
     // A client that has closed its sending side still gets the answer, except from calls that wait for others.
@@ -292,7 +293,7 @@ async fn serve_http1<S: AsyncRead + AsyncWrite + Cork + Unpin + Send + 'static>(
 }
 
 /// The faults that Go's server refuses before it looks at the path, with its texts.
-fn fault(request: &Request<Incoming>) -> Option<&'static str> {
+fn host_header_error(request: &Request<Incoming>) -> Option<&'static str> {
     let is_host = |byte: &u8| byte.is_ascii_alphanumeric() || b"!$%&()*+,-.:;='[]_~".contains(byte);
     let mut hosts = request.headers().get_all(HOST).iter();
     match (hosts.next(), hosts.next()) {
@@ -307,10 +308,10 @@ fn fault(request: &Request<Incoming>) -> Option<&'static str> {
     }
 }
 
-fn refuse(fault: &str) -> ResponseFuture {
-    let mut answer = text(StatusCode::BAD_REQUEST, fault);
-    answer.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-    Box::pin(ready(ResponseBody::of_http(answer)))
+fn refuse(reason: &str) -> ResponseFuture {
+    let mut response = text(StatusCode::BAD_REQUEST, reason);
+    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    Box::pin(ready(ResponseBody::of_http(response)))
 }
 
 #[cfg(test)]

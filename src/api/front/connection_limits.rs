@@ -57,13 +57,13 @@ struct Group {
     /// The open connections, oldest first. The lock is held only to add, remove, or choose one.
     open: Mutex<BTreeMap<u64, Arc<ConnectionState>>>,
     /// The number of connections so far.
-    count: AtomicU64,
+    next_id: AtomicU64,
 }
 
 /// The protocol and progress of a connection. Connections with an earlier variant are closed first.
 enum Phase {
     /// The client has sent no complete request.
-    Silent,
+    NoRequest,
     /// It can be closed between two requests, or after the current answer.
     Http1,
     /// It can be closed while it has no call.
@@ -93,7 +93,7 @@ const CLONES_WITHOUT_CALLS: usize = 2;
 /// The slot of one connection. It is free again when this is dropped.
 pub struct ConnectionSlot {
     group: Arc<Group>,
-    number: u64,
+    id: u64,
     state: Arc<ConnectionState>,
     _permit: OwnedSemaphorePermit,
 }
@@ -108,7 +108,7 @@ where
 }
 
 impl Calls {
-    fn are_over(&self) -> bool {
+    fn are_finished(&self) -> bool {
         Arc::strong_count(&self.0) <= CLONES_WITHOUT_CALLS
     }
 }
@@ -116,13 +116,13 @@ impl Calls {
 impl ConnectionLimits {
     /// Derives the limits from the limit of open files.
     pub fn new(max_open_files: usize) -> Self {
-        Self::within(max_open_files, usize::MAX)
+        Self::with_memory_limit(max_open_files, usize::MAX)
     }
 
     /// The same, for a process with this memory limit.
-    pub(crate) fn within(max_open_files: usize, memory_limit: usize) -> Self {
+    pub(crate) fn with_memory_limit(max_open_files: usize, memory_limit: usize) -> Self {
         let clients = max_open_files
-            .saturating_sub(RESERVED_FILES + descriptors::of_store(max_open_files))
+            .saturating_sub(RESERVED_FILES + descriptors::for_store(max_open_files))
             .max(max_open_files / 2);
         let clients = clients.min(memory_limit / MEMORY_PER_CONNECTION);
         Self {
@@ -169,21 +169,21 @@ impl Group {
             min_http2_idle,
             free: Arc::new(Semaphore::new(max_connections)),
             open: Mutex::default(),
-            count: AtomicU64::new(0),
+            next_id: AtomicU64::new(0),
         })
     }
 
     fn slot(self: &Arc<Self>, permit: OwnedSemaphorePermit) -> ConnectionSlot {
         let state = Arc::new(ConnectionState {
-            phase: AtomicU8::new(Phase::Silent as u8),
+            phase: AtomicU8::new(Phase::NoRequest as u8),
             last_active: AtomicU64::new(now()),
             calls: Calls::default(),
             must_close: AtomicBool::new(false),
             task: AtomicWaker::new(),
         });
-        let number = self.count.fetch_add(1, Ordering::Relaxed);
-        self.open.lock().insert(number, state.clone());
-        ConnectionSlot { group: self.clone(), number, state, _permit: permit }
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        self.open.lock().insert(id, state.clone());
+        ConnectionSlot { group: self.clone(), id, state, _permit: permit }
     }
 
     /// Asks the longest idle connection to close.
@@ -205,11 +205,11 @@ impl ConnectionState {
     fn is_idle(&self, now: u64, min_http2_idle: Duration) -> bool {
         let phase = self.phase.load(Ordering::Relaxed);
         let has_been_idle = || {
-            let rest = now.saturating_sub(self.last_active.load(Ordering::Relaxed));
-            self.calls.are_over() && u128::from(rest) >= min_http2_idle.as_millis()
+            let idle_millis = now.saturating_sub(self.last_active.load(Ordering::Relaxed));
+            self.calls.are_finished() && u128::from(idle_millis) >= min_http2_idle.as_millis()
         };
-        let can_leave = phase < Phase::Http2 as u8 || (phase == Phase::Http2 as u8 && has_been_idle());
-        can_leave && !self.must_close.load(Ordering::Relaxed)
+        let can_close = phase < Phase::Http2 as u8 || (phase == Phase::Http2 as u8 && has_been_idle());
+        can_close && !self.must_close.load(Ordering::Relaxed)
     }
 }
 
@@ -231,7 +231,7 @@ impl ConnectionSlot {
     }
 
     /// Makes the connection take no more calls, and close when the open ones have ended.
-    pub(crate) fn ask_to_close(&self) {
+    pub(crate) fn request_close(&self) {
         self.state.must_close.store(true, Ordering::Release);
         self.state.task.wake();
     }
@@ -243,7 +243,7 @@ impl ConnectionSlot {
 
     /// Whether the client has sent no complete request. Then there is no answer that could be cut off.
     pub fn has_no_request(&self) -> bool {
-        self.state.phase.load(Ordering::Relaxed) == Phase::Silent as u8
+        self.state.phase.load(Ordering::Relaxed) == Phase::NoRequest as u8
     }
 
     /// Notes that the connection speaks HTTP/2, and returns the executor of its calls.
@@ -258,7 +258,7 @@ impl ConnectionSlot {
     pub async fn client_is_gone(&self) {
         loop {
             sleep(GOAWAY_TIMEOUT).await;
-            if self.state.calls.are_over() {
+            if self.state.calls.are_finished() {
                 return;
             }
         }
@@ -272,7 +272,7 @@ impl ConnectionSlot {
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        self.group.open.lock().remove(&self.number);
+        self.group.open.lock().remove(&self.id);
     }
 }
 
@@ -289,16 +289,20 @@ mod tests {
     const CLIENTS: ListenerServices = ListenerServices { grpc: true, http: HttpScope::All, peer: false };
 
     /// The connections that are asked to close, in order, if `milliseconds` pass.
-    fn asked(connection_limits: &ConnectionLimits, open: &[ConnectionSlot], milliseconds: u64) -> Vec<usize> {
-        let wanted = || open.iter().map(|slot| slot.state.must_close.load(Ordering::Relaxed));
-        let mut asked = Vec::new();
+    fn evicted(
+        connection_limits: &ConnectionLimits,
+        open: &[ConnectionSlot],
+        milliseconds: u64,
+    ) -> Vec<usize> {
+        let close_flags = || open.iter().map(|slot| slot.state.must_close.load(Ordering::Relaxed));
+        let mut evicted = Vec::new();
         loop {
-            let before: Vec<bool> = wanted().collect();
+            let before: Vec<bool> = close_flags().collect();
             connection_limits.clients.close_longest_idle(now() + milliseconds);
-            let Some(next) = wanted().zip(before).position(|(now, before)| now != before) else {
-                return asked;
+            let Some(next) = close_flags().zip(before).position(|(now, before)| now != before) else {
+                return evicted;
             };
-            asked.push(next);
+            evicted.push(next);
         }
     }
 
@@ -315,12 +319,12 @@ mod tests {
         open[4].set_member();
         let (idle, busy) = (open[5].calls(), open[6].calls());
         let call = busy.clone();
-        assert_eq!(asked(&connection_limits, &open, 0), [1, 2, 0, 3]);
+        assert_eq!(evicted(&connection_limits, &open, 0), [1, 2, 0, 3]);
         // A client that has connected again at once is not disconnected at once.
-        assert_eq!(asked(&connection_limits, &open, 59_000), [0; 0]);
-        assert_eq!(asked(&connection_limits, &open, 60_000), [5]);
+        assert_eq!(evicted(&connection_limits, &open, 59_000), [0; 0]);
+        assert_eq!(evicted(&connection_limits, &open, 60_000), [5]);
         drop(call);
-        assert_eq!(asked(&connection_limits, &open, 60_000), [6]);
+        assert_eq!(evicted(&connection_limits, &open, 60_000), [6]);
         // A connection that only sent its first bytes late is not closed.
         drop((idle, busy, open[0].calls()));
         assert!(!open[0].must_close());

@@ -21,7 +21,6 @@ use tokio::sync::watch;
 use tonic::Status;
 use tower_service::Service;
 
-use super::absence::{Presence, not_ready, report_answer};
 use super::admission;
 use super::blocked_thread::ThreadConnections;
 use super::body::{RequestSource, ResponseBody};
@@ -31,6 +30,7 @@ use super::handlers::Services;
 use super::hang_up::ClientInput;
 use super::http::{HttpEndpoints, allow_origin, path, plain};
 use super::in_flight::InFlight;
+use super::not_serving::{ServingState, not_ready, report_response};
 use super::peer_http::{self, PeerEndpoints};
 use crate::api::rpc::Caller;
 use crate::api::ui;
@@ -111,7 +111,7 @@ pub struct Dispatcher {
     pub peer: PeerServer<PeerService>,
     pub members: PeerService,
     pub(crate) connections: Arc<ThreadConnections>,
-    pub(crate) presence: Presence,
+    pub(crate) serving_state: ServingState,
     pub in_flight: InFlight,
     pub max_request_bytes: usize,
     /// Becomes true when the server stops.
@@ -144,17 +144,17 @@ impl Dispatcher {
         } else {
             if serves.http == HttpScope::All
                 && !caller.is_secure
-                && let Err(answer) = self.http.access.check_host(&request)
+                && let Err(response) = self.http.access.check_host(&request)
             {
                 self.audit_refusal(&request, caller, "the host is not in --host-whitelist");
-                return Box::pin(std::future::ready(ResponseBody::of_http(*answer)));
+                return Box::pin(std::future::ready(ResponseBody::of_http(*response)));
             }
             if serves.http == HttpScope::All
                 && self.serves_ui
-                && let Err(answer) = self.http.access.check_origin(&request)
+                && let Err(response) = self.http.access.check_origin(&request)
             {
                 self.audit_refusal(&request, caller, "the origin is not in --cors");
-                return Box::pin(std::future::ready(ResponseBody::of_http(*answer)));
+                return Box::pin(std::future::ready(ResponseBody::of_http(*response)));
             }
             let is_call = serves.http == HttpScope::All && request.method() != Method::OPTIONS;
             let path = request.uri().path();
@@ -193,7 +193,7 @@ impl Dispatcher {
         caller: Arc<Caller>,
     ) -> Response<ResponseBody> {
         let mut audited = self.audit_peer(&mut request, &caller);
-        let response = self.members.answer_etcd(request).await;
+        let response = self.members.handle_etcd_request(request).await;
         audited.end_etcd_request(response.status());
         response.map(ResponseBody::uncounted)
     }
@@ -208,7 +208,7 @@ impl Dispatcher {
         audited.end_peer_call(refusal.as_ref());
         ResponseBody::of_http(match refusal {
             Some(refusal) => plain(StatusCode::FORBIDDEN, &format!("{}\n", refusal.message())),
-            None => Response::new(self.services.maintenance.own_status().await.encode_to_vec().into()),
+            None => Response::new(self.services.maintenance.local_status().await.encode_to_vec().into()),
         })
     }
 
@@ -217,12 +217,14 @@ impl Dispatcher {
         request: Request<Incoming>,
         serves: ListenerServices,
     ) -> Response<ResponseBody> {
-        if serves.peer && peer_http::asks_for_hash(&request) {
+        if serves.peer && peer_http::is_hash_request(&request) {
             return ResponseBody::of_http(peer_http::hash_kv(request, &self.services.maintenance).await);
         }
         let is_get = request.method() == Method::GET;
         if serves.peer && is_get && request.uri().path() == REPORT_PATH {
-            return ResponseBody::of_http(report_answer(&self.reporter.report(request.uri().query()).await));
+            return ResponseBody::of_http(report_response(
+                &self.reporter.report(request.uri().query()).await,
+            ));
         }
         let is_readyz = serves.http != HttpScope::None && is_get && request.uri().path() == "/readyz";
         let includes = |check: &str| {
@@ -230,10 +232,10 @@ impl Dispatcher {
             is_readyz && !pairs.any(|pair| pair.strip_prefix("exclude=") == Some(check))
         };
         if serves.http != HttpScope::None
-            && let Some(absence) = self.presence.absence()
-            && let Some(answer) = absence.answer_probe(request.uri().path(), request.uri().query())
+            && let Some(not_serving) = self.serving_state.not_serving()
+            && let Some(response) = not_serving.probe_response(request.uri().path(), request.uri().query())
         {
-            return ResponseBody::of_http(answer);
+            return ResponseBody::of_http(response);
         }
         if is_readyz
             && let Some(fault) =
@@ -252,15 +254,15 @@ impl Dispatcher {
             return ResponseBody::of_http(refusal);
         }
         if serves.peer
-            && let Some(answer) = self.peer_http.answer(&request)
+            && let Some(response) = self.peer_http.answer(&request)
         {
-            return ResponseBody::of_http(answer);
+            return ResponseBody::of_http(response);
         }
         if self.serves_ui
             && serves.http == HttpScope::All
-            && let Some(answer) = ui::answer(&request)
+            && let Some(response) = ui::respond(&request)
         {
-            return ResponseBody::of_http(answer);
+            return ResponseBody::of_http(response);
         }
         let _guard = self.in_flight.enter();
         ResponseBody::of_http(self.http.answer(&request, serves.http).await)
@@ -278,7 +280,7 @@ impl Dispatcher {
         let origin = self.http.access.origin(request.headers());
         let max_message_bytes = self.max_message_bytes();
         let grpc = Box::new(move |call| self.clone().grpc(call, caller.clone()));
-        let mut response = Gateway { grpc, max_message_bytes }.answer(request).await;
+        let mut response = Gateway { grpc, max_message_bytes }.handle(request).await;
         allow_origin(origin, response.headers_mut());
         response
     }
@@ -296,12 +298,12 @@ impl Dispatcher {
         let length = admission::body_length(&request, api.max_body_bytes());
         let admitted = admission::admit_body(Account::of(request.extensions()), length).await;
         let mut response = match (path(&request), &admitted) {
-            (Err(answer), _) => ResponseBody::of_http(*answer),
+            (Err(error_response), _) => ResponseBody::of_http(*error_response),
             (_, Err(status)) => ResponseBody::of_http(plain(
                 StatusCode::SERVICE_UNAVAILABLE,
                 &format!("{}\n", status.message()),
             )),
-            (Ok(path), Ok(_)) => api.answer(&path, request, caller).await.map(|body| match body {
+            (Ok(path), Ok(_)) => api.respond(&path, request, caller).await.map(|body| match body {
                 V2Body::Whole(text) => ResponseBody::Http(Full::new(text)),
                 V2Body::Events(events) => {
                     let mut stop = EndSignal::new(self.stopping.clone());

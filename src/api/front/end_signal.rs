@@ -10,7 +10,7 @@ use std::task::{Context, Poll, Wake, Waker, ready};
 use tokio::sync::watch;
 
 pub struct EndSignal {
-    stopping: watch::Receiver<bool>,
+    flag: watch::Receiver<bool>,
     /// `None` after the event.
     event: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
     waiting_task: Option<Arc<WaitingTask>>,
@@ -19,28 +19,28 @@ pub struct EndSignal {
 /// The waiting task, and whether it was woken since its last poll. If it was not, it need not register again.
 struct WaitingTask {
     task: Waker,
-    is_awake: AtomicBool,
+    was_woken: AtomicBool,
 }
 
 impl Wake for WaitingTask {
     fn wake(self: Arc<Self>) {
-        self.is_awake.store(true, Ordering::Release);
+        self.was_woken.store(true, Ordering::Release);
         self.task.wake_by_ref();
     }
 }
 
 impl EndSignal {
-    pub fn new(stopping: watch::Receiver<bool>) -> Self {
-        let mut waiting = stopping.clone();
+    pub fn new(flag: watch::Receiver<bool>) -> Self {
+        let mut waiting = flag.clone();
         let event = Box::pin(async move {
             // An error means that the sender is gone, because the server has stopped.
-            drop(waiting.wait_for(|stopping| *stopping).await);
+            drop(waiting.wait_for(|flag| *flag).await);
         });
-        Self { stopping, event: Some(event), waiting_task: None }
+        Self { flag, event: Some(event), waiting_task: None }
     }
 
     pub fn has_occurred(&self) -> bool {
-        *self.stopping.borrow()
+        *self.flag.borrow()
     }
 
     /// A stream polls this with each of its messages, so it must be cheap. It may be ready a little later than
@@ -50,13 +50,13 @@ impl EndSignal {
             return Poll::Ready(());
         };
         let is_registered = |waiting_task: &Arc<WaitingTask>| {
-            !waiting_task.is_awake.load(Ordering::Acquire) && waiting_task.task.will_wake(context.waker())
+            !waiting_task.was_woken.load(Ordering::Acquire) && waiting_task.task.will_wake(context.waker())
         };
         if self.waiting_task.as_ref().is_some_and(is_registered) {
             return Poll::Pending;
         }
         let waiting_task =
-            Arc::new(WaitingTask { task: context.waker().clone(), is_awake: AtomicBool::new(false) });
+            Arc::new(WaitingTask { task: context.waker().clone(), was_woken: AtomicBool::new(false) });
         self.waiting_task = Some(waiting_task.clone());
         ready!(event.as_mut().poll(&mut Context::from_waker(&waiting_task.into())));
         self.event = None;

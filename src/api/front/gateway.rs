@@ -1,11 +1,11 @@
 //! JSON over HTTP for the RPCs of etcd's gateway. Messages are converted by their descriptors. The calls then pass the
 //! same checks, limits and metrics as gRPC calls.
 
-mod answers;
 pub(super) mod encoding;
-mod long_answer;
+mod long_response;
 mod paths;
 mod requests;
+mod responses;
 mod websocket;
 
 use std::collections::HashMap;
@@ -30,8 +30,8 @@ use super::hang_up::ClientInput;
 use super::http::path;
 use crate::base::budget::Account;
 use crate::wire::DESCRIPTORS;
-use answers::{JsonAnswers, JsonLines};
 use requests::{Input, JsonRequests, framed};
+use responses::{JsonLines, JsonResponses};
 
 pub use paths::PATHS;
 pub use websocket::UpgradeTask;
@@ -39,7 +39,7 @@ pub use websocket::UpgradeTask;
 /// The allowance for base64, which makes bytes longer in JSON.
 const JSON_BYTES_PER_BYTE: usize = 2;
 /// Headers with this prefix are passed on without it.
-const METADATA: &str = "grpc-metadata-";
+const METADATA_PREFIX: &str = "grpc-metadata-";
 
 /// Methods that wait for other clients or members, perhaps for ever. They are cancelled when their client hangs up.
 const WAITING_METHODS: [&str; 5] = ["Lock", "Campaign", "Observe", "Watch", "MoveLeader"];
@@ -52,7 +52,7 @@ static METHODS: LazyLock<HashMap<&'static str, MethodDescriptor>> = LazyLock::ne
         let method = service.methods().find(|method| method.name() == *name)?;
         Some((*path, method))
     };
-    paths::PATHS.iter().chain(paths::OWN_PATHS).filter_map(method).collect()
+    paths::PATHS.iter().chain(paths::DECKLOG_PATHS).filter_map(method).collect()
 });
 
 /// The path behind the version prefix. `None` if the request is not for the gateway.
@@ -71,14 +71,14 @@ pub(super) struct Gateway {
 
 impl Gateway {
     /// Handles a request to a path of the gateway.
-    pub async fn answer(self, request: Request<Incoming>) -> Response<ResponseBody> {
+    pub async fn handle(self, request: Request<Incoming>) -> Response<ResponseBody> {
         let method = path(&request).map(|path| path_of(&path).and_then(|path| METHODS.get(path)));
         match method {
-            Err(answer) => ResponseBody::of_http(*answer),
-            Ok(None) => failed(&Status::not_found("Not Found")),
+            Err(handle) => ResponseBody::of_http(*handle),
+            Ok(None) => error_response(&Status::not_found("Not Found")),
             Ok(Some(method)) if websocket::is_upgrade(&request) => self.open_websocket(method, request),
             Ok(Some(_)) if request.method() != Method::POST => {
-                failed(&Status::unimplemented("Method Not Allowed"))
+                error_response(&Status::unimplemented("Method Not Allowed"))
             }
             Ok(Some(method)) => {
                 let length = if method.is_client_streaming() {
@@ -91,8 +91,8 @@ impl Gateway {
                 let response = self.call_service(method, (input, length), &parts).await;
                 response.unwrap_or_else(|status| match method.is_server_streaming() {
                     // The same format as for an error behind other answers.
-                    true => refused(&status, &stream_error(&status)),
-                    false => failed(&status),
+                    true => error_response_with(&status, &stream_error(&status)),
+                    false => error_response(&status),
                 })
             }
         }
@@ -110,7 +110,7 @@ impl Gateway {
         input: (Input, usize),
         head: &Parts,
     ) -> Result<Response<ResponseBody>, Status> {
-        let client = client_of_waiting(method, head);
+        let client = client_to_monitor(method, head);
         let hang_up = poll_fn(|context| client.map_or(Poll::Pending, |client| client.poll_hang_up(context)));
         tokio::select! {
             biased;
@@ -133,7 +133,7 @@ impl Gateway {
         } else {
             // The call takes memory for the converted message by itself.
             let _permits = admit_body(account, length).await?;
-            let mut requests = requests(account.receiving(input).boxed_unsync());
+            let mut requests = requests(account.track_request_body(input).boxed_unsync());
             let first = poll_fn(|context| requests.poll_next(context)).await.transpose()?;
             // A request without a body is an empty message.
             RequestSource::Single(Some(first.unwrap_or_else(|| framed(&[]))))
@@ -145,11 +145,11 @@ impl Gateway {
         if parts.headers.contains_key(Status::GRPC_STATUS) {
             return Err(Status::from_header_map(&parts.headers).unwrap_or_else(|| Status::unknown("")));
         }
-        let mut answers = JsonAnswers::new(body, method.output());
-        if !method.is_server_streaming() && answers.is_long().await? {
-            return Ok(succeeded(ResponseBody::Stream(answers.into_pieces())));
+        let mut responses = JsonResponses::new(body, method.output());
+        if !method.is_server_streaming() && responses.is_long().await? {
+            return Ok(ok_response(ResponseBody::Stream(responses.into_chunks())));
         }
-        let first = answers.next().await.map_err(|status| {
+        let first = responses.next().await.map_err(|status| {
             // A unary call has an answer or an error. A stream may have neither.
             if status.code() == Code::Ok && !method.is_server_streaming() {
                 Status::internal("the request ended without a response")
@@ -158,18 +158,18 @@ impl Gateway {
             }
         })?;
         let body = if method.is_server_streaming() {
-            let mut lines = JsonLines::new(first, answers, client_of_waiting(method, head).cloned());
+            let mut lines = JsonLines::new(first, responses, client_to_monitor(method, head).cloned());
             ResponseBody::Stream(stream::poll_fn(move |context| lines.poll_line(context)).boxed())
         } else {
             // A call that is dropped before its trailers are read counts as cancelled.
-            drop(answers.next().await);
+            drop(responses.next().await);
             ResponseBody::Http(Full::new(first.into()))
         };
-        Ok(succeeded(body))
+        Ok(ok_response(body))
     }
 }
 
-fn succeeded(body: ResponseBody) -> Response<ResponseBody> {
+fn ok_response(body: ResponseBody) -> Response<ResponseBody> {
     let mut response = Response::new(body);
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
@@ -178,7 +178,7 @@ fn succeeded(body: ResponseBody) -> Response<ResponseBody> {
 }
 
 /// The HTTP/1 client of a method that waits for others.
-fn client_of_waiting<'a>(method: &MethodDescriptor, head: &'a Parts) -> Option<&'a ClientInput> {
+fn client_to_monitor<'a>(method: &MethodDescriptor, head: &'a Parts) -> Option<&'a ClientInput> {
     head.extensions.get().filter(|_| WAITING_METHODS.contains(&method.name()))
 }
 
@@ -190,7 +190,7 @@ fn call(method: &MethodDescriptor, messages: RequestSource, headers: &HeaderMap)
     *call.version_mut() = Version::HTTP_2;
     *call.uri_mut() = path.parse().expect("method names are valid in a path");
     for (name, value) in headers {
-        let name = match name.as_str().strip_prefix(METADATA) {
+        let name = match name.as_str().strip_prefix(METADATA_PREFIX) {
             Some(name) => HeaderName::from_bytes(name.as_bytes()).ok(),
             None => (name == AUTHORIZATION || name == "grpc-timeout").then(|| name.clone()),
         };
@@ -204,24 +204,24 @@ fn call(method: &MethodDescriptor, messages: RequestSource, headers: &HeaderMap)
 }
 
 /// `error` is for clients of etcd 3.4 and 3.5, `code` and `message` are for all.
-fn error_text(status: &Status) -> Value {
+fn error_json(status: &Status) -> Value {
     json!({ "error": status.message(), "code": i32::from(status.code()), "message": status.message() })
 }
 
 /// etcd 3.4 and 3.5 name the codes in a stream `grpc_code` and `http_code`. Without the first, Patroni 3 does not repeat
 /// a lease renewal that failed for a moment, and demotes its database.
 fn stream_error(status: &Status) -> Value {
-    let mut error = error_text(status);
+    let mut error = error_json(status);
     error["grpc_code"] = i32::from(status.code()).into();
     error["http_code"] = http_status(status.code()).as_u16().into();
     json!({ "error": error })
 }
 
-fn failed(status: &Status) -> Response<ResponseBody> {
-    refused(status, &error_text(status))
+fn error_response(status: &Status) -> Response<ResponseBody> {
+    error_response_with(status, &error_json(status))
 }
 
-fn refused(status: &Status, text: &Value) -> Response<ResponseBody> {
+fn error_response_with(status: &Status, text: &Value) -> Response<ResponseBody> {
     let mut response = Response::new(ResponseBody::Http(Full::new(text.to_string().into())));
     *response.status_mut() = http_status(status.code());
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
@@ -253,7 +253,7 @@ mod tests {
     #[test]
     fn every_path_leads_to_a_method() {
         let mut unknown =
-            paths::PATHS.iter().chain(paths::OWN_PATHS).filter(|(path, ..)| !METHODS.contains_key(path));
+            paths::PATHS.iter().chain(paths::DECKLOG_PATHS).filter(|(path, ..)| !METHODS.contains_key(path));
         assert_eq!(unknown.next(), None);
     }
 }

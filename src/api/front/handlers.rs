@@ -29,7 +29,7 @@ use crate::wire::size::size_server::Size;
 use crate::wire::usage::usage_server::Usage;
 use crate::wire::v3electionpb::election_server::Election;
 use crate::wire::v3lockpb::lock_server::Lock;
-use Effect::{Administers, Exports, OfAlarm, OfTxn, Reads, Writes};
+use Effect::{Administers, DependsOnAlarm, DependsOnTxn, Exports, Reads, Writes};
 pub(super) use row::{Effect, RpcHandler, RpcRow, StreamHandler};
 use row::{call, stream};
 
@@ -60,7 +60,7 @@ macro_rules! confirmed {
         |services, message| {
             answer(message, |request| {
                 Box::pin(async move {
-                    services.auth.guard.confirm(Rule::$rule, request.extensions()).await?;
+                    services.auth.guard.check_linearizable(Rule::$rule, request.extensions()).await?;
                     services.$service.$method(request).await
                 })
             })
@@ -83,11 +83,11 @@ macro_rules! by_tonic {
 #[rustfmt::skip]
 const CALLS: &[RpcRow] = &[
     call("/etcdserverpb.KV/Put", ByRequest, Writes, by_service!(kv.put)),
-    call("/etcdserverpb.KV/Range", ByRequest, Reads, |services, message| Box::pin(async move { services.kv.answer_range(message.decode()?).await })).at_learners(),
-    call("/etcdserverpb.KV/Txn", ByRequest, OfTxn, |services, message| Box::pin(async move { services.kv.answer_txn(message.decode()?).await })),
+    call("/etcdserverpb.KV/Range", ByRequest, Reads, |services, message| Box::pin(async move { services.kv.answer_range(message.decode()?).await })).served_by_learners(),
+    call("/etcdserverpb.KV/Txn", ByRequest, DependsOnTxn, |services, message| Box::pin(async move { services.kv.answer_txn(message.decode()?).await })),
     call("/etcdserverpb.KV/DeleteRange", ByRequest, Writes, by_service!(kv.delete_range)),
-    stream("/etcdserverpb.Watch/Watch", ByRequest, Reads, |services, request| Box::pin(services.watch(request))).without_end(),
-    stream("/etcdserverpb.Lease/LeaseKeepAlive", ByRequest, Writes, by_tonic!(both_ways, lease.lease_keep_alive)).essential().without_end(),
+    stream("/etcdserverpb.Watch/Watch", ByRequest, Reads, |services, request| Box::pin(services.watch(request))).long_lived(),
+    stream("/etcdserverpb.Lease/LeaseKeepAlive", ByRequest, Writes, by_tonic!(both_ways, lease.lease_keep_alive)).essential().long_lived(),
     stream("/etcdserverpb.KV/RangeStream", ByRequest, Reads, by_tonic!(from_server, kv.range_stream)),
     call("/etcdserverpb.KV/Compact", Admin, Writes, confirmed!(Admin, kv.compact)).essential(),
     call("/etcdserverpb.Lease/LeaseGrant", User, Writes, confirmed!(User, lease.lease_grant)),
@@ -99,12 +99,12 @@ const CALLS: &[RpcRow] = &[
     call("/etcdserverpb.Cluster/MemberUpdate", Admin, Administers, confirmed!(Admin, cluster.member_update)),
     call("/etcdserverpb.Cluster/MemberList", User, Reads, by_service!(cluster.member_list)),
     call("/etcdserverpb.Cluster/MemberPromote", Admin, Administers, confirmed!(Admin, cluster.member_promote)),
-    call("/etcdserverpb.Maintenance/Alarm", ByRequest, OfAlarm, by_service!(maintenance.alarm)).essential(),
-    call("/etcdserverpb.Maintenance/Status", User, Reads, by_service!(maintenance.status)).at_learners().essential(),
-    call("/etcdserverpb.Maintenance/Defragment", Admin, Administers, by_service!(maintenance.defragment)).at_learners(),
-    call("/etcdserverpb.Maintenance/Hash", Admin, Reads, by_service!(maintenance.hash)).at_learners(),
-    call("/etcdserverpb.Maintenance/HashKV", Admin, Reads, by_service!(maintenance.hash_kv)).at_learners(),
-    stream("/etcdserverpb.Maintenance/Snapshot", Admin, Exports, by_tonic!(from_server, maintenance.snapshot)).at_learners(),
+    call("/etcdserverpb.Maintenance/Alarm", ByRequest, DependsOnAlarm, by_service!(maintenance.alarm)).essential(),
+    call("/etcdserverpb.Maintenance/Status", User, Reads, by_service!(maintenance.status)).served_by_learners().essential(),
+    call("/etcdserverpb.Maintenance/Defragment", Admin, Administers, by_service!(maintenance.defragment)).served_by_learners(),
+    call("/etcdserverpb.Maintenance/Hash", Admin, Reads, by_service!(maintenance.hash)).served_by_learners(),
+    call("/etcdserverpb.Maintenance/HashKV", Admin, Reads, by_service!(maintenance.hash_kv)).served_by_learners(),
+    stream("/etcdserverpb.Maintenance/Snapshot", Admin, Exports, by_tonic!(from_server, maintenance.snapshot)).served_by_learners(),
     call("/etcdserverpb.Maintenance/MoveLeader", Admin, Administers, by_service!(maintenance.move_leader)),
     call("/etcdserverpb.Maintenance/Downgrade", Admin, Administers, confirmed!(Admin, maintenance.downgrade)),
     call("/etcdserverpb.Auth/AuthEnable", Admin, Administers, by_service!(auth.auth_enable)),
@@ -124,25 +124,25 @@ const CALLS: &[RpcRow] = &[
     call("/etcdserverpb.Auth/RoleDelete", Admin, Administers, by_service!(auth.role_delete)),
     call("/etcdserverpb.Auth/RoleGrantPermission", Admin, Administers, by_service!(auth.role_grant_permission)),
     call("/etcdserverpb.Auth/RoleRevokePermission", Admin, Administers, by_service!(auth.role_revoke_permission)),
-    call("/v3lockpb.Lock/Lock", ByRequest, Writes, by_service!(lock.lock)).without_end(),
+    call("/v3lockpb.Lock/Lock", ByRequest, Writes, by_service!(lock.lock)).long_lived(),
     call("/v3lockpb.Lock/Unlock", ByRequest, Writes, by_service!(lock.unlock)),
-    call("/v3electionpb.Election/Campaign", ByRequest, Writes, by_service!(election.campaign)).without_end(),
+    call("/v3electionpb.Election/Campaign", ByRequest, Writes, by_service!(election.campaign)).long_lived(),
     call("/v3electionpb.Election/Proclaim", ByRequest, Writes, by_service!(election.proclaim)),
     call("/v3electionpb.Election/Leader", ByRequest, Reads, by_service!(election.leader)),
-    stream("/v3electionpb.Election/Observe", ByRequest, Reads, by_tonic!(from_server, election.observe)).without_end(),
+    stream("/v3electionpb.Election/Observe", ByRequest, Reads, by_tonic!(from_server, election.observe)).long_lived(),
     call("/v3electionpb.Election/Resign", ByRequest, Writes, by_service!(election.resign)),
-    call("/decklogmove.Move/MoveStatus", User, Reads, by_service!(cluster.move_status)).at_learners(),
+    call("/decklogmove.Move/MoveStatus", User, Reads, by_service!(cluster.move_status)).served_by_learners(),
     call("/decklogmove.Move/SetMixed", Admin, Administers, confirmed!(Admin, cluster.set_mixed)),
     call("/decklogsize.Size/GetSize", User, Reads, by_service!(cluster.get_size)),
     call("/decklogsize.Size/SetSize", Admin, Administers, confirmed!(Admin, cluster.set_size)),
-    call("/decklogusage.Usage/Space", User, Reads, by_service!(kv.space)).at_learners(),
-    call("/decklogusage.Usage/Load", User, Reads, by_service!(kv.load)).at_learners(),
-    call("/decklogconsole.Names/Search", User, Reads, by_service!(kv.search)).at_learners(),
-    call("/decklogconsole.Quotas/PrefixQuotas", User, Reads, by_service!(kv.prefix_quotas)).at_learners(),
+    call("/decklogusage.Usage/Space", User, Reads, by_service!(kv.space)).served_by_learners(),
+    call("/decklogusage.Usage/Load", User, Reads, by_service!(kv.load)).served_by_learners(),
+    call("/decklogconsole.Names/Search", User, Reads, by_service!(kv.search)).served_by_learners(),
+    call("/decklogconsole.Quotas/PrefixQuotas", User, Reads, by_service!(kv.prefix_quotas)).served_by_learners(),
     call("/decklogconsole.Overview/MemberStatuses", User, Reads, by_service!(maintenance.member_statuses)),
     call("/grpc.health.v1.Health/Check", Public, Reads, by_service!(health.check)).essential(),
     call("/grpc.health.v1.Health/List", Public, Reads, by_service!(health.list)),
-    stream("/grpc.health.v1.Health/Watch", Public, Reads, by_tonic!(from_server, health.watch)).without_end(),
+    stream("/grpc.health.v1.Health/Watch", Public, Reads, by_tonic!(from_server, health.watch)).long_lived(),
 ];
 
 pub(super) fn row_of(path: &str) -> Option<&'static RpcRow> {
@@ -198,7 +198,7 @@ mod tests {
         for (service, method, client_streams, server_streams) in RPCS {
             let path = format!("/{service}/{method}");
             let row = row_of(&path).unwrap_or_else(|| panic!("{path} has no row"));
-            assert!(row.has_no_end || !client_streams, "{path} lasts as long as its client wants");
+            assert!(row.is_long_lived || !client_streams, "{path} lasts as long as its client wants");
             assert_eq!(unary(&path).is_some(), !client_streams && !server_streams, "{path}");
         }
     }

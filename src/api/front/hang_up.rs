@@ -33,12 +33,12 @@ impl ClientInput {
     pub fn poll_hang_up(&self, context: &mut Context<'_>) -> Poll<()> {
         let ReadAhead { stream, unread } = &mut *self.0.lock();
         while unread.len() < MAX_AHEAD_BYTES {
-            let mut room = [0; 1024];
-            let mut piece = ReadBuf::new(&mut room);
-            if ready!(stream.as_mut().poll_read(context, &mut piece)).is_err() || piece.filled().is_empty() {
+            let mut storage = [0; 1024];
+            let mut chunk = ReadBuf::new(&mut storage);
+            if ready!(stream.as_mut().poll_read(context, &mut chunk)).is_err() || chunk.filled().is_empty() {
                 return Poll::Ready(());
             }
-            unread.extend_from_slice(piece.filled());
+            unread.extend_from_slice(chunk.filled());
             // The protocol may be waiting for these bytes.
             context.waker().wake_by_ref();
         }

@@ -86,12 +86,12 @@ impl<'a> Query<'a> {
 
 impl HttpEndpoints {
     pub async fn answer<B>(&self, request: &Request<B>, scope: HttpScope) -> HttpResponse {
-        let mut answer = self.route(request, scope).await;
+        let mut response = self.route(request, scope).await;
         // A malformed request is refused before its origin is checked.
-        if scope == HttpScope::All && answer.status() != StatusCode::BAD_REQUEST {
-            allow_origin(self.access.origin(request.headers()), answer.headers_mut());
+        if scope == HttpScope::All && response.status() != StatusCode::BAD_REQUEST {
+            allow_origin(self.access.origin(request.headers()), response.headers_mut());
         }
-        answer
+        response
     }
 
     async fn route<B>(&self, request: &Request<B>, scope: HttpScope) -> HttpResponse {
@@ -104,18 +104,18 @@ impl HttpEndpoints {
         }
         let path = match path(request) {
             Ok(path) => path,
-            Err(answer) => return *answer,
+            Err(response) => return *response,
         };
         let (path, query) = (path.as_str(), Query(request.uri().query().unwrap_or_default()));
         if path == "/metrics" {
-            let (metrics, sample, asked) =
+            let (metrics, sample, request_headers) =
                 (self.metrics.clone(), self.sample.clone(), request.headers().clone());
             let scrape = long_work::scrape(move || {
-                metrics_answer(metrics.text(|metrics| sample.take(metrics)), &asked)
+                metrics_response(metrics.text(|metrics| sample.take(metrics)), &request_headers)
             });
             return scrape
                 .await
-                .unwrap_or_else(|ended| plain(StatusCode::INTERNAL_SERVER_ERROR, ended.message()));
+                .unwrap_or_else(|status| plain(StatusCode::INTERNAL_SERVER_ERROR, status.message()));
         }
         let is_known = matches!(path, "/health" | "/livez" | "/readyz")
             || (scope == HttpScope::All && path == "/version")
@@ -124,9 +124,9 @@ impl HttpEndpoints {
             return if scope == HttpScope::All { unknown_page(request, path) } else { not_found() };
         }
         if request.method() != Method::GET {
-            let mut answer = plain(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
-            answer.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
-            return answer;
+            let mut response = plain(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
+            response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
+            return response;
         }
         match path {
             "/version" => version(self.consensus.progress().mixed().as_deref()),
@@ -155,7 +155,7 @@ impl HttpEndpoints {
     /// The older health endpoint, which has its own format.
     async fn health(&self, query: &Query<'_>) -> HttpResponse {
         let excluded: Vec<&str> = query.values("exclude").collect();
-        let serializable = asks_for_liveness(Some(query.0));
+        let serializable = is_liveness_query(Some(query.0));
         let count = |is_healthy| {
             if is_healthy { &self.metrics.health_successes } else { &self.metrics.health_failures }.inc();
         };
@@ -194,8 +194,8 @@ impl HttpEndpoints {
         if checks == READY_CHECKS && self.consensus.progress().is_standby() {
             excluded.push(Check::NonLearner.name());
         }
-        let has_disk = checks == READY_CHECKS && !excluded.contains(&"disk");
-        let (disk, mut failed) = has_disk.then(|| self.disk_check()).flatten().unwrap_or_default();
+        let checks_disk = checks == READY_CHECKS && !excluded.contains(&"disk");
+        let (disk, mut failed) = checks_disk.then(|| self.disk_check()).flatten().unwrap_or_default();
         if failed {
             // The other checks may wait for that disk.
             return failed_checks(kind, &disk);
@@ -265,7 +265,7 @@ impl HttpEndpoints {
 }
 
 /// Whether this query makes `/health` a liveness probe.
-pub(super) fn asks_for_liveness(query: Option<&str>) -> bool {
+pub(super) fn is_liveness_query(query: Option<&str>) -> bool {
     Query(query.unwrap_or_default()).values("serializable").any(|value| value == "true")
 }
 
@@ -293,29 +293,29 @@ async fn counted(
 }
 
 /// The metrics as text, compressed if the client prefers that.
-pub(super) fn metrics_answer(text: String, asked: &HeaderMap) -> HttpResponse {
-    let is_compressed = accepts::gzip(asked);
+pub(super) fn metrics_response(text: String, request_headers: &HeaderMap) -> HttpResponse {
+    let is_compressed = accepts::gzip(request_headers);
     let body = if is_compressed { gzip(text.as_bytes(), Vec::new()) } else { text.into_bytes() };
-    let mut answer = Response::new(Full::new(body.into()));
-    let headers = answer.headers_mut();
+    let mut response = Response::new(Full::new(body.into()));
+    let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(metrics::CONTENT_TYPE));
     if is_compressed {
         headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     }
-    answer
+    response
 }
 
 fn version(mixed: Option<&str>) -> HttpResponse {
-    version_answer(reported_version(mixed), mixed)
+    version_response(reported_version(mixed), mixed)
 }
 
 /// The version, with exactly etcd's fields in etcd's order. Some clients refuse unknown fields.
-pub(super) fn version_answer(server: &str, mixed: Option<&str>) -> HttpResponse {
+pub(super) fn version_response(server: &str, mixed: Option<&str>) -> HttpResponse {
     let [server, cluster] = [server, mixed.unwrap_or(CLUSTER_VERSION)].map(serde_json::Value::from);
     let body = format!(r#"{{"etcdserver":{server},"etcdcluster":{cluster},"storage":{cluster}}}"#);
-    let mut answer = text(StatusCode::OK, &body);
-    answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    answer
+    let mut response = text(StatusCode::OK, &body);
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response
 }
 
 /// Programs get the exact answer of etcd. A person, who uses a browser or looks for the console, also gets a hint.
@@ -335,16 +335,16 @@ pub(super) fn not_found() -> HttpResponse {
 }
 
 pub(super) fn plain(status: StatusCode, body: &str) -> HttpResponse {
-    let mut answer = text(status, body);
+    let mut response = text(status, body);
     let name = HeaderName::from_static("x-content-type-options");
-    answer.headers_mut().insert(name, HeaderValue::from_static("nosniff"));
-    answer
+    response.headers_mut().insert(name, HeaderValue::from_static("nosniff"));
+    response
 }
 
 pub(super) fn text(status: StatusCode, body: &str) -> HttpResponse {
-    let mut answer = Response::new(Full::new(body.to_owned().into()));
-    *answer.status_mut() = status;
+    let mut response = Response::new(Full::new(body.to_owned().into()));
+    *response.status_mut() = status;
     let kind = HeaderValue::from_static("text/plain; charset=utf-8");
-    answer.headers_mut().insert(CONTENT_TYPE, kind);
-    answer
+    response.headers_mut().insert(CONTENT_TYPE, kind);
+    response
 }

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
 
-use super::absence::Presence;
 use super::connection;
 use super::connection_limits::{ConnectionLimits, ConnectionSlot};
 use super::dispatch::{Dispatcher, ListenerServices};
+use super::not_serving::ServingState;
 use crate::base::reply_queue::ReplyQueue;
 use crate::base::ticks;
 use crate::net::{self, DetachedSocket, Tls};
@@ -85,10 +85,10 @@ pub async fn accept(
             let socket = listener.accept().await?;
             let slot = connection_limits.take(serves, &mut last_warning).await;
             let security = security.clone();
-            match workers.presence.absence() {
+            match workers.serving_state.not_serving() {
                 // This thread answers, because a hanging disk may block the workers.
-                Some(absence) => drop(tokio::spawn(async move {
-                    absence.serve(socket, security, serves).await;
+                Some(not_serving) => drop(tokio::spawn(async move {
+                    not_serving.serve(socket, security, serves).await;
                     drop(slot);
                 })),
                 None => workers.assign(AcceptedConnection { socket, serves, security, slot }).await,
@@ -116,21 +116,21 @@ pub struct Workers {
     queues: Vec<mpsc::Sender<AcceptedConnection>>,
     next: AtomicUsize,
     /// The workers get no connections while it says that the member is absent.
-    pub(crate) presence: Presence,
+    pub(crate) serving_state: ServingState,
 }
 
 impl Workers {
     /// Creates the queues of `count` workers, and returns their receiving ends.
     pub fn new(count: usize) -> (Self, Vec<mpsc::Receiver<AcceptedConnection>>) {
-        let (queues, ends) = (0..count).map(|_| mpsc::channel(MAX_QUEUED_CONNECTIONS)).unzip();
-        (Self { queues, next: AtomicUsize::new(0), presence: Presence::default() }, ends)
+        let (queues, receivers) = (0..count).map(|_| mpsc::channel(MAX_QUEUED_CONNECTIONS)).unzip();
+        (Self { queues, next: AtomicUsize::new(0), serving_state: ServingState::default() }, receivers)
     }
 
     /// Waits if the worker's queue is full. Meanwhile, further connections wait in the system's backlog.
     async fn assign(&self, accepted: AcceptedConnection) {
-        let slot = self.next.fetch_add(1, Ordering::Relaxed) % self.queues.len();
+        let index = self.next.fetch_add(1, Ordering::Relaxed) % self.queues.len();
         // This fails only when the worker has ended, because the server stops.
-        drop(self.queues[slot].send(accepted).await);
+        drop(self.queues[index].send(accepted).await);
     }
 }
 
@@ -143,11 +143,11 @@ pub async fn serve(
 ) {
     tokio::spawn(ReplyQueue::run());
     let (open, mut all_closed) = mpsc::channel::<()>(1);
-    let mut told = stopping.clone();
+    let mut shutdown = stopping.clone();
     let (mut ticks, mut idle_ticks) = (ticks::every(TICK), 0);
     dispatcher.connections.register_thread();
     loop {
-        dispatcher.connections.note_running();
+        dispatcher.connections.mark_running();
         let accepted = tokio::select! {
             accepted = connections.recv() => accepted,
             // Keeps a timer that is due earlier than the timers of requests. When a new timer is the earliest, tokio
@@ -160,7 +160,7 @@ pub async fn serve(
                 idle_ticks = 0;
                 continue;
             }
-            _ = told.wait_for(|stopping| *stopping) => None,
+            _ = shutdown.wait_for(|stopping| *stopping) => None,
         };
         let Some(AcceptedConnection { socket, serves, security, slot }) = accepted else {
             break;
@@ -168,10 +168,11 @@ pub async fn serve(
         idle_ticks = 0;
         let (dispatcher, stopping, open) = (dispatcher.clone(), stopping.clone(), open.clone());
         tokio::spawn(async move {
-            let (absence, served_by) = (dispatcher.presence.end(), (dispatcher, serves));
+            let (not_serving, served_by) =
+                (dispatcher.serving_state.not_serving_signal(), (dispatcher, serves));
             tokio::select! {
                 biased;
-                () = connection::send_away(absence, &slot), if serves.is_for_clients() => {}
+                () = connection::drain_when_not_serving(not_serving, &slot), if serves.is_for_clients() => {}
                 served = connection::serve((socket, security), &slot, served_by, options, stopping) => {
                     if let Err(error) = served {
                         tracing::debug!(%error, "connection closed with an error");

@@ -8,7 +8,7 @@ use http::header::{ALLOW, CONTENT_TYPE, HeaderValue};
 use http::{Method, Request, StatusCode};
 use serde_json::{Map, Value, json};
 
-use super::http::{HttpResponse, path, plain, text, version_answer};
+use super::http::{HttpResponse, path, plain, text, version_response};
 use crate::base::ids::ClusterId;
 use crate::base::version::{DECKLOG_VERSION, oldest_mixing_etcd, reported_version};
 use crate::client_error::STANDBY_IS_BEHIND;
@@ -17,7 +17,7 @@ use crate::cluster::peers::DECKLOG_HEADER;
 use crate::pipeline::consensus::Handle;
 use crate::state::members::Members;
 use crate::wire::etcdserverpb::Member;
-pub(super) use hashes::{asks_for_hash, hash_kv};
+pub(super) use hashes::{hash_kv, is_hash_request};
 
 /// How long a standby tries to catch up before it lists the members.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -34,13 +34,13 @@ impl PeerEndpoints {
     pub fn answer<B>(&self, request: &Request<B>) -> Option<HttpResponse> {
         let path = match path(request) {
             Ok(path) => path,
-            Err(answer) => return Some(*answer),
+            Err(response) => return Some(*response),
         };
         if !matches!(path.as_str(), "/members" | "/version") {
             return None;
         }
         if request.method() != Method::GET {
-            return Some(only_get());
+            return Some(method_not_allowed());
         }
         Some(if path == "/version" { self.version() } else { self.list() })
     }
@@ -51,14 +51,14 @@ impl PeerEndpoints {
         let members = self.members.now();
         let oldest = members.mixed().and_then(oldest_mixing_etcd);
         let server = oldest.as_deref().unwrap_or(reported_version(members.mixed()));
-        let mut answer = version_answer(server, members.mixed());
-        answer.headers_mut().insert(DECKLOG_HEADER, HeaderValue::from_static(DECKLOG_VERSION));
-        answer
+        let mut response = version_response(server, members.mixed());
+        response.headers_mut().insert(DECKLOG_HEADER, HeaderValue::from_static(DECKLOG_VERSION));
+        response
     }
 
     fn list(&self) -> HttpResponse {
         let members: Vec<Value> = self.members.list().into_iter().map(to_json).collect();
-        json_answer(self.cluster, &format!("{}\n", Value::Array(members)))
+        json_response(self.cluster, &format!("{}\n", Value::Array(members)))
     }
 }
 
@@ -74,17 +74,17 @@ pub(super) async fn refuse_stale_list<B>(request: &Request<B>, consensus: &Handl
     (!is_current).then(|| plain(StatusCode::SERVICE_UNAVAILABLE, &format!("{STANDBY_IS_BEHIND}\n")))
 }
 
-fn only_get() -> HttpResponse {
-    let mut answer = plain(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
-    answer.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
-    answer
+fn method_not_allowed() -> HttpResponse {
+    let mut response = plain(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
+    response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
+    response
 }
 
-fn json_answer(cluster: ClusterId, body: &str) -> HttpResponse {
-    let mut answer = text(StatusCode::OK, body);
-    answer.headers_mut().insert(CLUSTER_HEADER, id_header(cluster.0));
-    answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    answer
+fn json_response(cluster: ClusterId, body: &str) -> HttpResponse {
+    let mut response = text(StatusCode::OK, body);
+    response.headers_mut().insert(CLUSTER_HEADER, id_header(cluster.0));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response
 }
 
 /// Leaves out empty fields, except the client URLs of a standby: Patroni requires that field.

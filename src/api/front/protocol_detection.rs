@@ -49,13 +49,13 @@ pub async fn detect<T: AsyncRead + Unpin>(mut inner: T) -> io::Result<(DetectedP
                 RewoundStream { authority_filter: Some(Box::new(authority_filter)), inner },
             ));
         }
-        let mut piece = [0; 24];
-        let wanted = piece.len() - read.len();
-        let length = inner.read(&mut piece[..wanted]).await?;
+        let mut chunk = [0; 24];
+        let wanted = chunk.len() - read.len();
+        let length = inner.read(&mut chunk[..wanted]).await?;
         if length == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        read.extend_from_slice(&piece[..length]);
+        read.extend_from_slice(&chunk[..length]);
     }
 }
 
@@ -90,7 +90,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for RewoundStream<T> {
             if authority_filter.read(buffer) {
                 return Poll::Ready(Ok(()));
             }
-            if authority_filter.is_over() {
+            if authority_filter.is_finished() {
                 this.authority_filter = None;
                 break;
             }
@@ -115,9 +115,9 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for RewoundStream<T> {
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-        pieces: &[io::IoSlice<'_>],
+        slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.inner).poll_write_vectored(context, pieces)
+        Pin::new(&mut self.inner).poll_write_vectored(context, slices)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -162,23 +162,23 @@ mod tests {
         #[test]
         fn any_first_bytes_are_detected_and_kept(
             (preface, protocol) in proptest::sample::select(&PREFACES[..]),
-            agree in 0usize..30,
+            preface_len in 0usize..30,
             rest in proptest::collection::vec(any::<u8>(), 0..60),
-            pieces in proptest::collection::vec(1usize..20, 1..40),
+            chunk_lengths in proptest::collection::vec(1usize..20, 1..40),
         ) {
             let whole: Vec<u8> =
-                preface.iter().copied().take(agree).chain(rest).collect();
+                preface.iter().copied().take(preface_len).chain(rest).collect();
             let (read, detected) = tokio::runtime::Builder::new_current_thread().build().expect("runtime").block_on(async {
                 let (mut client, server) = tokio::io::duplex(16);
                 let sent = whole.clone();
                 let writes = async move {
                     let mut left = sent.as_slice();
-                    for length in pieces.iter().cycle() {
-                        let (piece, others) = left.split_at((*length).min(left.len()));
-                        if piece.is_empty() || client.write_all(piece).await.is_err() {
+                    for length in chunk_lengths.iter().cycle() {
+                        let (chunk, tail) = left.split_at((*length).min(left.len()));
+                        if chunk.is_empty() || client.write_all(chunk).await.is_err() {
                             break;
                         }
-                        left = others;
+                        left = tail;
                     }
                 };
                 let reads = async {
@@ -192,8 +192,8 @@ mod tests {
             let expected = if whole.starts_with(preface) {
                 Some(protocol)
             } else {
-                let is_open = PREFACES.iter().any(|(preface, _)| preface.starts_with(&whole));
-                (!is_open).then_some(DetectedProtocol::Http1)
+                let is_ambiguous = PREFACES.iter().any(|(preface, _)| preface.starts_with(&whole));
+                (!is_ambiguous).then_some(DetectedProtocol::Http1)
             };
             prop_assert_eq!(detected, expected);
             prop_assert_eq!(read, expected.map(|_| whole));

@@ -9,9 +9,9 @@ use futures_util::future::join_all;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-use super::absence::Absence;
 use super::connection_limits::ConnectionLimits;
 use super::listener::{self, ServiceListener, Workers};
+use super::not_serving::NotServing;
 use crate::telemetry::metrics::Metrics;
 
 /// Gives clients 64 connections at once.
@@ -20,7 +20,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Answers until it is dropped.
 pub struct StartupProbes {
-    _until: watch::Sender<bool>,
+    _stop: watch::Sender<bool>,
 }
 
 impl StartupProbes {
@@ -30,30 +30,30 @@ impl StartupProbes {
     /// If the system refuses a thread or a file descriptor.
     pub fn begin(listeners: &[ServiceListener], metrics: &Metrics) -> io::Result<Self> {
         let for_probes = listeners.iter().filter(|listener| listener.serves.is_for_probes());
-        Self::begin_on(for_probes, Absence::Start(metrics.clone(), None), async {})
+        Self::start_on(for_probes, NotServing::Starting(metrics.clone(), None), async {})
     }
 
     /// The same for any listeners. Connections wait in the system's backlog until `delay` has ended.
-    pub(crate) fn begin_on<'a>(
+    pub(crate) fn start_on<'a>(
         listeners: impl Iterator<Item = &'a ServiceListener>,
-        absence: Absence,
+        not_serving: NotServing,
         delay: impl Future<Output = ()> + Send + 'static,
     ) -> io::Result<Self> {
-        let (until, over) = watch::channel(false);
+        let (stop, stopped) = watch::channel(false);
         let listeners = listeners.map(|ServiceListener { socket, serves, security }| {
             Ok(ServiceListener { socket: socket.try_clone()?, serves: *serves, security: security.clone() })
         });
         let listeners: Vec<_> = listeners.collect::<io::Result<_>>()?;
         let (workers, limits) = (Arc::new(Workers::new(0).0), ConnectionLimits::new(MAX_OPEN_FILES));
-        workers.presence.set(Some(absence));
-        let mut ended = over.clone();
+        workers.serving_state.set(Some(not_serving));
+        let mut stopped_early = stopped.clone();
         let accept =
-            move |listener| listener::accept(listener, workers.clone(), limits.clone(), over.clone());
+            move |listener| listener::accept(listener, workers.clone(), limits.clone(), stopped.clone());
         if !listeners.is_empty() {
             let serving = async move {
                 tokio::select! {
                     () = delay => drop(join_all(listeners.into_iter().map(accept)).await),
-                    _ = ended.changed() => {}
+                    _ = stopped_early.changed() => {}
                 }
                 // Wait until the open connections have their answers.
                 while Handle::current().metrics().num_alive_tasks() > 0 {
@@ -63,6 +63,6 @@ impl StartupProbes {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             std::thread::Builder::new().name("early".to_owned()).spawn(move || runtime.block_on(serving))?;
         }
-        Ok(Self { _until: until })
+        Ok(Self { _stop: stop })
     }
 }

@@ -19,14 +19,14 @@ use crate::base::long_work;
 use crate::wire::{OutgoingMessage, PairReader};
 
 /// The source of a body's pieces.
-trait PieceSource {
+trait ChunkSource {
     /// The next bytes. `None` at the end.
-    fn poll_piece(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>>;
+    fn poll_chunk(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>>;
 }
 
 /// The body of an answer that is one long message.
-pub fn long_answer_body(answer: OutgoingMessage) -> Body {
-    StreamedBody::body(Long { answer, reading: None })
+pub fn long_response_body(message: OutgoingMessage) -> Body {
+    StreamedBody::body(LongResponse { message, reading: None })
 }
 
 /// The response to a watch stream.
@@ -37,17 +37,17 @@ pub fn watch_response(responses: WatchResponses) -> Response<Body> {
 }
 
 struct StreamedBody<P> {
-    pieces: P,
-    is_over: bool,
+    chunks: P,
+    is_finished: bool,
 }
 
-impl<P: PieceSource + Send + Unpin + 'static> StreamedBody<P> {
-    fn body(pieces: P) -> Body {
-        Body::new(Self { pieces, is_over: false })
+impl<P: ChunkSource + Send + Unpin + 'static> StreamedBody<P> {
+    fn body(chunks: P) -> Body {
+        Body::new(Self { chunks, is_finished: false })
     }
 }
 
-impl<P: PieceSource + Unpin> http_body::Body for StreamedBody<P> {
+impl<P: ChunkSource + Unpin> http_body::Body for StreamedBody<P> {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -55,15 +55,15 @@ impl<P: PieceSource + Unpin> http_body::Body for StreamedBody<P> {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        if self.is_over {
+        if self.is_finished {
             return Poll::Ready(None);
         }
-        let status = match ready!(self.pieces.poll_piece(context)) {
-            Some(Ok(piece)) => return Poll::Ready(Some(Ok(Frame::data(piece)))),
+        let status = match ready!(self.chunks.poll_chunk(context)) {
+            Some(Ok(chunk)) => return Poll::Ready(Some(Ok(Frame::data(chunk)))),
             Some(Err(status)) => status,
             None => Status::ok(""),
         };
-        self.is_over = true;
+        self.is_finished = true;
         let mut trailers = HeaderMap::new();
         if let Err(error) = status.add_header(&mut trailers) {
             tracing::debug!(%error, "response closed without a status");
@@ -72,12 +72,12 @@ impl<P: PieceSource + Unpin> http_body::Body for StreamedBody<P> {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.is_over
+        self.is_finished
     }
 }
 
-impl PieceSource for WatchResponses {
-    fn poll_piece(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
+impl ChunkSource for WatchResponses {
+    fn poll_chunk(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         self.poll_piece(context)
     }
 }
@@ -85,44 +85,46 @@ impl PieceSource for WatchResponses {
 /// Encoded pairs, and the reader for those after them.
 type ReadPairs = (Vec<Bytes>, PairReader);
 
-struct Long {
-    answer: OutgoingMessage,
+struct LongResponse {
+    message: OutgoingMessage,
     /// The next pairs, while a thread for long work reads them.
     reading: Option<BoxFuture<'static, Result<Result<ReadPairs, Status>, Status>>>,
 }
 
-impl PieceSource for Long {
-    fn poll_piece(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
+impl ChunkSource for LongResponse {
+    fn poll_chunk(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         loop {
             if let Some(reading) = &mut self.reading {
                 let read = ready!(reading.as_mut().poll(context));
                 self.reading = None;
                 match read.and_then(|read| read) {
-                    Ok((pairs, rest)) => self.answer.resume(pairs, rest),
+                    Ok((pairs, reader)) => self.message.resume(pairs, reader),
                     Err(status) => {
                         tracing::warn!(%status, "a response ended early");
                         return Poll::Ready(Some(Err(status)));
                     }
                 }
             }
-            if let Some(piece) = self.answer.next_piece() {
-                return Poll::Ready(Some(Ok(piece)));
+            if let Some(chunk) = self.message.next_piece() {
+                return Poll::Ready(Some(Ok(chunk)));
             }
-            match self.answer.take_reader() {
-                Some(mut rest) => self.reading = Some(Box::pin(long_work::read(move || Ok((rest()?, rest))))),
+            match self.message.take_reader() {
+                Some(mut reader) => {
+                    self.reading = Some(Box::pin(long_work::read(move || Ok((reader()?, reader)))))
+                }
                 None => return Poll::Ready(None),
             }
         }
     }
 }
 
-impl Drop for Long {
+impl Drop for LongResponse {
     /// Freeing many pairs takes long. That must not happen on a thread that serves connections.
     fn drop(&mut self) {
-        if !self.answer.is_long() {
+        if !self.message.is_long() {
             return;
         }
-        let rest = std::mem::take(&mut self.answer);
+        let rest = std::mem::take(&mut self.message);
         if let Ok(runtime) = Handle::try_current() {
             drop(runtime.spawn_blocking(move || drop(rest)));
         }

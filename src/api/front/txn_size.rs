@@ -24,20 +24,22 @@ pub struct TxnSize {
 impl TxnSize {
     /// A malformed message is counted up to its fault, where its decoding ends, too.
     pub fn of(message: &[u8]) -> Self {
-        Self::within(message, MAX_DEPTH)
+        Self::with_max_depth(message, MAX_DEPTH)
     }
 
     pub fn decoded_bytes(&self) -> usize {
         self.elements * ELEMENT_BYTES
     }
 
-    fn within(txn: &[u8], depth: usize) -> Self {
+    fn with_max_depth(txn: &[u8], depth: usize) -> Self {
         let (mut lists, mut nested) = ([0; 3], 0);
-        for (number, element) in messages(txn).filter(|(number, _)| (COMPARE..=FAILURE).contains(number)) {
+        for (number, element) in
+            length_delimited_fields(txn).filter(|(number, _)| (COMPARE..=FAILURE).contains(number))
+        {
             lists[(number - COMPARE) as usize] += 1;
             if number != COMPARE && depth > 0 {
-                let txns = messages(element).filter(|(number, _)| *number == NESTED_TXN);
-                nested += txns.map(|(_, txn)| Self::within(txn, depth - 1).elements).sum::<usize>();
+                let txns = length_delimited_fields(element).filter(|(number, _)| *number == NESTED_TXN);
+                nested += txns.map(|(_, txn)| Self::with_max_depth(txn, depth - 1).elements).sum::<usize>();
             }
         }
         Self {
@@ -48,7 +50,7 @@ impl TxnSize {
 }
 
 /// The fields that have a length, with their numbers.
-fn messages(mut rest: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
+fn length_delimited_fields(mut rest: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     std::iter::from_fn(move || {
         while !rest.is_empty() {
             let (number, kind) = decode_key(&mut rest).ok()?;

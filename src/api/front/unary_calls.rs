@@ -60,8 +60,8 @@ where
     Q: prost::Message + Default,
     A: prost::Message + 'a,
 {
-    let begun = message.decode().map(method);
-    Box::pin(async move { Reply::of(begun?.await?.get_ref()) })
+    let pending = message.decode().map(method);
+    Box::pin(async move { Reply::of(pending?.await?.get_ref()) })
 }
 
 /// The next bytes of a body. `None` at its end.
@@ -141,7 +141,7 @@ mod tests {
     struct Frames {
         left: VecDeque<Bytes>,
         trailers: bool,
-        knows_its_end: bool,
+        reports_end_early: bool,
     }
 
     impl Body for Frames {
@@ -160,11 +160,11 @@ mod tests {
         }
 
         fn is_end_stream(&self) -> bool {
-            self.knows_its_end && self.left.is_empty() && !self.trailers
+            self.reports_end_early && self.left.is_empty() && !self.trailers
         }
     }
 
-    fn at_once<T>(future: impl Future<Output = T>) -> T {
+    fn poll_once<T>(future: impl Future<Output = T>) -> T {
         let mut context = Context::from_waker(std::task::Waker::noop());
         match std::pin::pin!(future).poll(&mut context) {
             Poll::Ready(value) => value,
@@ -183,7 +183,7 @@ mod tests {
             cut in 0usize..60,
             sizes in proptest::collection::vec(0usize..20, 1..9),
             trailers: bool,
-            knows_its_end: bool,
+            reports_end_early: bool,
         ) {
             let length = u32::try_from(message.len()).expect("message is small").to_be_bytes();
             let mut body = [&[0], &length[..], &message, &more].concat();
@@ -194,8 +194,8 @@ mod tests {
                 left.push_back(rest.split_to(size.min(rest.len())));
             }
             left.push_back(rest);
-            let mut frames = Frames { left, trailers, knows_its_end };
-            match at_once(take_message(&mut frames)) {
+            let mut frames = Frames { left, trailers, reports_end_early };
+            match poll_once(take_message(&mut frames)) {
                 Ok(taken) => {
                     prop_assert!(is_whole && taken == message);
                     prop_assert!(frames.left.is_empty());

@@ -41,17 +41,17 @@ impl ChargedBody {
         let lane = match data.len() {
             _ if self.has_events => Lane::Events,
             ..=SMALL_BYTES => Lane::Calls,
-            _ => Lane::Answers,
+            _ => Lane::Responses,
         };
-        self.account.until_sent(lane, data, FRAME_BYTES)
+        self.account.charge_until_sent(lane, data, FRAME_BYTES)
     }
 
-    fn first_slice(&mut self, piece: Bytes) -> Bytes {
-        let piece = self.charge(piece);
-        if piece.len() <= MAX_SLICE_BYTES {
-            return piece;
+    fn first_slice(&mut self, chunk: Bytes) -> Bytes {
+        let chunk = self.charge(chunk);
+        if chunk.len() <= MAX_SLICE_BYTES {
+            return chunk;
         }
-        self.rest = piece;
+        self.rest = chunk;
         self.next_slice()
     }
 
@@ -77,7 +77,7 @@ impl Body for ChargedBody {
         }
         Pin::new(&mut self.inner)
             .poll_frame(context)
-            .map_ok(|frame| frame.map_data(|piece| self.first_slice(piece)))
+            .map_ok(|frame| frame.map_data(|chunk| self.first_slice(chunk)))
     }
 
     fn is_end_stream(&self) -> bool {

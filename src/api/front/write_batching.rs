@@ -19,22 +19,22 @@ use crate::base::yielding;
 use crate::net::Stream;
 
 /// The maximum of bytes that wait for the end of the turn. Further ones are written at once.
-const MAX_WAITING_BYTES: usize = 64 << 10;
+const MAX_BUFFERED_BYTES: usize = 64 << 10;
 /// Buffer capacity that an idle connection keeps.
 const MAX_KEPT_BYTES: usize = 8 << 10;
 /// A write of this size bypasses the buffer. The buffered bytes go out first. The first such frame of a turn is copied,
 /// because most messages end soon after it, and three more system calls would cost more than the copy.
 const LARGE_WRITE_BYTES: usize = 16 << 10;
 /// A turn is over after this many bytes, which takes about 0.1 ms. Shorter turns do not reduce the delay of others.
-const MAX_TURN_BYTES: usize = 128 << 10;
+const MAX_POLL_BYTES: usize = 128 << 10;
 /// A turn reads no more after this many bytes: about a hundred small calls.
 const MAX_READ_BYTES: usize = 32 << 10;
 /// The bytes that a client may send while it takes none. Each further request would add an answer to the memory.
 const MAX_BLOCKED_READ_BYTES: usize = 1 << 20;
 /// A connection that writes this much without a break would occupy its thread's core for many ms. From then on the
 /// thread sleeps briefly after each `WORK`, which is about one turn.
-const LONG_BYTES: usize = 4 << 20;
-const WORK: Duration = Duration::from_micros(200);
+const LONG_BURST_BYTES: usize = 4 << 20;
+const WORK_BETWEEN_SLEEPS: Duration = Duration::from_micros(200);
 
 /// A stream that can hold back partial packets.
 pub trait Cork {
@@ -52,19 +52,19 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 struct WriteBatch<S> {
     stream: S,
-    sleeps: bool,
+    may_sleep: bool,
     limits_reads: bool,
-    waiting: Vec<u8>,
+    buffered: Vec<u8>,
     /// Bytes of `waiting` that the stream has taken.
     written: usize,
     /// Bytes that the stream has taken in this turn.
-    turn_bytes: usize,
+    poll_bytes: usize,
     /// Bytes that the stream has taken since the connection last had nothing more to write.
-    bytes: usize,
+    burst_bytes: usize,
     /// A write had to wait in this turn.
     has_more: bool,
     /// The turn has reached its maximum of bytes. The task must then wake itself for the next turn.
-    is_over: bool,
+    hit_write_limit: bool,
     is_corked: bool,
     /// Bytes that were read in this turn, and since the client last took some.
     read_bytes: usize,
@@ -84,17 +84,17 @@ pub struct FlushHandle<S>(Arc<Mutex<WriteBatch<S>>>);
 
 /// Creates both handles of a stream. `sleeps`: whether the thread may sleep briefly during long writes. False if other
 /// work of the thread must not wait.
-pub fn batch_writes<S>(stream: S, sleeps: bool) -> (BatchedStream<S>, FlushHandle<S>) {
+pub fn batch_writes<S>(stream: S, may_sleep: bool) -> (BatchedStream<S>, FlushHandle<S>) {
     let shared = Arc::new(Mutex::new(WriteBatch {
         stream,
-        sleeps,
+        may_sleep,
         limits_reads: true,
-        waiting: Vec::new(),
+        buffered: Vec::new(),
         written: 0,
-        turn_bytes: 0,
-        bytes: 0,
+        poll_bytes: 0,
+        burst_bytes: 0,
         has_more: false,
-        is_over: false,
+        hit_write_limit: false,
         is_corked: false,
         read_bytes: 0,
         blocked_read_bytes: 0,
@@ -121,21 +121,25 @@ impl<S: AsyncWrite + Cork + Unpin> FlushHandle<S> {
         mut connection: Pin<&mut impl Future<Output = Result<(), E>>>,
     ) -> Result<(), BoxError> {
         poll_fn(|context| {
-            self.0.lock().turn_bytes = 0;
+            self.0.lock().poll_bytes = 0;
             let polled = connection.as_mut().poll(context);
             let mut shared = self.0.lock();
             // If the write is pending, the stream wakes the task when it can continue.
             let written = shared.poll_write_rest(context);
-            let reads_on = shared.end_reads(written.is_pending());
-            let (is_over, sleeps) = shared.end_turn();
+            let must_read_more = shared.end_reads(written.is_pending());
+            let (hit_write_limit, must_sleep) = shared.end_poll();
             drop(shared);
-            if is_over || reads_on {
+            if hit_write_limit || must_read_more {
                 // First run everything else that is ready on this thread, also other sockets.
                 let _pending = pin!(tokio::task::yield_now()).poll(context);
             }
-            if is_over {
+            if hit_write_limit {
                 // Let other threads use the core. Otherwise puts take 50 % longer while a large range is sent.
-                if sleeps { yielding::yield_cpu_after(WORK) } else { yielding::yield_without_sleep() }
+                if must_sleep {
+                    yielding::yield_cpu_after(WORK_BETWEEN_SLEEPS)
+                } else {
+                    yielding::yield_without_sleep()
+                }
             }
             match written {
                 Poll::Ready(Err(error)) => Poll::Ready(Err(error.into())),
@@ -147,7 +151,7 @@ impl<S: AsyncWrite + Cork + Unpin> FlushHandle<S> {
     }
 
     /// A function with which another thread ends the output, if that is possible without a wait.
-    pub(super) fn cutter(&self) -> Box<dyn Fn() + Send>
+    pub(super) fn disconnector(&self) -> Box<dyn Fn() + Send>
     where
         S: Send + 'static,
     {
@@ -164,7 +168,7 @@ impl<S: AsyncWrite + Cork + Unpin> FlushHandle<S> {
     pub(super) fn try_last_frame(&self, frame: &[u8]) {
         let mut shared = self.0.lock();
         if shared.is_between_frames {
-            shared.waiting.extend_from_slice(frame);
+            shared.buffered.extend_from_slice(frame);
             // The connection closes, whatever the result.
             drop(shared.poll_write_rest(&mut Context::from_waker(Waker::noop())));
         }
@@ -174,34 +178,34 @@ impl<S: AsyncWrite + Cork + Unpin> FlushHandle<S> {
 impl<S: AsyncWrite + Cork + Unpin> WriteBatch<S> {
     /// Returns whether the task must wake itself to read more.
     fn end_reads(&mut self, has_unwritten: bool) -> bool {
-        let is_blocked = (has_unwritten || self.has_more) && self.turn_bytes == 0;
+        let is_blocked = (has_unwritten || self.has_more) && self.poll_bytes == 0;
         let read = std::mem::take(&mut self.read_bytes);
         self.blocked_read_bytes = if is_blocked { self.blocked_read_bytes + read } else { 0 };
         std::mem::take(&mut self.wants_to_read) && self.blocked_read_bytes < MAX_BLOCKED_READ_BYTES
     }
 
     /// Returns whether the task must wake itself for another turn, and whether the thread sleeps before it.
-    fn end_turn(&mut self) -> (bool, bool) {
+    fn end_poll(&mut self) -> (bool, bool) {
         let has_more = std::mem::take(&mut self.has_more);
-        self.bytes = if has_more { self.bytes.saturating_add(self.turn_bytes) } else { 0 };
-        (std::mem::take(&mut self.is_over), self.sleeps && self.bytes >= LONG_BYTES)
+        self.burst_bytes = if has_more { self.burst_bytes.saturating_add(self.poll_bytes) } else { 0 };
+        (std::mem::take(&mut self.hit_write_limit), self.may_sleep && self.burst_bytes >= LONG_BURST_BYTES)
     }
 
     fn poll_write_out(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while self.written < self.waiting.len() {
-            let rest = &self.waiting[self.written..];
+        while self.written < self.buffered.len() {
+            let rest = &self.buffered[self.written..];
             let taken = ready!(Pin::new(&mut self.stream).poll_write(context, rest))?;
             if taken == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
             self.written += taken;
-            self.turn_bytes += taken;
+            self.poll_bytes += taken;
         }
         self.written = 0;
-        if self.waiting.capacity() > MAX_KEPT_BYTES {
-            self.waiting = Vec::new();
+        if self.buffered.capacity() > MAX_KEPT_BYTES {
+            self.buffered = Vec::new();
         }
-        self.waiting.clear();
+        self.buffered.clear();
         Poll::Ready(Ok(()))
     }
 
@@ -218,12 +222,12 @@ impl<S: AsyncWrite + Cork + Unpin> WriteBatch<S> {
     }
 
     fn poll_take(&mut self, context: &mut Context<'_>, slices: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
-        if self.turn_bytes >= MAX_TURN_BYTES {
-            self.is_over = true;
+        if self.poll_bytes >= MAX_POLL_BYTES {
+            self.hit_write_limit = true;
             return Poll::Pending;
         }
         let bytes: usize = slices.iter().map(|slice| slice.len()).sum();
-        let is_first = self.bytes + self.turn_bytes == 0 && self.waiting.len() < LARGE_WRITE_BYTES;
+        let is_first = self.burst_bytes + self.poll_bytes == 0 && self.buffered.len() < LARGE_WRITE_BYTES;
         if bytes >= LARGE_WRITE_BYTES && !(is_first && bytes < 2 * LARGE_WRITE_BYTES) {
             if !self.is_corked {
                 self.stream.cork(true)?;
@@ -231,25 +235,25 @@ impl<S: AsyncWrite + Cork + Unpin> WriteBatch<S> {
             }
             ready!(self.poll_write_out(context))?;
             let taken = ready!(Pin::new(&mut self.stream).poll_write_vectored(context, slices))?;
-            self.turn_bytes += taken;
+            self.poll_bytes += taken;
             return Poll::Ready(Ok(taken));
         }
-        ready!(self.poll_room(context))?;
-        let room = MAX_WAITING_BYTES.saturating_sub(self.waiting.len());
-        let mut left = bytes.min(room);
+        ready!(self.poll_capacity(context))?;
+        let capacity = MAX_BUFFERED_BYTES.saturating_sub(self.buffered.len());
+        let mut left = bytes.min(capacity);
         let taken = left;
         // Spares the copies of a growing buffer.
-        self.waiting.reserve(if taken >= LARGE_WRITE_BYTES { room } else { taken });
+        self.buffered.reserve(if taken >= LARGE_WRITE_BYTES { capacity } else { taken });
         for slice in slices {
-            let piece = &slice[..left.min(slice.len())];
-            self.waiting.extend_from_slice(piece);
-            left -= piece.len();
+            let chunk = &slice[..left.min(slice.len())];
+            self.buffered.extend_from_slice(chunk);
+            left -= chunk.len();
         }
         Poll::Ready(Ok(taken))
     }
 
-    fn poll_room(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.waiting.len() < MAX_WAITING_BYTES {
+    fn poll_capacity(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.buffered.len() < MAX_BUFFERED_BYTES {
             Poll::Ready(Ok(()))
         } else {
             self.poll_write_out(context)
@@ -298,9 +302,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for BatchedStream<S> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let mut shared = self.0.lock();
-        let is_over =
+        let hit_read_limit =
             shared.read_bytes >= MAX_READ_BYTES || shared.blocked_read_bytes >= MAX_BLOCKED_READ_BYTES;
-        if is_over && shared.limits_reads {
+        if hit_read_limit && shared.limits_reads {
             shared.wants_to_read = true;
             return Poll::Pending;
         }
@@ -328,7 +332,7 @@ mod tests {
     async fn writes_of_any_size_arrive_in_order() {
         let (near, mut far) = tokio::io::duplex(1000);
         let (mut stream, output) = batch_writes(near, true);
-        let sizes = [1, 500, LARGE_WRITE_BYTES, 3, MAX_WAITING_BYTES, 7, 200_000, 0, 100];
+        let sizes = [1, 500, LARGE_WRITE_BYTES, 3, MAX_BUFFERED_BYTES, 7, 200_000, 0, 100];
         let expected: Vec<u8> =
             sizes.iter().zip(1u8..).flat_map(|(size, byte)| std::iter::repeat_n(byte, *size)).collect();
         let reader = tokio::spawn(async move {
@@ -374,48 +378,48 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_turn_ends_at_its_byte_limit() {
-        let (near, mut far) = tokio::io::duplex(10 * MAX_TURN_BYTES);
+    async fn one_poll_writes_at_most_the_byte_limit() {
+        let (near, mut far) = tokio::io::duplex(10 * MAX_POLL_BYTES);
         let (mut stream, output) = batch_writes(near, true);
-        let piece = vec![7; LARGE_WRITE_BYTES];
+        let chunk = vec![7; LARGE_WRITE_BYTES];
         let mut write = pin!(async {
-            for _ in 0..=2 * MAX_TURN_BYTES / LARGE_WRITE_BYTES {
-                stream.write_all(&piece).await?;
+            for _ in 0..=2 * MAX_POLL_BYTES / LARGE_WRITE_BYTES {
+                stream.write_all(&chunk).await?;
             }
             Ok::<(), io::Error>(())
         });
         let mut drive = pin!(output.drive(write.as_mut()));
-        let mut read = vec![0; 10 * MAX_TURN_BYTES];
-        for turn in [MAX_TURN_BYTES, MAX_TURN_BYTES, LARGE_WRITE_BYTES] {
-            let is_over = poll_fn(|context| Poll::Ready(drive.as_mut().poll(context).is_ready())).await;
-            assert_eq!(is_over, turn < MAX_TURN_BYTES);
-            assert_eq!(far.read(&mut read).await.expect("connection is open"), turn);
+        let mut read = vec![0; 10 * MAX_POLL_BYTES];
+        for expected_bytes in [MAX_POLL_BYTES, MAX_POLL_BYTES, LARGE_WRITE_BYTES] {
+            let is_done = poll_fn(|context| Poll::Ready(drive.as_mut().poll(context).is_ready())).await;
+            assert_eq!(is_done, expected_bytes < MAX_POLL_BYTES);
+            assert_eq!(far.read(&mut read).await.expect("connection is open"), expected_bytes);
         }
     }
 
     #[test]
     fn long_writes_make_the_thread_sleep() {
-        let (near, _far) = tokio::io::duplex(2 * LONG_BYTES);
+        let (near, _far) = tokio::io::duplex(2 * LONG_BURST_BYTES);
         let (mut stream, output) = batch_writes(near, true);
-        let (piece, pieces) = (vec![7; LARGE_WRITE_BYTES], MAX_TURN_BYTES / LARGE_WRITE_BYTES);
-        let mut turn = |pieces| {
-            output.0.lock().turn_bytes = 0;
+        let (chunk, chunks) = (vec![7; LARGE_WRITE_BYTES], MAX_POLL_BYTES / LARGE_WRITE_BYTES);
+        let mut poll_once = |chunks| {
+            output.0.lock().poll_bytes = 0;
             let mut context = Context::from_waker(std::task::Waker::noop());
             let taken =
-                (0..pieces).filter(|_| Pin::new(&mut stream).poll_write(&mut context, &piece).is_ready());
-            (taken.count(), output.0.lock().end_turn())
+                (0..chunks).filter(|_| Pin::new(&mut stream).poll_write(&mut context, &chunk).is_ready());
+            (taken.count(), output.0.lock().end_poll())
         };
-        for turns in 1..=LONG_BYTES / MAX_TURN_BYTES {
-            assert_eq!(turn(pieces + 1), (pieces, (true, turns * MAX_TURN_BYTES == LONG_BYTES)));
+        for polls in 1..=LONG_BURST_BYTES / MAX_POLL_BYTES {
+            assert_eq!(poll_once(chunks + 1), (chunks, (true, polls * MAX_POLL_BYTES == LONG_BURST_BYTES)));
         }
-        assert_eq!(turn(1), (1, (false, false)));
-        assert_eq!(turn(pieces + 1), (pieces, (true, false)));
+        assert_eq!(poll_once(1), (1, (false, false)));
+        assert_eq!(poll_once(chunks + 1), (chunks, (true, false)));
     }
 
     /// Otherwise the system would hold back the last packet for 200 ms.
     #[cfg(not(portable))]
     #[tokio::test]
-    async fn packets_are_held_back_until_the_turn_ends() {
+    async fn socket_is_corked_until_the_poll_ends() {
         use crate::net::Socket;
 
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("port is free");
@@ -445,7 +449,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_broken_connection_ends_the_turn() {
+    async fn a_broken_connection_fails_the_driver() {
         let (near, far) = tokio::io::duplex(10);
         let (mut stream, output) = batch_writes(near, true);
         drop(far);

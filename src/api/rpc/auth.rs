@@ -41,13 +41,13 @@ fn no_password_status() -> Status {
 }
 
 /// Decodes a hash that a client has made. Bad base64 gets etcd's error. Other bytes than a hash match no password.
-fn given_hash(base64: &str) -> Result<String, Status> {
+fn decode_client_hash(base64: &str) -> Result<String, Status> {
     let hash = BASE64_STANDARD.decode(base64.replace(['\r', '\n'], ""));
     hash.map(|hash| String::from_utf8_lossy(&hash).into_owned()).map_err(|_not_base64| no_password_status())
 }
 
 /// The user and the role that a change is about.
-fn subject(change: &Change) -> (Option<&str>, Option<&str>) {
+fn user_and_role(change: &Change) -> (Option<&str>, Option<&str>) {
     match change {
         Change::Enable(_) | Change::Disable(_) | Change::Login(_) => (None, None),
         Change::UserAdd(request) => (Some(&request.name), None),
@@ -69,17 +69,17 @@ impl AuthService {
         rpc: &str,
         change: Change,
     ) -> Result<Option<pb::ResponseHeader>, Status> {
-        let (user, role) = subject(&change);
+        let (user, role) = user_and_role(&change);
         let by = self.guard.identify(request.extensions()).await.map(|caller| caller.user).ok();
         let by = by.filter(|name| !name.is_empty());
         tracing::info!(rpc, by, user, role, client = client(request.extensions()), "administrative request");
-        self.peers.all_know(RELEASE_OF_USERS)?;
-        self.guard.confirm(Rule::Admin, request.extensions()).await?;
+        self.peers.check_all_support(RELEASE_OF_USERS)?;
+        self.guard.check_linearizable(Rule::Admin, request.extensions()).await?;
         if matches!(change, Change::Enable(_)) && !self.guard.auth.is_enabled() {
-            super::moving::refuse_while_mixed(&self.guard.consensus, "auth enable")?;
+            super::migration::refuse_while_mixed(&self.guard.consensus, "auth enable")?;
         }
         if let Change::GrantPermission(grant) = &change {
-            super::moving::check_grant(&self.guard.consensus, &self.guard.auth, grant).await?;
+            super::migration::check_grant(&self.guard.consensus, &self.guard.auth, grant).await?;
         }
         let kind = Kind::Auth(AuthChange { kind: Some(change) });
         let command = self.guard.command(request.extensions(), kind).await?;
@@ -117,14 +117,14 @@ impl AuthService {
     }
 
     /// Checks that the caller is an administrator or asks about their own user or role.
-    async fn check_own_or_admin<M>(
+    async fn check_self_or_admin<M>(
         &self,
         request: &Request<M>,
-        is_own: impl Fn(&Identity) -> bool,
+        is_self: impl Fn(&Identity) -> bool,
     ) -> Result<(), Status> {
         let identity = self.guard.identify(request.extensions()).await.map_err(ClientError::from)?;
         match self.guard.auth.now().check_admin(&identity) {
-            Err(refused) if !is_own(&identity) => Err(ClientError::from(refused).into()),
+            Err(refused) if !is_self(&identity) => Err(ClientError::from(refused).into()),
             _ => Ok(()),
         }
     }
@@ -165,7 +165,7 @@ impl Auth for AuthService {
     ) -> Result<Response<pb::AuthenticateResponse>, Status> {
         let (_, extensions, pb::AuthenticateRequest { name, password }) = request.into_parts();
         self.wait_for_latest().await?;
-        let _turn = Account::of(&extensions).turn_for_login().await;
+        let _login_slot = Account::of(&extensions).acquire_login_slot().await;
         loop {
             let users = self.guard.auth.now();
             if !users.is_enabled() {
@@ -209,7 +209,7 @@ impl Auth for AuthService {
     ) -> Result<Response<pb::AuthUserGetResponse>, Status> {
         self.wait_for_latest().await?;
         let name = &request.get_ref().name;
-        self.check_own_or_admin(&request, |identity| identity.user == *name).await?;
+        self.check_self_or_admin(&request, |identity| identity.user == *name).await?;
         let users = self.guard.auth.now();
         let user = users.user(name).ok_or(ClientError::UserNotFound)?;
         Ok(Response::new(pb::AuthUserGetResponse {
@@ -244,7 +244,7 @@ impl Auth for AuthService {
     ) -> Result<Response<pb::AuthUserChangePasswordResponse>, Status> {
         let pb::AuthUserChangePasswordRequest { name, password, hashed_password } = request.get_ref().clone();
         let hashed_password = match password.is_empty() {
-            true => given_hash(&hashed_password)?,
+            true => decode_client_hash(&hashed_password)?,
             false => self.passwords.hash(password).await.map_err(password_status)?,
         };
         let change = pb::AuthUserChangePasswordRequest { name, password: String::new(), hashed_password };
@@ -285,7 +285,7 @@ impl Auth for AuthService {
         self.wait_for_latest().await?;
         let name = &request.get_ref().role;
         let users = self.guard.auth.now();
-        self.check_own_or_admin(&request, |identity| users.has_role(&identity.user, name)).await?;
+        self.check_self_or_admin(&request, |identity| users.has_role(&identity.user, name)).await?;
         let role = users.role(name).ok_or(ClientError::RoleNotFound)?;
         // The role root has all permissions, whatever it was granted.
         let everything = Permission {

@@ -22,7 +22,7 @@ use crate::wire::etcdserverpb::maintenance_server::Maintenance;
 use crate::wire::moving::MoveStatusResponse;
 
 /// Further calls wait, so that clients cannot fill the connections on which members forward their requests.
-static SURVEYS: Semaphore = Semaphore::const_new(8);
+static STATUS_POLLS: Semaphore = Semaphore::const_new(8);
 
 #[tonic::async_trait]
 impl Names for KvService {
@@ -30,22 +30,22 @@ impl Names for KvService {
         let (_, extensions, request) = request.into_parts();
         let identity = self.guard.identify(&extensions).await.map_err(ClientError::from)?;
         let account = Account::of(&extensions);
-        let _turn = account.turn_for_scan().await;
-        let _permit = account.take(Lane::Answers, MAX_FOUND_BYTES).await?;
+        let _scan_guard = account.lock_scan().await;
+        let _permit = account.take(Lane::Responses, MAX_FOUND_BYTES).await?;
         let (reader, auth) = (self.reader.clone(), self.guard.auth.clone());
         let scan = move || {
             let readable = auth.now().readable(&identity).map_err(ClientError::from)?;
-            let mut search = NameSearch::begin(&request)?;
+            let mut search = NameSearch::new(&request)?;
             let wanted = (request.from, Some(request.to).filter(|to| !to.is_empty()));
             let (snapshot, steps) = (reader.snapshot(), YieldCounter::new(true));
-            for (key, exists) in snapshot.names(&wanted, &readable) {
-                if !search.has_room() || !search.has_time() {
-                    return Ok(search.end(Some(key)));
+            for (key, exists) in snapshot.key_names(&wanted, &readable) {
+                if !search.has_capacity() || !search.has_time() {
+                    return Ok(search.finish(Some(key)));
                 }
                 search.offer(key, exists);
                 steps.step();
             }
-            Ok(search.end(None))
+            Ok(search.finish(None))
         };
         long_work::read(scan).await?.map(Response::new)
     }
@@ -57,21 +57,21 @@ impl Overview for MaintenanceService {
         &self,
         request: Request<MemberStatusesRequest>,
     ) -> Result<Response<MemberStatusesResponse>, Status> {
-        let _turn = Account::of(request.extensions()).turn_for_scan().await;
-        let _place = SURVEYS.acquire().await.expect("the semaphore is never closed");
-        let answers = self.members.list().into_iter().map(|member| async move {
-            let answer = match MemberId(member.id) {
-                id if id == self.headers.member => Ok(self.own_status().await),
+        let _scan_guard = Account::of(request.extensions()).lock_scan().await;
+        let _poll_slot = STATUS_POLLS.acquire().await.expect("the semaphore is never closed");
+        let statuses = self.members.list().into_iter().map(|member| async move {
+            let status = match MemberId(member.id) {
+                id if id == self.headers.member => Ok(self.local_status().await),
                 id => self.peers.status_of(id).await,
             };
-            (member.id, answer.unwrap_or_else(|error| MemberStatus { error, ..MemberStatus::default() }))
+            (member.id, status.unwrap_or_else(|error| MemberStatus { error, ..MemberStatus::default() }))
         });
-        Ok(Response::new(MemberStatusesResponse { members: join_all(answers).await.into_iter().collect() }))
+        Ok(Response::new(MemberStatusesResponse { members: join_all(statuses).await.into_iter().collect() }))
     }
 }
 
 impl MaintenanceService {
-    pub(crate) async fn own_status(&self) -> MemberStatus {
+    pub(crate) async fn local_status(&self) -> MemberStatus {
         let mixed = self.members.now().mixed().unwrap_or_default().to_owned();
         MemberStatus {
             status: self.status(Request::new(StatusRequest {})).await.ok().map(Response::into_inner),

@@ -23,7 +23,7 @@ const MAX_QUEUED_LEADERS: usize = 16;
 #[derive(Clone)]
 pub struct ElectionService(pub WaitQueues);
 
-type Leader = Result<pb::LeaderResponse, Status>;
+type LeaderResult = Result<pb::LeaderResponse, Status>;
 
 fn require_leader_key(leader: Option<pb::LeaderKey>) -> Result<pb::LeaderKey, Status> {
     leader.ok_or_else(|| Status::unknown("\"leader\" field must be provided"))
@@ -66,7 +66,7 @@ impl Election for ElectionService {
         Ok(Response::new(self.response(found.revision, kv)))
     }
 
-    type ObserveStream = Pin<Box<dyn Stream<Item = Leader> + Send>>;
+    type ObserveStream = Pin<Box<dyn Stream<Item = LeaderResult> + Send>>;
 
     async fn observe(
         &self,
@@ -78,11 +78,11 @@ impl Election for ElectionService {
         let service = Self(queue);
         let (sender, leaders) = mpsc::channel(MAX_QUEUED_LEADERS);
         tokio::spawn(async move {
-            let ended = tokio::select! {
-                ended = service.send_leaders(&name, &sender) => ended,
+            let result = tokio::select! {
+                result = service.send_leaders(&name, &sender) => result,
                 () = sender.closed() => Ok(()),
             };
-            if let Err(status) = ended {
+            if let Err(status) = result {
                 if let Some(audited) = audited {
                     audited.record(AuditLevel::Refusals, CallEnding::of_error(&status), CallSubject::default);
                 }
@@ -110,24 +110,24 @@ impl ElectionService {
     }
 
     /// Sends each leader, and each value that it proclaims, until the client disconnects.
-    async fn send_leaders(&self, name: &[u8], leaders: &mpsc::Sender<Leader>) -> Result<(), Status> {
+    async fn send_leaders(&self, name: &[u8], leaders: &mpsc::Sender<LeaderResult>) -> Result<(), Status> {
         loop {
             let found = self.0.first(name).await?;
             let next = found.revision.0 + 1;
             let Some(leader) = pair(&found)? else {
                 // There is no leader: the next client to join becomes one.
-                let all = [name, b"/"].concat().into();
-                let wants = WatchOptions { no_delete: true, ..WatchOptions::default() };
-                self.0.watch(all, next, wants).await?.next().await?;
+                let queue_prefix = [name, b"/"].concat().into();
+                let options = WatchOptions { no_delete: true, ..WatchOptions::default() };
+                self.0.watch(queue_prefix, next, options).await?.next().await?;
                 continue;
             };
             let kv = found.pairs.into_iter().next().unwrap_or_default();
             if leaders.send(Ok(self.response(found.revision, kv))).await.is_err() {
                 return Ok(());
             }
-            let mut watched = self.0.watch(leader.key, next, WatchOptions::default()).await?;
+            let mut watcher = self.0.watch(leader.key, next, WatchOptions::default()).await?;
             'leads: loop {
-                let events = watched.next().await?;
+                let events = watcher.next().await?;
                 if events.is_empty() {
                     break;
                 }

@@ -61,9 +61,12 @@ impl Guard {
             // The v2 API identifies its callers itself.
             return Ok(extensions.get::<Identity>().cloned().unwrap_or_default());
         };
-        let found = |user: &str| Identity { user: user.to_owned(), revision: self.auth.now().revision() };
+        let identity_of =
+            |user: &str| Identity { user: user.to_owned(), revision: self.auth.now().revision() };
         let identity = match (&context.token, &self.tokens) {
-            (None, _) => Some(self.certificate_name(&context.caller).map_or_else(Identity::default, found)),
+            (None, _) => {
+                Some(self.certificate_name(&context.caller).map_or_else(Identity::default, identity_of))
+            }
             (Some(token), Tokens::Jwt(jwt)) => jwt.check(token),
             (Some(token), Tokens::Simple { ttl }) => self.session_user(token, *ttl).await,
         };
@@ -136,12 +139,12 @@ impl Guard {
             Rule::Admin => users.check_admin(identity),
             _ => users.check_identified(identity),
         };
-        Box::pin(self.check_twice(extensions, check)).await.map(drop)
+        Box::pin(self.check_with_retry(extensions, check)).await.map(drop)
     }
 
     /// Checks a rule against every acknowledged change of users, because a lagging member still accepts ended tokens.
     /// A write needs this unless `apply` checks the revision of its user.
-    pub(crate) async fn confirm(&self, rule: Rule, extensions: &Extensions) -> Result<(), Status> {
+    pub(crate) async fn check_linearizable(&self, rule: Rule, extensions: &Extensions) -> Result<(), Status> {
         if !self.auth.is_enabled() {
             return Ok(());
         }
@@ -153,7 +156,7 @@ impl Guard {
 
     /// Identifies the caller and checks against the users known here. After a refusal it waits for the read barrier
     /// and repeats both, so that a new permission counts at once.
-    async fn check_twice(
+    async fn check_with_retry(
         &self,
         extensions: &Extensions,
         check: impl Fn(&UserDirectory, &Identity) -> Result<(), AuthError>,
@@ -178,7 +181,7 @@ impl Guard {
         }
         let check =
             |users: &UserDirectory, identity: &Identity| auth::check(users, &self.leases, identity, &kind);
-        let identity = Box::pin(self.check_twice(extensions, check)).await?;
+        let identity = Box::pin(self.check_with_retry(extensions, check)).await?;
         Ok(identity.command(kind))
     }
 
@@ -227,7 +230,7 @@ impl Guard {
             let read = |key| users.check(identity, key, &Bytes::new(), Access::Read);
             users.check_admin(identity).or_else(|_| keys.iter().try_for_each(read))
         };
-        Box::pin(self.check_twice(extensions, check)).await.map(drop)
+        Box::pin(self.check_with_retry(extensions, check)).await.map(drop)
     }
 
     /// Checks the permission for every key of some leases.
@@ -246,8 +249,8 @@ impl Guard {
         let check = |users: &UserDirectory, identity: &Identity| {
             users.check_identified(identity)?;
             let authorizer = Authorizer { users, leases: &self.leases, identity };
-            ids.iter().try_for_each(|id| authorizer.keys_of_lease(*id, access))
+            ids.iter().try_for_each(|id| authorizer.check_lease_keys(*id, access))
         };
-        Box::pin(self.check_twice(extensions, check)).await.map(drop)
+        Box::pin(self.check_with_retry(extensions, check)).await.map(drop)
     }
 }

@@ -45,8 +45,8 @@ impl Health for HealthService {
         let status = if known { ServingStatus::Serving } else { ServingStatus::ServiceUnknown };
         let (sender, receiver) = mpsc::channel(1);
         tokio::spawn(async move {
-            let answer = pb::HealthCheckResponse { status: status.into() };
-            if sender.send(Ok(answer)).await.is_ok() {
+            let response = pb::HealthCheckResponse { status: status.into() };
+            if sender.send(Ok(response)).await.is_ok() {
                 sender.closed().await;
             }
         });

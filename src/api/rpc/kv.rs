@@ -14,7 +14,7 @@ use super::guard::Guard;
 use super::header::Headers;
 use super::quota::Quota;
 use super::writes::{self, Admission};
-use super::{moving, range_stream, reads, usage, validate};
+use super::{migration, range_stream, reads, usage, validate};
 use crate::base::budget::{Account, Lane, Permit, SMALL_BYTES, WritePermit};
 use crate::base::ids::Revision;
 use crate::client_error::{ClientError, standby_diverged, wrong_outcome};
@@ -53,7 +53,7 @@ impl KvService {
     }
 
     /// etcd checks the store's quota before anything else. With prefix quotas, `check_all_quotas` does it later.
-    fn checks_store_first(&self) -> bool {
+    fn checks_store_quota_first(&self) -> bool {
         self.reader.prefix_quotas().is_none()
     }
 
@@ -65,7 +65,7 @@ impl KvService {
             return Ok(());
         }
         let _phase = CallPhase::ReadIndex.enter();
-        self.consensus.read_barrier().await.map_err(client)
+        self.consensus.read_barrier().await.map_err(to_status)
     }
 
     /// The returned permit covers the outcome.
@@ -95,7 +95,7 @@ impl KvService {
         let (audited, _phase) = (AuditedWrite::begin(extensions, &command), CallPhase::Consensus.enter());
         let result = match (self.consensus.propose(command).await, permit.finish()) {
             (Ok(outcome), permit) => Ok((outcome, permit)),
-            (Err(error), _) => Err(client(error)),
+            (Err(error), _) => Err(to_status(error)),
         };
         audited.end(&result);
         result
@@ -109,32 +109,37 @@ impl KvService {
             let Kind::Txn(checked) = kind else { return Err(wrong_outcome("Txn")) };
             request = checked;
         }
-        let began = Instant::now();
+        let started = Instant::now();
         let snapshot = self.reader.snapshot();
-        let cost = ReadCost::of_txn(&snapshot, &request);
+        let cost = ReadCost::for_txn(&snapshot, &request);
         let key = usage::first_key(&request).cloned().unwrap_or_default();
         let (compares, ranges) = (request.compare.len(), Arc::new(AtomicUsize::new(0)));
         let (header, read_ranges) = (self.headers.at(snapshot.revision()), ranges.clone());
         let is_keys_only = |operation: &pb::RequestOp| matches!(&operation.request, Some(Operation::RequestRange(range)) if range.keys_only);
-        let gives_leases = request.success.iter().chain(&request.failure).any(is_keys_only)
-            && moving::gives_leases(&self.consensus);
-        let cost = cost.with_leases(gives_leases);
-        let needs_leases = move |range: &pb::RangeRequest| range.keys_only && gives_leases;
+        let includes_leases = request.success.iter().chain(&request.failure).any(is_keys_only)
+            && migration::keys_only_includes_leases(&self.consensus);
+        let cost = cost.with_leases(includes_leases);
+        let needs_leases = move |range: &pb::RangeRequest| range.keys_only && includes_leases;
         let read_txn = move |reader: &Reader, snapshot, may_load: MayLoad<'_>| {
             reader.read(snapshot, |snapshot| {
                 let path = TxnPath::choose(snapshot, &request)?;
-                let output = snapshot.answer_txn_within(&path, &header, may_load, &needs_leases)?;
+                let output = snapshot.respond_to_txn_within(&path, &header, may_load, &needs_leases)?;
                 read_ranges.store(path.operations.len(), Ordering::Relaxed);
                 Ok(output)
             })
         };
-        let result = reads::answer((&self.reader, Account::of(extensions)), (snapshot, cost), read_txn).await;
+        let result =
+            reads::respond((&self.reader, Account::of(extensions)), (snapshot, cost), read_txn).await;
         let success = if result.is_ok() { "true" } else { "false" };
         let seconds = self.metrics.request_seconds.with_label_values(&["ReadonlyTxn", success]);
-        seconds.observe(began.elapsed().as_secs_f64());
-        let asked = compares + ranges.load(Ordering::Relaxed);
-        let txns = u64::from(asked > 1);
-        self.metrics.count_operations(&Operations { ranges: asked as u64, txns, ..Operations::default() });
+        seconds.observe(started.elapsed().as_secs_f64());
+        let range_count = compares + ranges.load(Ordering::Relaxed);
+        let txns = u64::from(range_count > 1);
+        self.metrics.count_operations(&Operations {
+            ranges: range_count as u64,
+            txns,
+            ..Operations::default()
+        });
         self.count_read(extensions, &key, result.as_ref().map_or(0, Reply::bytes)).await;
         result
     }
@@ -150,22 +155,22 @@ impl KvService {
         let arrived = Instant::now();
         self.barrier(request.serializable).await?;
         self.guard.check_read(&extensions, &request.key, &request.range_end).await?;
-        let began = Instant::now();
+        let started = Instant::now();
         let snapshot = self.reader.snapshot();
-        let (cost, header) = (ReadCost::of_range(&snapshot, &request), self.headers.at(snapshot.revision()));
+        let (cost, header) = (ReadCost::for_range(&snapshot, &request), self.headers.at(snapshot.revision()));
         let key = request.key.clone();
-        let needs_leases = request.keys_only && moving::gives_leases(&self.consensus);
+        let needs_leases = request.keys_only && migration::keys_only_includes_leases(&self.consensus);
         let cost = cost.with_leases(needs_leases);
         let read_range = move |reader: &Reader, snapshot, may_load: MayLoad<'_>| {
             reader.read(snapshot, |snapshot| match needs_leases {
-                true => snapshot.answer_with_leases(&request, &header),
-                false => snapshot.answer_within(&request, &header, may_load),
+                true => snapshot.respond_with_leases(&request, &header),
+                false => snapshot.respond_within(&request, &header, may_load),
             })
         };
         let result =
-            reads::answer((&self.reader, Account::of(&extensions)), (snapshot, cost), read_range).await;
+            reads::respond((&self.reader, Account::of(&extensions)), (snapshot, cost), read_range).await;
         self.metrics.ranges.inc();
-        self.metrics.range_ended(result.is_ok(), arrived.elapsed(), began.elapsed());
+        self.metrics.range_ended(result.is_ok(), arrived.elapsed(), started.elapsed());
         self.count_read(&extensions, &key, result.as_ref().map_or(0, Reply::bytes)).await;
         result
     }
@@ -176,14 +181,14 @@ impl KvService {
     /// See Txn.
     pub async fn answer_txn(&self, request: Request<pb::TxnRequest>) -> Result<Reply, Status> {
         let (_, extensions, request) = request.into_parts();
-        if self.checks_store_first() {
+        if self.checks_store_quota_first() {
             self.quota.check(validate::txn_cost(&request)).await?;
         }
         validate::txn(&request, self.max_txn_ops)?;
         if is_read_only(&request) {
             return self.read_txn(&extensions, request).await;
         }
-        moving::check_txn(&self.consensus, &request)?;
+        migration::check_txn(&self.consensus, &request)?;
         let (outcome, mut write_permit) = self.propose(&extensions, Kind::Txn(request)).await?;
         let account = Account::of(&extensions);
         match outcome {
@@ -195,7 +200,7 @@ impl KvService {
                 }
                 // The write has happened, so even the previous pairs of a huge deletion are sent.
                 let permit =
-                    account.take(Lane::Answers, bytes.min(account.share_bytes(Lane::Answers))).await?;
+                    account.take(Lane::Responses, bytes.min(account.share_bytes(Lane::Responses))).await?;
                 Ok(reads::with_permit(Reply::txn(response)?, permit))
             }
             Outcome::TxnWithUnreadRanges(unread) => {
@@ -205,9 +210,9 @@ impl KvService {
                 write_permit.try_resize(response.encoded_len());
                 let cost = (self.reader.snapshot(), ranges.cost());
                 let read = move |_: &Reader, _: Snapshot, may_load: MayLoad<'_>| {
-                    ranges.answer_within(response, may_load)
+                    ranges.respond_within(response, may_load)
                 };
-                Box::pin(reads::answer((&self.reader, account), cost, read)).await
+                Box::pin(reads::respond((&self.reader, account), cost, read)).await
             }
             _ => Err(wrong_outcome("Txn")),
         }
@@ -235,12 +240,12 @@ impl Kv for KvService {
         self.barrier(request.serializable).await?;
         self.guard.check_read(&extensions, &request.key, &request.range_end).await?;
         self.metrics.ranges.inc();
-        Ok(Response::new(range_stream::begin(self.clone(), extensions, request)))
+        Ok(Response::new(range_stream::start(self.clone(), extensions, request)))
     }
 
     async fn put(&self, request: Request<pb::PutRequest>) -> Result<Response<pb::PutResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
-        if self.checks_store_first() {
+        if self.checks_store_quota_first() {
             self.quota.check(validate::put_cost(&request)).await?;
         }
         validate::put(&request)?;
@@ -280,7 +285,7 @@ impl Kv for KvService {
         // A compaction is essential, so it does not wait for memory.
         let command = self.guard.command(&extensions, Kind::Compact(request)).await?;
         let phase = CallPhase::Consensus.enter();
-        let Outcome::Compact(mut response) = self.consensus.propose(command).await.map_err(client)? else {
+        let Outcome::Compact(mut response) = self.consensus.propose(command).await.map_err(to_status)? else {
             return Err(wrong_outcome("Compact"));
         };
         drop(phase);
@@ -295,7 +300,7 @@ impl Kv for KvService {
     }
 }
 
-fn client(error: impl Into<ClientError>) -> Status {
+fn to_status(error: impl Into<ClientError>) -> Status {
     error.into().into()
 }
 

@@ -14,7 +14,7 @@ use crate::wire::etcdserverpb as pb;
 use crate::wire::log::member_change::Kind as Change;
 
 /// Pause before the next attempt to reach a leader.
-const RETRY: Duration = Duration::from_millis(50);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Cheap to clone.
 #[derive(Clone)]
@@ -49,14 +49,14 @@ impl LeaderClient {
             if Instant::now() >= deadline {
                 return Err(ClientError::NoLeader.into());
             }
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
     /// Returns when a leader other than `asked` is known.
-    async fn wait_for_successor(&self, asked: LeaderLocation) {
-        while self.leader().is_none_or(|leader| leader == asked) {
-            tokio::time::sleep(RETRY).await;
+    async fn wait_for_successor(&self, previous: LeaderLocation) {
+        while self.leader().is_none_or(|leader| leader == previous) {
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
@@ -65,7 +65,7 @@ impl LeaderClient {
     }
 
     /// Makes a call that may safely run twice. It is repeated if the leader stops, cannot be reached, or is replaced.
-    async fn call_until_answered<T, F>(&self, call: impl Fn(LeaderLocation) -> F) -> Result<T, Status>
+    async fn call_with_retries<T, F>(&self, call: impl Fn(LeaderLocation) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<T, Status>>,
     {
@@ -74,8 +74,8 @@ impl LeaderClient {
             let leader = self.find_leader(deadline).await?;
             let status = tokio::select! {
                 biased;
-                answer = call(leader) => match answer {
-                    Ok(answer) => return Ok(answer),
+                result = call(leader) => match result {
+                    Ok(result) => return Ok(result),
                     Err(status) => status,
                 },
                 // A frozen leader gives no answer, and its connection fails only after short leases have expired.
@@ -84,7 +84,7 @@ impl LeaderClient {
             if !may_retry(&status, leader) || Instant::now() >= deadline {
                 return Err(client_status(status, leader));
             }
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
@@ -98,7 +98,7 @@ impl LeaderClient {
 
     /// The same for up to `MAX_RENEWALS` leases together.
     pub(crate) async fn renew_all(&self, ids: &[LeaseId]) -> Result<Vec<i64>, Status> {
-        self.call_until_answered(|leader| async move {
+        self.call_with_retries(|leader| async move {
             match leader {
                 LeaderLocation::Local => self.own.renew_leases(ids).await,
                 LeaderLocation::Remote(leader) => self.peers.renew_leases(leader, ids).await,
@@ -112,7 +112,7 @@ impl LeaderClient {
     /// # Errors
     /// The status for the client.
     pub async fn time_left(&self, id: LeaseId, keys: bool) -> Result<pb::LeaseTimeToLiveResponse, Status> {
-        self.call_until_answered(|leader| async move {
+        self.call_with_retries(|leader| async move {
             match leader {
                 LeaderLocation::Local => self.own.time_to_live(id, keys).await,
                 LeaderLocation::Remote(leader) => self.peers.time_to_live(leader, id, keys).await,
@@ -138,13 +138,13 @@ impl LeaderClient {
             let changed = match leader {
                 LeaderLocation::Local => self.own.change_members(change.clone()).await,
                 LeaderLocation::Remote(leader) if !is_promotion && self.peers.runs_etcd(leader) => {
-                    self.own.checked_change(change.clone()).await
+                    self.own.propose_change(change.clone()).await
                 }
                 LeaderLocation::Remote(leader) => self.peers.change_members(leader, &change).await,
             };
             match changed {
                 Err(status) if is_not_leader(&status) && Instant::now() < deadline => {
-                    tokio::time::sleep(RETRY).await;
+                    tokio::time::sleep(RETRY_INTERVAL).await;
                 }
                 changed => return changed.map_err(|status| client_status(status, leader)),
             }
@@ -162,7 +162,7 @@ impl LeaderClient {
 }
 
 /// Whether another member has stopped, or the connection to it has failed.
-fn is_lost(status: &Status, leader: LeaderLocation) -> bool {
+fn is_leader_lost(status: &Status, leader: LeaderLocation) -> bool {
     // Only an error of the transport has a source. Its code may be any.
     let is_unreachable =
         status.source().is_some() || status.code() == tonic::Code::Unavailable && !has_etcd_text(status);
@@ -171,7 +171,9 @@ fn is_lost(status: &Status, leader: LeaderLocation) -> bool {
 
 /// Whether the leader has changed or is lost. Only for calls that may safely run twice.
 fn may_retry(status: &Status, leader: LeaderLocation) -> bool {
-    is_not_leader(status) || status.message() == ClientError::LeaderChanged.text() || is_lost(status, leader)
+    is_not_leader(status)
+        || status.message() == ClientError::LeaderChanged.text()
+        || is_leader_lost(status, leader)
 }
 
 /// Replaces errors that only members exchange by errors that etcd's clients know.
@@ -179,7 +181,7 @@ fn client_status(status: Status, leader: LeaderLocation) -> Status {
     if says_removed(&status) {
         return ClientError::Stopped.into();
     }
-    if is_lost(&status, leader) { ClientError::Timeout.into() } else { status }
+    if is_leader_lost(&status, leader) { ClientError::Timeout.into() } else { status }
 }
 
 #[cfg(test)]
@@ -188,23 +190,26 @@ mod tests {
 
     use super::*;
 
-    const OTHER: LeaderLocation = LeaderLocation::Remote(MemberId(2));
+    const REMOTE: LeaderLocation = LeaderLocation::Remote(MemberId(2));
 
     /// Texts of the peer protocol, such as the one for a removed member, must not reach clients.
     #[test]
     fn clients_get_only_etcds_errors() {
         let removed = Status::permission_denied("the member has been permanently removed from the cluster");
-        assert_eq!(client_status(removed, OTHER).message(), ClientError::Stopped.text());
-        let own = client_status(ClientError::LeaseNotFound.into(), OTHER);
-        assert_eq!((own.code(), own.message()), (Code::NotFound, ClientError::LeaseNotFound.text()));
+        assert_eq!(client_status(removed, REMOTE).message(), ClientError::Stopped.text());
+        let etcd_error = client_status(ClientError::LeaseNotFound.into(), REMOTE);
+        assert_eq!(
+            (etcd_error.code(), etcd_error.message()),
+            (Code::NotFound, ClientError::LeaseNotFound.text())
+        );
     }
 
     #[test]
-    fn calls_to_a_lost_leader_are_repeated() {
+    fn calls_to_a_lost_leader_are_retried() {
         let cut = Status::from_error(std::io::Error::other("transport error").into());
         for lost in [Status::unavailable("tcp connect error"), cut, ClientError::Stopped.into()] {
-            assert!(may_retry(&lost, OTHER), "{lost}");
-            let status = client_status(lost, OTHER);
+            assert!(may_retry(&lost, REMOTE), "{lost}");
+            let status = client_status(lost, REMOTE);
             assert_eq!((status.code(), status.message()), (Code::Unavailable, ClientError::Timeout.text()));
         }
         assert!(!may_retry(&ClientError::Stopped.into(), LeaderLocation::Local));

@@ -12,7 +12,7 @@ use super::guard::Guard;
 use super::header::Headers;
 use super::leader_client::LeaderClient;
 use super::quota::Quota;
-use super::{count_failure, reads, validate, writes};
+use super::{count_stream_failure, reads, validate, writes};
 use crate::base::budget::{Account, Lane, WritePermit};
 use crate::base::ids::LeaseId;
 use crate::client_error::{ClientError, wrong_outcome};
@@ -29,7 +29,7 @@ use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::lease_server::Lease;
 
 /// The assumed size of the keys of a lease.
-const KEYS_BYTES: usize = 64 << 10;
+const ASSUMED_KEYS_BYTES: usize = 64 << 10;
 /// The memory for each lease in a list.
 const LISTED_LEASE_BYTES: usize = 40;
 /// Listing this many leases takes as long as reading one key.
@@ -62,7 +62,7 @@ impl LeaseService {
 
     /// Waits for a renewal, and answers it together with all others that have arrived. So the rate of a stream does not
     /// depend on the distance between members. Returns the responses in order; an error comes last. `None` at the end.
-    async fn renew_next(
+    async fn renew_next_batch(
         &self,
         extensions: &Extensions,
         requests: &mut Streaming<pb::LeaseKeepAliveRequest>,
@@ -85,9 +85,9 @@ impl LeaseService {
             Ok(ttls) => ttls,
             Err(status) => return Some(vec![Err(status)]),
         };
-        let answers =
+        let responses =
             ids.iter().zip(ttls).map(|(id, ttl)| Ok(pb::LeaseKeepAliveResponse { header, id: id.0, ttl }));
-        Some(answers.chain(refusal.map(Err)).collect())
+        Some(responses.chain(refusal.map(Err)).collect())
     }
 
     /// The lease of a renewal that is readable and allowed.
@@ -96,7 +96,8 @@ impl LeaseService {
         extensions: &Extensions,
         request: Result<pb::LeaseKeepAliveRequest, Status>,
     ) -> Result<LeaseId, Status> {
-        let id = request.inspect_err(|status| count_failure(&self.metrics, "lease-keepalive", status))?.id;
+        let id =
+            request.inspect_err(|status| count_stream_failure(&self.metrics, "lease-keepalive", status))?.id;
         let allowed = self.guard.check_leases(extensions, &[id], Access::Write).await;
         if let Err(status) = &allowed
             && let Some(audited) = AuditedCall::of(extensions)
@@ -178,17 +179,17 @@ impl Lease for LeaseService {
         // Requests are read after the previous responses were sent. This runs in the task of the stream, which saves a
         // wake-up.
         let (_, extensions, requests) = request.into_parts();
-        let open = Some(Box::new((self.clone(), extensions, requests)));
-        let answers = stream::unfold(open, |open| async move {
-            let mut open = open?;
-            let (service, extensions, requests) = &mut *open;
+        let state = Some(Box::new((self.clone(), extensions, requests)));
+        let responses = stream::unfold(state, |state| async move {
+            let mut state = state?;
+            let (service, extensions, requests) = &mut *state;
             // A client with many queued requests must let other tasks of this thread run.
             tokio::task::coop::consume_budget().await;
-            let answers = service.renew_next(extensions, requests).await?;
-            let open = answers.last().is_some_and(Result::is_ok).then_some(open);
-            Some((stream::iter(answers), open))
+            let responses = service.renew_next_batch(extensions, requests).await?;
+            let state = responses.last().is_some_and(Result::is_ok).then_some(state);
+            Some((stream::iter(responses), state))
         });
-        Ok(Response::new(Box::pin(answers.flatten())))
+        Ok(Response::new(Box::pin(responses.flatten())))
     }
 
     async fn lease_time_to_live(
@@ -197,7 +198,8 @@ impl Lease for LeaseService {
     ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
         let (_, extensions, pb::LeaseTimeToLiveRequest { id, keys }) = request.into_parts();
         // The size of the answer is unknown. It is charged when it is sent, and later calls then wait.
-        let _permit = Account::of(&extensions).take(Lane::Answers, if keys { KEYS_BYTES } else { 0 }).await?;
+        let _permit =
+            Account::of(&extensions).take(Lane::Responses, if keys { ASSUMED_KEYS_BYTES } else { 0 }).await?;
         let mut response = self.leader.time_left(LeaseId(id), keys).await?;
         // The leader may know more keys of the lease than this member.
         self.guard.check_lease_keys(&extensions, &response.keys).await?;
@@ -211,7 +213,7 @@ impl Lease for LeaseService {
     ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
         let (account, count, leases) =
             (Account::of(request.extensions()), self.leases.counts().0, self.leases.clone());
-        let _permit = account.take(Lane::Answers, count * LISTED_LEASE_BYTES).await?;
+        let _permit = account.take(Lane::Responses, count * LISTED_LEASE_BYTES).await?;
         let leases =
             reads::run(account, count as u64 / LEASES_PER_KEY, move || Ok(leases.list(Instant::now())))
                 .await?;

@@ -76,7 +76,7 @@ impl Maintenance for MaintenanceService {
     async fn alarm(&self, request: Request<pb::AlarmRequest>) -> Result<Response<pb::AlarmResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
         let rule = if request.action() == AlarmAction::Get { Rule::User } else { Rule::Admin };
-        self.guard.confirm(rule, &extensions).await?;
+        self.guard.check_linearizable(rule, &extensions).await?;
         if AlarmAction::try_from(request.action).is_err() {
             // As in etcd, an unknown action does nothing and returns no alarms.
             return Ok(Response::new(pb::AlarmResponse {
@@ -166,13 +166,13 @@ impl Maintenance for MaintenanceService {
             return Err(standby_diverged());
         }
         let permit = self.snapshots.clone().try_acquire_owned().map_err(|_all_taken| {
-            let most = snapshot::MAX_SNAPSHOTS;
+            let limit = snapshot::MAX_SNAPSHOTS;
             Status::resource_exhausted(format!(
-                "decklog: {most} snapshots are already in progress: try again later"
+                "decklog: {limit} snapshots are already in progress: try again later"
             ))
         })?;
-        let capture = self.consensus.provide_snapshot().await.map_err(ClientError::from)?;
-        Ok(Response::new(Box::pin(snapshot::stream(capture, permit))))
+        let source = self.consensus.provide_snapshot().await.map_err(ClientError::from)?;
+        Ok(Response::new(Box::pin(snapshot::stream(source, permit))))
     }
 
     async fn move_leader(
@@ -197,7 +197,7 @@ impl Maintenance for MaintenanceService {
         let target = if action == DowngradeAction::Cancel { None } else { Some(downgrade_target(&version)?) };
         self.consensus.read_barrier().await.map_err(ClientError::from)?;
         if target.is_some() {
-            super::moving::refuse_while_mixed(&self.consensus, "a downgrade")?;
+            super::migration::refuse_while_mixed(&self.consensus, "a downgrade")?;
         }
         let current = self.members.now().downgrade().map(ToOwned::to_owned);
         match &target {
@@ -209,7 +209,7 @@ impl Maintenance for MaintenanceService {
             _ => {}
         }
         if action != DowngradeAction::Validate {
-            self.peers.all_know(RELEASE_OF_USERS)?;
+            self.peers.check_all_support(RELEASE_OF_USERS)?;
             let (enabled, ver) = (target.is_some(), target.unwrap_or_default());
             let change = Kind::Downgrade(DowngradeInfoSetRequest { enabled, ver });
             self.consensus.propose(change.into()).await.map_err(ClientError::from)?;

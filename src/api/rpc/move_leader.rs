@@ -23,13 +23,13 @@ pub async fn move_leader(consensus: &Handle, members: &Members, target: MemberId
     if members.get(target).is_none_or(|member| member.is_learner) {
         return Err(ClientError::BadLeaderTransferee.into());
     }
-    while consensus.status().leader != target && consensus.progress().awaits_fitness_of(target) {
+    while consensus.status().leader != target && consensus.progress().awaits_report_from(target) {
         tokio::time::sleep(TRANSFER_POLL_INTERVAL).await;
         if !consensus.status().is_leader {
             return Err(ClientError::NotLeader.into());
         }
     }
-    if consensus.progress().is_unfit(target) {
+    if consensus.progress().is_degraded(target) {
         return Err(Status::failed_precondition(
             "decklog: the target member is degraded by a disk fault and cannot lead; check its /readyz",
         ));

@@ -19,7 +19,7 @@ use crate::wire::etcdserverpb::request_op::Request as Operation;
 /// A value may always grow by this much. Kubernetes adds fields to an object before it can delete it.
 const FREE_GROWTH_BYTES: usize = 1 << 10;
 /// Some deletions of the v2 API also write this small key. It counts as existing, so that they pass.
-pub(crate) const V2_DELETION_NOTE: &str = "/v2/deletion";
+pub(crate) const V2_DELETION_MARKER: &str = "/v2/deletion";
 /// Clients choose the names of children, and an error must fit into the headers of a response.
 const MAX_SHOWN_BYTES: usize = 200;
 const WARNING_PERCENT: u64 = 80;
@@ -45,7 +45,7 @@ impl KvService {
             self.barrier(false).await?;
             if let Some((prefix, quota)) = check() {
                 self.metrics.internal().prefix_quota_refusals.inc();
-                let name = prefix::text(prefix);
+                let name = prefix::printable(prefix);
                 if FULL.admit(prefix.to_vec()) {
                     tracing::warn!(prefix = name, %quota, "a prefix has reached its quota: delete keys, or raise --prefix-quota");
                 }
@@ -70,14 +70,14 @@ fn exceeded_quota<'a>(
         _ => return None,
     };
     for ((prefix, quota), added) in growth {
-        let used = snapshot.used(prefix, quota.unit) + added;
+        let used = snapshot.quota_usage(prefix, quota.unit) + added;
         let shown = &prefix[..prefix.len().min(MAX_SHOWN_BYTES)];
         if used > quota.amount {
             return Some((shown, quota));
         }
         let percent = used * 100 / quota.amount;
         if percent >= WARNING_PERCENT && NEARLY_FULL.admit(shown.to_vec()) {
-            let prefix = prefix::text(shown);
+            let prefix = prefix::printable(shown);
             tracing::warn!(
                 prefix,
                 percent,
@@ -98,7 +98,7 @@ fn growth_by_put<'a>(
     if limits.peek().is_none() || put.ignore_value {
         return QuotaGrowth::new();
     }
-    let before = snapshot.pair_bytes(&put.key).or((put.key == V2_DELETION_NOTE).then_some(0));
+    let before = snapshot.pair_bytes(&put.key).or((put.key == V2_DELETION_MARKER).then_some(0));
     if before.is_some_and(|before| put.key.len() + put.value.len() <= before + FREE_GROWTH_BYTES) {
         return QuotaGrowth::new();
     }
@@ -119,20 +119,20 @@ fn growth_by_txn<'a>(
     txn: &'a pb::TxnRequest,
 ) -> QuotaGrowth<'a> {
     let [mut larger, other] = [&txn.success, &txn.failure].map(|branch| {
-        let mut sum = QuotaGrowth::new();
+        let mut total = QuotaGrowth::new();
         for operation in branch {
             let growth = match &operation.request {
                 Some(Operation::RequestPut(put)) => growth_by_put(snapshot, quotas, put),
                 Some(Operation::RequestTxn(nested)) => growth_by_txn(snapshot, quotas, nested),
                 _ => continue,
             };
-            growth.into_iter().for_each(|(quota, added)| *sum.entry(quota).or_default() += added);
+            growth.into_iter().for_each(|(quota, added)| *total.entry(quota).or_default() += added);
         }
-        sum
+        total
     });
     for (quota, added) in other {
-        let most = larger.entry(quota).or_default();
-        *most = added.max(*most);
+        let largest = larger.entry(quota).or_default();
+        *largest = added.max(*largest);
     }
     larger
 }

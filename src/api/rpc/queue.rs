@@ -60,7 +60,7 @@ pub struct Ticket {
     pub create_revision: i64,
     pub header: Option<pb::ResponseHeader>,
     /// The revision at which this call last wrote or found the key.
-    written: i64,
+    mod_revision: i64,
     /// The key stays when this is dropped.
     is_kept: bool,
 }
@@ -79,7 +79,11 @@ impl Drop for Ticket {
         if !self.is_kept
             && let Ok(runtime) = Handle::try_current()
         {
-            runtime.spawn(self.queue.clone().abandon(self.key.clone(), LeaseId(self.lease), self.written));
+            runtime.spawn(self.queue.clone().abandon(
+                self.key.clone(),
+                LeaseId(self.lease),
+                self.mod_revision,
+            ));
         }
     }
 }
@@ -89,7 +93,7 @@ fn expired() -> Status {
 }
 
 /// A write takes effect even if its call is cancelled meanwhile. Its task then drops the ticket.
-async fn uncancelled(
+async fn run_uncancellable(
     write: impl Future<Output = Result<Option<Ticket>, Status>> + Send + 'static,
 ) -> Result<Option<Ticket>, Status> {
     tokio::spawn(write).await.unwrap_or_else(|_stopping| Err(ClientError::Stopped.into()))
@@ -126,11 +130,11 @@ impl WaitQueues {
     }
 
     /// The lease of a request. Without one, the caller gets a new lease, so that the key does not stay for ever.
-    async fn given_or_new(&self, lease: i64) -> Result<i64, Status> {
+    async fn lease_or_grant(&self, lease: i64) -> Result<i64, Status> {
         if lease != 0 {
             return Ok(lease);
         }
-        self.kv.guard.confirm(Rule::User, &self.extensions).await?;
+        self.kv.guard.check_linearizable(Rule::User, &self.extensions).await?;
         let grant = pb::LeaseGrantRequest { ttl: LEASE_SECONDS, id: 0 };
         Ok(self.lease.lease_grant(self.request(grant)).await?.into_inner().id)
     }
@@ -140,16 +144,16 @@ impl WaitQueues {
     /// # Errors
     /// See LeaseGrant and Txn.
     pub async fn join(&self, name: &[u8], lease: i64, value: Bytes) -> Result<Ticket, Status> {
-        let lease = self.given_or_new(lease).await?;
+        let lease = self.lease_or_grant(lease).await?;
         let key: Bytes = [name, b"/", format!("{lease:x}").as_bytes()].concat().into();
         let put = pb::PutRequest { key, value, lease, ..pb::PutRequest::default() };
         // Another call with this lease may change the key between these steps. They then begin again.
         loop {
-            let mut ticket = uncancelled(self.clone().create_or_find(put.clone())).await?;
+            let mut ticket = run_uncancellable(self.clone().create_or_find(put.clone())).await?;
             // This is a step of its own, so that a call that was given up during a stall does not take it. It would
             // disarm the deletion of a call that still waits.
             if let Some(found) = ticket.take_if(|ticket| ticket.is_kept) {
-                ticket = uncancelled(self.clone().take_over(name.to_vec(), found, put.clone())).await?;
+                ticket = run_uncancellable(self.clone().take_over(name.to_vec(), found, put.clone())).await?;
             }
             if let Some(ticket) = ticket {
                 return Ok(ticket);
@@ -160,7 +164,7 @@ impl WaitQueues {
     async fn create_or_find(self, put: pb::PutRequest) -> Result<Option<Ticket>, Status> {
         let (key, lease) = (put.key.clone(), put.lease);
         let pb::TxnResponse { header, succeeded, .. } =
-            self.change(has_create_revision(&key, 0), Operation::RequestPut(put)).await?;
+            self.apply_if(has_create_revision(&key, 0), Operation::RequestPut(put)).await?;
         let mut written = header.unwrap_or_default().revision;
         let mut create_revision = written;
         if !succeeded {
@@ -168,7 +172,15 @@ impl WaitQueues {
             let Some(found) = pair(&found)? else { return Ok(None) };
             (create_revision, written) = (found.create_revision, found.mod_revision);
         }
-        Ok(Some(Ticket { queue: self, key, lease, create_revision, header, written, is_kept: !succeeded }))
+        Ok(Some(Ticket {
+            queue: self,
+            key,
+            lease,
+            create_revision,
+            header,
+            mod_revision: written,
+            is_kept: !succeeded,
+        }))
     }
 
     /// Writes the key that an earlier call has left. `None` if it has changed since it was found.
@@ -179,14 +191,14 @@ impl WaitQueues {
         put: pb::PutRequest,
     ) -> Result<Option<Ticket>, Status> {
         let response =
-            self.change(is_unchanged(&ticket.key, ticket.written), Operation::RequestPut(put)).await?;
+            self.apply_if(is_unchanged(&ticket.key, ticket.mod_revision), Operation::RequestPut(put)).await?;
         let Some(header) = response.header.filter(|_| response.succeeded) else { return Ok(None) };
-        ticket.written = header.revision;
-        ticket.is_kept = self.place_before(&name, &ticket).await?.pairs.is_empty();
+        ticket.mod_revision = header.revision;
+        ticket.is_kept = self.find_predecessor(&name, &ticket).await?.pairs.is_empty();
         Ok(Some(ticket))
     }
 
-    async fn place_before(&self, name: &[u8], ticket: &Ticket) -> Result<RangeResult, Status> {
+    async fn find_predecessor(&self, name: &[u8], ticket: &Ticket) -> Result<RangeResult, Status> {
         let max_create_revision = ticket.create_revision - 1;
         self.find(pb::RangeRequest { max_create_revision, ..by_age(name, SortOrder::Descend) }).await
     }
@@ -197,17 +209,18 @@ impl WaitQueues {
     /// When the server stops, or the lease of the place has expired.
     pub async fn wait(&self, name: &[u8], ticket: &Ticket) -> Result<pb::ResponseHeader, Status> {
         loop {
-            let found = self.place_before(name, ticket).await?;
-            let Some(before) = pair(&found)? else { break };
+            let found = self.find_predecessor(name, ticket).await?;
+            let Some(predecessor) = pair(&found)? else { break };
             let deletions = WatchOptions { no_put: true, ..WatchOptions::default() };
-            self.watch(before.key, found.revision.0 + 1, deletions).await?.next().await?;
+            self.watch(predecessor.key, found.revision.0 + 1, deletions).await?.next().await?;
         }
-        let own = pb::RangeRequest { key: ticket.key.clone(), ..pb::RangeRequest::default() };
-        let found = self.find(own).await?;
-        let own =
-            pair(&found)?.filter(|own| own.create_revision == ticket.create_revision).ok_or_else(expired)?;
-        if own.mod_revision != ticket.written {
-            let written = self.set((own.key, own.create_revision, ticket.lease), own.value).await?;
+        let entry = pb::RangeRequest { key: ticket.key.clone(), ..pb::RangeRequest::default() };
+        let found = self.find(entry).await?;
+        let entry = pair(&found)?
+            .filter(|entry| entry.create_revision == ticket.create_revision)
+            .ok_or_else(expired)?;
+        if entry.mod_revision != ticket.mod_revision {
+            let written = self.set((entry.key, entry.create_revision, ticket.lease), entry.value).await?;
             return written.header.filter(|_| written.succeeded).ok_or_else(expired);
         }
         Ok(self.kv.headers.at(found.revision))
@@ -219,7 +232,7 @@ impl WaitQueues {
     async fn abandon(self, key: Bytes, lease: LeaseId, written: i64) {
         let is_unchanged = is_unchanged(&key, written);
         let delete = Operation::RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() });
-        while let Err(status) = self.change(is_unchanged.clone(), delete.clone()).await {
+        while let Err(status) = self.apply_if(is_unchanged.clone(), delete.clone()).await {
             tracing::debug!(%status, "cannot delete the key of a lock or election");
             // These codes are about the caller's token or rights.
             let is_final = matches!(
@@ -239,7 +252,7 @@ impl WaitQueues {
     /// See Txn.
     pub async fn leave(&self, key: Bytes, create_revision: i64) -> Result<pb::TxnResponse, Status> {
         let delete = pb::DeleteRangeRequest { key: key.clone(), ..pb::DeleteRangeRequest::default() };
-        self.change(has_create_revision(&key, create_revision), Operation::RequestDeleteRange(delete)).await
+        self.apply_if(has_create_revision(&key, create_revision), Operation::RequestDeleteRange(delete)).await
     }
 
     /// Changes the value of a place, unless its key has been recreated.
@@ -251,12 +264,12 @@ impl WaitQueues {
         (key, create_revision, lease): (Bytes, i64, i64),
         value: Bytes,
     ) -> Result<pb::TxnResponse, Status> {
-        let lease = self.given_or_new(lease).await?;
+        let lease = self.lease_or_grant(lease).await?;
         let put = pb::PutRequest { key: key.clone(), value, lease, ..pb::PutRequest::default() };
-        self.change(has_create_revision(&key, create_revision), Operation::RequestPut(put)).await
+        self.apply_if(has_create_revision(&key, create_revision), Operation::RequestPut(put)).await
     }
 
-    async fn change(&self, compare: pb::Compare, operation: Operation) -> Result<pb::TxnResponse, Status> {
+    async fn apply_if(&self, compare: pb::Compare, operation: Operation) -> Result<pb::TxnResponse, Status> {
         let success = vec![pb::RequestOp { request: Some(operation) }];
         let request = pb::TxnRequest { compare: vec![compare], success, ..pb::TxnRequest::default() };
         Ok(self.kv.txn(self.request(request)).await?.into_inner())
@@ -284,17 +297,18 @@ impl WaitQueues {
         &self,
         key: Bytes,
         start_revision: i64,
-        wants: WatchOptions,
+        options: WatchOptions,
     ) -> Result<KeyWatcher, Status> {
         let stopped = |_| Status::from(ClientError::Stopped);
-        let (requests, answers) = self.hub.open_for(Account::of(&self.extensions)).await.map_err(stopped)?;
+        let (requests, responses) =
+            self.hub.open_for(Account::of(&self.extensions)).await.map_err(stopped)?;
         let range_end = if key.ends_with(b"/") { prefix_end(&key) } else { Bytes::new() };
         self.kv.guard.check_read(&self.extensions, &key, &range_end).await?;
         requests
-            .create(WatchCreate { key, range_end, start_revision, id: 0, wants })
+            .create(WatchCreate { key, range_end, start_revision, id: 0, wants: options })
             .await
             .map_err(stopped)?;
-        Ok(KeyWatcher { _requests: requests, answers })
+        Ok(KeyWatcher { _requests: requests, responses })
     }
 }
 
@@ -302,7 +316,7 @@ impl WaitQueues {
 pub struct KeyWatcher {
     /// Dropping it closes the stream.
     _requests: StreamRequests,
-    answers: StreamResponses,
+    responses: StreamResponses,
 }
 
 impl KeyWatcher {
@@ -312,7 +326,7 @@ impl KeyWatcher {
     /// When the server stops, or has no memory for the watcher.
     pub async fn next(&mut self) -> Result<Events, Status> {
         loop {
-            match poll_fn(|context| self.answers.poll_next(context)).await.map(|queued| queued.answer) {
+            match poll_fn(|context| self.responses.poll_next(context)).await.map(|queued| queued.answer) {
                 None => return Err(ClientError::Stopped.into()),
                 Some(HubResponse::Events { events, .. }) => return Ok(events),
                 Some(HubResponse::Created { .. } | HubResponse::Progress { .. }) => {}
@@ -335,8 +349,8 @@ impl KeyWatcher {
 ///
 /// # Errors
 /// When the pair cannot be decoded.
-pub fn pair(answer: &RangeResult) -> Result<Option<KeyValue>, Status> {
-    let pair = answer.pairs.first().map(|pair| pair.decode());
+pub fn pair(result: &RangeResult) -> Result<Option<KeyValue>, Status> {
+    let pair = result.pairs.first().map(|pair| pair.decode());
     pair.transpose().map_err(|error| Status::internal(error.to_string()))
 }
 

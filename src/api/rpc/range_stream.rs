@@ -49,7 +49,7 @@ pub(super) fn check_streamable(request: &pb::RangeRequest) -> Result<(), Status>
 }
 
 /// Reads the range in a task of its own.
-pub(super) fn begin(kv: KvService, extensions: Extensions, request: pb::RangeRequest) -> RangeChunks {
+pub(super) fn start(kv: KvService, extensions: Extensions, request: pb::RangeRequest) -> RangeChunks {
     let (sender, receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
     tokio::spawn(async move {
         tokio::select! {
@@ -77,16 +77,16 @@ async fn send_range(
     let is_sorted = request.sort_target() != SortTarget::Key;
     let sort_target = if is_sorted { SortTarget::Value } else { SortTarget::Key }.into();
     let cost =
-        ReadCost::of_range(&kv.reader.snapshot(), &pb::RangeRequest { sort_target, ..request.clone() });
-    let cost = reads::with_sorts(account, cost).await?;
-    let _sorted = account.take(Lane::Answers, if is_sorted { cost.bytes } else { 0 }).await?;
+        ReadCost::for_range(&kv.reader.snapshot(), &pb::RangeRequest { sort_target, ..request.clone() });
+    let cost = reads::add_sort_cost(account, cost).await?;
+    let _sorted = account.take(Lane::Responses, if is_sorted { cost.bytes } else { 0 }).await?;
     let snapshot = kv.reader.snapshot();
     let mut cursor = reads::run(account, cost.keys, move || snapshot.cursor(request)).await?;
     let summary = cursor.summary(if count_only { 0 } else { limit });
     let mut pairs = FIRST_CHUNK_PAIRS;
     loop {
         let Ok(slot) = sender.reserve().await else { return Ok(()) };
-        let (mut kvs, mut permit) = (Vec::new(), account.permit(Lane::Answers));
+        let (mut kvs, mut permit) = (Vec::new(), account.permit(Lane::Responses));
         if !count_only {
             if !is_sorted {
                 permit.resize(max_bytes.min(MAX_EXPECTED_BYTES)).await?;

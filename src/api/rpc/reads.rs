@@ -34,7 +34,7 @@ impl<F> SnapshotRead for F where
 }
 
 /// Runs a read. It gets `snapshot`, or a newer one after a wait.
-pub(super) async fn answer(
+pub(super) async fn respond(
     (reader, account): (&Reader, &Account),
     (snapshot, cost): (Snapshot, ReadCost),
     read: impl SnapshotRead,
@@ -42,26 +42,26 @@ pub(super) async fn answer(
     // The other futures are boxed, because they would enlarge those of all calls.
     if cost.keys > MAX_SMALL_KEYS || cost.has_sorts() || cost.reads_leases {
         drop(snapshot);
-        return Box::pin(answer_large(reader.clone(), account, cost, read)).await;
+        return Box::pin(respond_large(reader.clone(), account, cost, read)).await;
     }
-    let mut permit = account.permit(Lane::Answers);
+    let mut permit = account.permit(Lane::Responses);
     let output = read(reader, snapshot, &mut |bytes| bytes <= SMALL_BYTES || permit.try_resize(bytes));
     match output.map_err(read_error_status)? {
         RangeOutput::Complete(reply) => Ok(with_permit(reply, permit)),
-        RangeOutput::Lazy(message, lazy) => Box::pin(begin_lazy(message, lazy, permit)).await,
+        RangeOutput::Lazy(message, lazy) => Box::pin(start_lazy(message, lazy, permit)).await,
     }
 }
 
-async fn answer_large(
+async fn respond_large(
     reader: Reader,
     account: &Account,
     cost: ReadCost,
     read: impl SnapshotRead,
 ) -> Result<Reply, Status> {
-    let ReadCost { keys, bytes, reads_leases, .. } = with_sorts(account, cost).await?;
+    let ReadCost { keys, bytes, reads_leases, .. } = add_sort_cost(account, cost).await?;
     let pair_bytes = if bytes == 0 { 0 } else { (keys as usize * USUAL_PAIR_BYTES).min(PART_BYTES) };
     let phase = CallPhase::Memory.enter();
-    let mut permit = account.take(Lane::Answers, bytes + pair_bytes).await?;
+    let mut permit = account.take(Lane::Responses, bytes + pair_bytes).await?;
     drop(phase);
     let weight = if reads_leases { u64::MAX } else { weight(&reader, keys) };
     let (output, permit) = run(account, weight, move || {
@@ -71,12 +71,12 @@ async fn answer_large(
     .await?;
     match output {
         RangeOutput::Complete(reply) => Ok(with_permit(reply, permit)),
-        RangeOutput::Lazy(message, lazy) => begin_lazy(message, lazy, permit).await,
+        RangeOutput::Lazy(message, lazy) => start_lazy(message, lazy, permit).await,
     }
 }
 
 /// Completes the cost of a read that sorts by value.
-pub(super) async fn with_sorts(account: &Account, cost: ReadCost) -> Result<ReadCost, Status> {
+pub(super) async fn add_sort_cost(account: &Account, cost: ReadCost) -> Result<ReadCost, Status> {
     if cost.has_sorts() { run(account, cost.keys, move || Ok(cost.count_sorts())).await } else { Ok(cost) }
 }
 
@@ -96,7 +96,7 @@ pub(super) async fn run<T: Send + 'static>(
     if keys > MAX_INLINE_KEYS {
         return long_work::read(work).await?.map_err(read_error_status);
     }
-    let _turn = if keys > MAX_SMALL_KEYS { Some(account.turn().await) } else { None };
+    let _inline_guard = if keys > MAX_SMALL_KEYS { Some(account.yield_to_others().await) } else { None };
     work().map_err(read_error_status)
 }
 
@@ -104,31 +104,31 @@ pub(super) async fn run<T: Send + 'static>(
 pub(super) fn with_permit(mut reply: Reply, mut permit: Permit) -> Reply {
     if let Reply::Streamed(message) = &mut reply {
         permit.overdraw(message.unsent_bytes());
-        message.keep(permit);
+        message.hold_permit(permit);
     }
     reply
 }
 
 /// Begins a response whose other pairs are read while it is sent. Most read errors appear here, before any byte is sent.
-async fn begin_lazy(
+async fn start_lazy(
     mut message: OutgoingMessage,
     mut lazy: Box<LazyPairs>,
     mut permit: Permit,
 ) -> Result<Reply, Status> {
-    let index_bytes = lazy.index_bytes();
+    let location_bytes = lazy.location_bytes();
     if let Some(all) = lazy.needed_memory() {
         let halves = std::iter::successors(Some(all.min(MAX_SCATTERED_BYTES)), |bytes| Some(bytes / 2));
         let mut sizes = halves.take_while(|bytes| *bytes > PART_BYTES);
-        lazy.set_part_bytes(sizes.find(|bytes| permit.try_resize(index_bytes + bytes)).unwrap_or(0));
+        lazy.set_part_bytes(sizes.find(|bytes| permit.try_resize(location_bytes + bytes)).unwrap_or(0));
     }
-    let bytes = index_bytes + lazy.max_part_bytes();
+    let bytes = location_bytes + lazy.max_part_bytes();
     // A permit is empty during a wait, so only a small index may wait.
-    if index_bytes <= SMALL_BYTES {
+    if location_bytes <= SMALL_BYTES {
         permit.resize(bytes).await?
     } else {
         permit.overdraw(bytes)
     }
-    message.keep(permit);
+    message.hold_permit(permit);
     let read_first_part = move || {
         let first = lazy.read()?;
         message.resume(first, Box::new(move || lazy.read().map_err(read_error_status)));

@@ -4,7 +4,7 @@ use tonic::{Request, Response, Status};
 
 use super::ClusterService;
 use super::context::log_administration;
-use super::moving::refuse_while_mixed;
+use super::migration::refuse_while_mixed;
 use crate::base::ids::Revision;
 use crate::base::version::RELEASE_OF_SIZE;
 use crate::client_error::ClientError;
@@ -31,7 +31,7 @@ impl Size for ClusterService {
             return Ok(self.size_response(None, members.list()));
         }
         refuse_while_mixed(&self.consensus, "setting the cluster size")?;
-        self.leader.peers.all_staying_know(RELEASE_OF_SIZE, |name| size::is_wanted(name, wanted))?;
+        self.leader.peers.check_remaining_support(RELEASE_OF_SIZE, |name| size::is_wanted(name, wanted))?;
         if let Some(new) = wanted.filter(|_| wanted != members.wanted_size()) {
             size::check(&members.list(), new).map_err(|refusal| match refusal {
                 SizeRefusal::Missing { .. } => Status::unavailable(format!("decklog: {refusal}")),
@@ -39,7 +39,7 @@ impl Size for ClusterService {
             })?;
         }
         let _phase = CallPhase::Consensus.enter();
-        let members = self.leader.change(size::change_to(wanted)).await?;
+        let members = self.leader.change(size::resize_change(wanted)).await?;
         Ok(self.size_response(wanted, members))
     }
 }

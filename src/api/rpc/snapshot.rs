@@ -26,18 +26,18 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(300);
 type Blob = Result<SnapshotResponse, Status>;
 
 /// Reads on a blocking thread, at the speed of the client.
-pub fn stream(capture: SnapshotSource, permit: OwnedSemaphorePermit) -> ReceiverStream<Blob> {
+pub fn stream(source: SnapshotSource, permit: OwnedSemaphorePermit) -> ReceiverStream<Blob> {
     let (sender, blobs) = mpsc::channel(MAX_QUEUED_BLOBS + 1);
     // A client that reads nothing still gets the error, and the thread need not wait for it again.
-    let for_error = sender.clone().try_reserve_owned().expect("the queue is new");
+    let error_slot = sender.clone().try_reserve_owned().expect("the queue is new");
     tokio::task::spawn_blocking(move || {
         let client = Client { sender, timeout: CLIENT_TIMEOUT };
-        let sent = send(&Export::new(capture), &client);
+        let sent = send(&Export::new(source), &client);
         if let Err(error) = sent
             && !client.sender.is_closed()
         {
             tracing::warn!(%error, "cannot send the whole snapshot");
-            for_error.send(Err(Status::unknown(format!("decklog: {error}"))));
+            error_slot.send(Err(Status::unknown(format!("decklog: {error}"))));
         }
         drop(permit);
     });
@@ -59,7 +59,7 @@ impl Client {
 fn send(export: &Export, client: &Client) -> Result<(), Error> {
     let layout = export.layout()?;
     let digest = Context::new(&SHA256);
-    let mut blobs = Blobs { partial: BytesMut::new(), left: layout.bytes(), digest, client };
+    let mut blobs = Blobs { partial: BytesMut::new(), remaining: layout.bytes(), digest, client };
     blobs.push(&layout.encode())?;
     let written = export.write(&mut |pages| blobs.push(&pages))?;
     if written != layout {
@@ -71,7 +71,7 @@ fn send(export: &Export, client: &Client) -> Result<(), Error> {
 struct Blobs<'a> {
     partial: BytesMut,
     /// Bytes that have not been sent.
-    left: u64,
+    remaining: u64,
     digest: Context,
     client: &'a Client,
 }
@@ -97,14 +97,14 @@ impl Blobs<'_> {
     }
 
     fn send(&mut self, blob: Bytes) -> Result<(), Error> {
-        self.left = self.left.saturating_sub(blob.len() as u64);
+        self.remaining = self.remaining.saturating_sub(blob.len() as u64);
         self.send_blob(blob)
     }
 
     fn send_blob(&self, blob: Bytes) -> Result<(), Error> {
         let version = STORAGE_VERSION.to_owned();
-        let answer = SnapshotResponse { header: None, remaining_bytes: self.left, blob, version };
-        self.client.send(Ok(answer))
+        let response = SnapshotResponse { header: None, remaining_bytes: self.remaining, blob, version };
+        self.client.send(Ok(response))
     }
 }
 

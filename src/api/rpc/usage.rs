@@ -25,13 +25,13 @@ const MAX_ROWS: usize = 1000;
 impl Usage for KvService {
     async fn space(&self, request: Request<SpaceRequest>) -> Result<Response<SpaceResponse>, Status> {
         let (_, extensions, SpaceRequest { prefix, limit, overview }) = request.into_parts();
-        let limit = rows(limit, 100);
+        let limit = row_limit(limit, 100);
         let identity = self.guard.identify(&extensions).await.map_err(ClientError::from)?;
         let spans = self.guard.auth.now().readable(&identity).map_err(ClientError::from)?;
         let account = Account::of(&extensions);
-        let _permit = account.take(Lane::Answers, limit * MAX_NAME_BYTES).await?;
+        let _permit = account.take(Lane::Responses, limit * MAX_NAME_BYTES).await?;
         // A connection has one scan at a time, because each may read the whole index.
-        let _turn = account.turn_for_scan().await;
+        let _scan_guard = account.lock_scan().await;
         let (reader, headers) = (self.reader.clone(), self.headers.clone());
         let scan = move || {
             let snapshot = reader.snapshot();
@@ -46,7 +46,7 @@ impl Usage for KvService {
 
     async fn load(&self, request: Request<LoadRequest>) -> Result<Response<LoadResponse>, Status> {
         let (_, extensions, LoadRequest { prefix, limit }) = request.into_parts();
-        let limit = rows(limit, 20);
+        let limit = row_limit(limit, 20);
         let identity = self.guard.identify(&extensions).await.map_err(ClientError::from)?;
         let (auth, counter) = (self.guard.auth.clone(), self.metrics.load().clone());
         auth.now().check_user(&identity).map_err(ClientError::from)?;
@@ -65,7 +65,7 @@ impl Usage for KvService {
             clients.truncate(limit);
             Response::new(LoadResponse { header, seconds: recent.time.as_secs_f64(), prefixes, clients })
         };
-        let _turn = Account::of(&extensions).turn_for_scan().await;
+        let _scan_guard = Account::of(&extensions).lock_scan().await;
         long_work::read(report).await
     }
 }
@@ -77,18 +77,18 @@ impl Quotas for KvService {
         request: Request<PrefixQuotasRequest>,
     ) -> Result<Response<PrefixQuotasResponse>, Status> {
         let (_, extensions, PrefixQuotasRequest { prefix, limit }) = request.into_parts();
-        let (limit, account, reader) = (rows(limit, 100), Account::of(&extensions), self.reader.clone());
+        let (limit, account, reader) = (row_limit(limit, 100), Account::of(&extensions), self.reader.clone());
         let identity = self.guard.identify(&extensions).await.map_err(ClientError::from)?;
         let spans = self.guard.auth.now().readable(&identity).map_err(ClientError::from)?;
-        let _permit = account.take(Lane::Answers, limit * MAX_NAME_BYTES).await?;
-        let _turn = account.turn_for_scan().await;
+        let _permit = account.take(Lane::Responses, limit * MAX_NAME_BYTES).await?;
+        let _scan_guard = account.lock_scan().await;
         let scan =
             move || Some(reader.snapshot().fullest_quotas(reader.prefix_quotas()?, &prefix, &spans, limit));
         Ok(Response::new(long_work::read(scan).await?.unwrap_or_default()))
     }
 }
 
-fn rows(limit: i64, default: usize) -> usize {
+fn row_limit(limit: i64, default: usize) -> usize {
     usize::try_from(limit).ok().filter(|limit| *limit > 0).unwrap_or(default).min(MAX_ROWS)
 }
 
@@ -122,7 +122,7 @@ impl KvService {
         }
         let user = Box::pin(self.guard.identify(extensions)).await.unwrap_or_default().user;
         let certificate = caller.and_then(|caller| caller.certificate.as_ref()).filter(|_| user.is_empty());
-        self.metrics.load().name_user(address, certificate.map_or(user, |it| it.common_name.clone()));
+        self.metrics.load().set_user(address, certificate.map_or(user, |cert| cert.common_name.clone()));
     }
 }
 

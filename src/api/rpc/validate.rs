@@ -110,12 +110,12 @@ fn changed_keys(branch: &[pb::RequestOp]) -> Result<ChangedKeys, ClientError> {
 
 fn merge_nested(changed: &mut ChangedKeys, nested: &pb::TxnRequest) -> Result<(), ClientError> {
     let mut either = changed_keys(&nested.success)?;
-    either.join(changed_keys(&nested.failure)?);
+    either.merge(changed_keys(&nested.failure)?);
     let is_deleted = |key: &Bytes| changed.deleted.contains(key);
     if !changed.puts.is_disjoint(&either.puts) || either.puts.iter().any(is_deleted) {
         return Err(ClientError::DuplicateKey);
     }
-    changed.join(either);
+    changed.merge(either);
     Ok(())
 }
 
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_changed_once_on_each_path() {
+    fn a_branch_may_change_a_key_only_once() {
         let duplicate = Err(ClientError::DuplicateKey);
         assert_eq!(check(vec![put_op("a"), put_op("b")]), Ok(()));
         assert_eq!(check(vec![put_op("a"), put_op("a")]), duplicate);

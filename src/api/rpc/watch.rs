@@ -10,7 +10,7 @@ use http::Extensions;
 use tokio::sync::oneshot;
 use tonic::{Status, Streaming};
 
-use super::count_failure;
+use super::count_stream_failure;
 use super::guard::Guard;
 use super::header::Headers;
 use crate::base::budget::Account;
@@ -55,13 +55,13 @@ impl WatchService {
         })?;
         let metrics = self.metrics.clone();
         let (open, responses_closed) = oneshot::channel();
-        let (fault_sender, fault) = oneshot::channel();
+        let (error_sender, request_error) = oneshot::channel();
         let forward = forward_requests(
             incoming,
             requests,
             self.guard.clone(),
             extensions,
-            fault_sender,
+            error_sender,
             metrics.clone(),
         );
         tokio::spawn(async move {
@@ -73,7 +73,15 @@ impl WatchService {
         });
         let (headers, max_fragment_bytes) = (self.headers.clone(), self.max_fragment_bytes);
         let fragments = VecDeque::new();
-        Ok(WatchResponses { responses, headers, max_fragment_bytes, metrics, fragments, fault, _open: open })
+        Ok(WatchResponses {
+            responses,
+            headers,
+            max_fragment_bytes,
+            metrics,
+            fragments,
+            request_error,
+            _open: open,
+        })
     }
 }
 
@@ -84,7 +92,7 @@ async fn forward_requests(
     requests: StreamRequests,
     guard: Guard,
     extensions: Extensions,
-    fault: oneshot::Sender<Status>,
+    request_error: oneshot::Sender<Status>,
     metrics: Metrics,
 ) {
     loop {
@@ -92,9 +100,9 @@ async fn forward_requests(
             Ok(Some(request)) => request,
             Ok(None) => return std::future::pending().await,
             Err(status) => {
-                count_failure(&metrics, "watch", &status);
+                count_stream_failure(&metrics, "watch", &status);
                 // The send fails only if the responses have been dropped.
-                return drop(fault.send(status));
+                return drop(request_error.send(status));
             }
         };
         let sent = match request.request_union {
@@ -129,7 +137,7 @@ async fn forward_requests(
 
 fn to_create(request: pb::WatchCreateRequest) -> WatchCreate {
     let filters: Vec<FilterType> = request.filters().collect();
-    let wants = WatchOptions {
+    let options = WatchOptions {
         no_put: filters.contains(&FilterType::Noput),
         no_delete: filters.contains(&FilterType::Nodelete),
         previous: request.prev_kv,
@@ -141,7 +149,7 @@ fn to_create(request: pb::WatchCreateRequest) -> WatchCreate {
         range_end: request.range_end,
         start_revision: request.start_revision,
         id: request.watch_id,
-        wants,
+        wants: options,
     }
 }
 
@@ -154,7 +162,7 @@ pub struct WatchResponses {
     /// Fragments of a split response that are not encoded yet.
     fragments: VecDeque<pb::WatchResponse>,
     /// The error of an unreadable request. It is read after the hub has closed the stream.
-    fault: oneshot::Receiver<Status>,
+    request_error: oneshot::Receiver<Status>,
     /// Dropped with the responses, which also ends the request task.
     _open: oneshot::Sender<Infallible>,
 }
@@ -162,68 +170,69 @@ pub struct WatchResponses {
 impl WatchResponses {
     /// The available responses, as whole messages. An error ends the stream.
     pub fn poll_piece(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
-        let mut piece = WatchPiece::default();
-        while !piece.is_full() {
+        let mut chunk = WatchPiece::default();
+        while !chunk.is_full() {
             if let Some(fragment) = self.fragments.pop_front() {
-                if let Err(status) = piece.add(&fragment) {
+                if let Err(status) = chunk.add(&fragment) {
                     return Poll::Ready(Some(Err(status)));
                 }
                 continue;
             }
             match self.responses.poll_shared(context) {
                 Poll::Ready(Some(response)) => {
-                    piece.expect_messages(1 + self.responses.buffered());
-                    if let Err(status) = self.add(response, &mut piece) {
+                    chunk.expect_messages(1 + self.responses.buffered());
+                    if let Err(status) = self.add(response, &mut chunk) {
                         return Poll::Ready(Some(Err(status)));
                     }
                 }
-                Poll::Ready(None) if piece.is_empty() => {
+                Poll::Ready(None) if chunk.is_empty() => {
                     // After a failed disk, the hub may stop before the front end ends its calls. etcd's client resumes
                     // a watch at another member only if the stream ends with an error.
-                    let status = self.fault.try_recv().unwrap_or_else(|_| ClientError::Stopped.into());
+                    let status =
+                        self.request_error.try_recv().unwrap_or_else(|_| ClientError::Stopped.into());
                     return Poll::Ready(Some(Err(status)));
                 }
-                Poll::Pending if piece.is_empty() => return Poll::Pending,
+                Poll::Pending if chunk.is_empty() => return Poll::Pending,
                 Poll::Ready(None) | Poll::Pending => break,
             }
         }
-        Poll::Ready(Some(Ok(piece.into_bytes())))
+        Poll::Ready(Some(Ok(chunk.into_bytes())))
     }
 
-    fn add(&mut self, response: QueuedResponse, piece: &mut WatchPiece) -> Result<(), Status> {
+    fn add(&mut self, response: QueuedResponse, chunk: &mut WatchPiece) -> Result<(), Status> {
         if !self.metrics.are_extensive() {
             return match (&response.shared, &response.answer) {
-                (None, _) => self.encode(response.answer, piece),
-                (Some(shared), HubResponse::Events { id, revision, fragments: false, .. }) => piece
+                (None, _) => self.encode(response.answer, chunk),
+                (Some(shared), HubResponse::Events { id, revision, fragments: false, .. }) => chunk
                     .add_event_fields(*id, *revision, shared.fields(), |revision| self.headers.at(revision)),
-                (Some(_), _) => self.encode(response.unshare().answer, piece),
+                (Some(_), _) => self.encode(response.unshare().answer, chunk),
             };
         }
-        let answer = response.unshare().answer;
-        let (began, metrics) = (Instant::now(), self.metrics.clone());
-        let (seconds, events) = match &answer {
+        let hub_response = response.unshare().answer;
+        let (started, metrics) = (Instant::now(), self.metrics.clone());
+        let (seconds, events) = match &hub_response {
             HubResponse::Events { events, .. } => (&metrics.watch_events_seconds, events.len()),
             HubResponse::Progress { .. } => (&metrics.watch_progress_seconds, 0),
             _ => (&metrics.watch_control_seconds, 0),
         };
-        self.encode(answer, piece)?;
-        let took = began.elapsed().as_secs_f64();
-        seconds.observe(took);
+        self.encode(hub_response, chunk)?;
+        let elapsed = started.elapsed().as_secs_f64();
+        seconds.observe(elapsed);
         if events > 0 {
-            metrics.watch_event_seconds.observe(took / events as f64);
+            metrics.watch_event_seconds.observe(elapsed / events as f64);
         }
         Ok(())
     }
 
-    fn encode(&mut self, answer: HubResponse, piece: &mut WatchPiece) -> Result<(), Status> {
-        let response = match answer {
+    fn encode(&mut self, hub_response: HubResponse, chunk: &mut WatchPiece) -> Result<(), Status> {
+        let response = match hub_response {
             HubResponse::Events { id, revision, events, fragments: false } => {
-                return piece.add_events(id, revision, &events, |revision| self.headers.at(revision));
+                return chunk.add_events(id, revision, &events, |revision| self.headers.at(revision));
             }
             HubResponse::Events { id, revision, events, fragments: true } => {
-                let mut pieces = pieces(events, self.max_fragment_bytes).into_iter().peekable();
-                while let Some(events) = pieces.next() {
-                    let fragment = pieces.peek().is_some();
+                let mut event_groups = event_groups(events, self.max_fragment_bytes).into_iter().peekable();
+                while let Some(events) = event_groups.next() {
+                    let fragment = event_groups.peek().is_some();
                     let response = self.response(id, revision);
                     self.fragments.push_back(pb::WatchResponse { events, fragment, ..response });
                 }
@@ -248,7 +257,7 @@ impl WatchResponses {
             },
             HubResponse::Progress { id, revision } => self.response(id, revision),
         };
-        piece.add(&response)
+        chunk.add(&response)
     }
 
     fn response(&self, id: i64, revision: Revision) -> pb::WatchResponse {
@@ -273,20 +282,20 @@ fn reason_text(reason: WatchRefusal) -> String {
 }
 
 /// Splits events into groups below `max_bytes`. A larger event gets its own group.
-fn pieces(events: impl IntoIterator<Item = EncodedEvent>, max_bytes: usize) -> Vec<Vec<EncodedEvent>> {
-    let (mut pieces, mut bytes) = (vec![Vec::new()], 0);
+fn event_groups(events: impl IntoIterator<Item = EncodedEvent>, max_bytes: usize) -> Vec<Vec<EncodedEvent>> {
+    let (mut event_groups, mut bytes) = (vec![Vec::new()], 0);
     for event in events {
         let size = event.as_bytes().len() + 8;
-        let piece = pieces.last_mut().expect("the list is never empty");
-        if piece.is_empty() || bytes + size < max_bytes {
-            piece.push(event);
+        let group = event_groups.last_mut().expect("the list is never empty");
+        if group.is_empty() || bytes + size < max_bytes {
+            group.push(event);
             bytes += size;
         } else {
-            pieces.push(vec![event]);
+            event_groups.push(vec![event]);
             bytes = size;
         }
     }
-    pieces
+    event_groups
 }
 
 #[cfg(test)]

@@ -106,11 +106,11 @@ pub(super) async fn propose_wide(
     command: Command,
     bytes: usize,
 ) -> Result<(Outcome, Permit), Status> {
-    let turn = account.turn_for_wide_write().await;
+    let exclusive = account.lock_wide_write().await;
     let permit = account.take(Lane::Writes, bytes).await?;
     // The task keeps the turn if the client cancels the call.
     let proposed = tokio::spawn(async move {
-        let _turn = turn;
+        let _exclusive = exclusive;
         Ok((consensus.propose(command).await.map_err(ClientError::from)?, permit))
     });
     proposed.await.unwrap_or_else(|_stopping| Err(ClientError::Stopped.into()))

@@ -22,7 +22,7 @@ pub(crate) struct NameSearch {
     /// The buffer for the name that is compared.
     name: String,
     limit: usize,
-    began: Instant,
+    started: Instant,
     offered_keys: usize,
     offered_bytes: usize,
     found_bytes: usize,
@@ -30,17 +30,17 @@ pub(crate) struct NameSearch {
 }
 
 impl NameSearch {
-    pub(crate) fn begin(request: &SearchRequest) -> Result<Self, Status> {
+    pub(crate) fn new(request: &SearchRequest) -> Result<Self, Status> {
         if !(1..=MAX_PART_BYTES).contains(&request.part.len()) {
             let text = format!("decklog: the search string must be 1 to {MAX_PART_BYTES} bytes long");
             return Err(Status::invalid_argument(text));
         }
         let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
         Ok(Self {
-            part: letters(&request.part).collect(),
+            part: lowercase_chars(&request.part).collect(),
             name: String::new(),
             limit: limit.unwrap_or(DEFAULT_LIMIT).min(MAX_LIMIT),
-            began: Instant::now(),
+            started: Instant::now(),
             offered_keys: 0,
             offered_bytes: 0,
             found_bytes: 0,
@@ -49,7 +49,7 @@ impl NameSearch {
     }
 
     /// Whether another key may be offered.
-    pub(crate) fn has_room(&self) -> bool {
+    pub(crate) fn has_capacity(&self) -> bool {
         self.response.keys.len() < self.limit
             && self.found_bytes < MAX_FOUND_BYTES
             && self.offered_keys < MAX_OFFERED_KEYS
@@ -58,7 +58,7 @@ impl NameSearch {
 
     /// Whether more keys may be fetched. The first one always may.
     pub(crate) fn has_time(&self) -> bool {
-        self.offered_keys == 0 || self.began.elapsed() < MAX_TIME
+        self.offered_keys == 0 || self.started.elapsed() < MAX_TIME
     }
 
     /// A deleted key is never found, but it counts as work.
@@ -70,7 +70,7 @@ impl NameSearch {
         self.offered_bytes += key.len();
         self.response.examined += 1;
         self.name.clear();
-        self.name.extend(letters(key));
+        self.name.extend(lowercase_chars(key));
         if self.name.contains(&self.part) {
             self.found_bytes += key.len();
             self.response.keys.push(Bytes::copy_from_slice(key));
@@ -78,12 +78,12 @@ impl NameSearch {
     }
 
     /// `next` is where the keys continue that were not offered.
-    pub(crate) fn end(self, next: Option<&[u8]>) -> SearchResponse {
+    pub(crate) fn finish(self, next: Option<&[u8]>) -> SearchResponse {
         SearchResponse { next: next.map(Bytes::copy_from_slice).unwrap_or_default(), ..self.response }
     }
 }
 
 /// One character for each byte. The standard library searches in linear time, but only in text.
-fn letters(bytes: &[u8]) -> impl Iterator<Item = char> {
+fn lowercase_chars(bytes: &[u8]) -> impl Iterator<Item = char> {
     bytes.iter().map(|byte| char::from(byte.to_ascii_lowercase()))
 }

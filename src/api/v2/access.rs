@@ -12,7 +12,7 @@ use http::request::Parts;
 use tonic::{Request, Status};
 
 use super::V2Api;
-use super::error::{REFUSED, V2Error, V2Fault};
+use super::error::{INSUFFICIENT_CREDENTIALS, V2Error, V2Fault};
 use super::node::{KEYS, NodePath};
 use crate::api::rpc::Caller;
 use crate::base::budget::Account;
@@ -32,7 +32,7 @@ pub(super) struct V2User {
 
 /// The kinds of node that a user may read or change at one path.
 #[derive(Clone, Copy)]
-pub(super) struct NodeRights {
+pub(super) struct NodePermissions {
     file: bool,
     directory: bool,
 }
@@ -47,7 +47,7 @@ impl V2Api {
         }
         let (user, password) = match head.headers.get(AUTHORIZATION) {
             Some(header) => {
-                let (user, password) = basic(header.as_bytes()).ok_or(ClientError::AuthFailed)?;
+                let (user, password) = parse_basic_auth(header.as_bytes()).ok_or(ClientError::AuthFailed)?;
                 (user, Some(password))
             }
             None => (guard.certificate_user(caller).ok_or(ClientError::UserEmpty)?.to_owned(), None),
@@ -68,7 +68,7 @@ impl V2Api {
     }
 
     /// The user for the server's own work.
-    pub(super) fn own_user(&self) -> V2User {
+    pub(super) fn internal_user(&self) -> V2User {
         let users = self.auth.guard.auth.now();
         V2User {
             identity: Identity { user: ROOT.to_owned(), revision: users.revision() },
@@ -84,24 +84,28 @@ impl V2Api {
 }
 
 impl V2User {
-    pub fn may_read(&self, path: &NodePath) -> Result<NodeRights, V2Error> {
-        self.rights(path, &[Access::Read])
+    pub fn may_read(&self, path: &NodePath) -> Result<NodePermissions, V2Error> {
+        self.permissions(path, &[Access::Read])
     }
 
     /// The answer to a change shows the previous value, so it needs both rights.
-    pub fn may_change(&self, path: &NodePath) -> Result<NodeRights, V2Error> {
-        self.rights(path, &[Access::Read, Access::Write])
+    pub fn may_change(&self, path: &NodePath) -> Result<NodePermissions, V2Error> {
+        self.permissions(path, &[Access::Read, Access::Write])
     }
 
-    fn rights(&self, path: &NodePath, needed: &[Access]) -> Result<NodeRights, V2Error> {
+    fn permissions(&self, path: &NodePath, needed: &[Access]) -> Result<NodePermissions, V2Error> {
         let allows = |(key, end): (Bytes, Bytes)| {
             needed.iter().all(|access| self.users.check(&self.identity, &key, &end, *access).is_ok())
         };
-        let rights = NodeRights {
+        let permissions = NodePermissions {
             file: allows((path.file_key(), Bytes::new())),
             directory: allows(path.subtree(KEYS)),
         };
-        if rights.file || rights.directory { Ok(rights) } else { Err(V2Fault::Unauthorized.of(REFUSED)) }
+        if permissions.file || permissions.directory {
+            Ok(permissions)
+        } else {
+            Err(V2Fault::Unauthorized.of(INSUFFICIENT_CREDENTIALS))
+        }
     }
 
     /// A v3 request with the user's own rights.
@@ -113,7 +117,7 @@ impl V2User {
     }
 
     /// A v3 request with all rights. The caller has checked those of the user.
-    pub fn checked_request<M>(&self, message: M) -> Request<M> {
+    pub fn root_request<M>(&self, message: M) -> Request<M> {
         let mut request = self.request(message);
         request.extensions_mut().insert(Identity { user: ROOT.to_owned(), revision: self.identity.revision });
         if let Some(audited) = &self.audited {
@@ -123,18 +127,18 @@ impl V2User {
     }
 }
 
-impl NodeRights {
+impl NodePermissions {
     pub fn allows(self, is_dir: bool) -> bool {
         if is_dir { self.directory } else { self.file }
     }
 
     pub fn check(self, is_dir: bool) -> Result<(), V2Error> {
-        if self.allows(is_dir) { Ok(()) } else { Err(V2Fault::Unauthorized.of(REFUSED)) }
+        if self.allows(is_dir) { Ok(()) } else { Err(V2Fault::Unauthorized.of(INSUFFICIENT_CREDENTIALS)) }
     }
 }
 
 /// The user and the password of HTTP's Basic scheme.
-fn basic(header: &[u8]) -> Option<(String, String)> {
+fn parse_basic_auth(header: &[u8]) -> Option<(String, String)> {
     let (_, encoded) =
         header.split_at_checked(6).filter(|(scheme, _)| scheme.eq_ignore_ascii_case(b"basic "))?;
     let text = String::from_utf8(BASE64_STANDARD.decode(encoded).ok()?).ok()?;

@@ -102,23 +102,23 @@ impl V2Error {
 }
 
 /// etcd's text for every refusal of a user.
-pub(super) const REFUSED: &str = "Insufficient credentials";
+pub(super) const INSUFFICIENT_CREDENTIALS: &str = "Insufficient credentials";
 
 /// Whether a v3 service has refused the user.
-pub(super) fn is_refusal(status: &Status) -> bool {
-    let refusals = [
+pub(super) fn is_auth_error(status: &Status) -> bool {
+    let auth_errors = [
         ClientError::UserEmpty,
         ClientError::UserNotFound,
         ClientError::AuthFailed,
         ClientError::PermissionDenied,
     ];
-    refusals.iter().any(|error| error.text() == status.message())
+    auth_errors.iter().any(|error| error.text() == status.message())
 }
 
 impl From<Status> for V2Error {
     fn from(status: Status) -> Self {
         match status.code() {
-            _ if is_refusal(&status) => V2Fault::Unauthorized.of(REFUSED),
+            _ if is_auth_error(&status) => V2Fault::Unauthorized.of(INSUFFICIENT_CREDENTIALS),
             // Clients would repeat a request after `Internal`.
             Code::InvalidArgument => V2Fault::InvalidField.of(status.message()),
             _ => V2Fault::Internal.of(status.message()),

@@ -51,7 +51,7 @@ impl V2Api {
         if self.have_equal_counts(ranges.clone())? {
             return Ok(());
         }
-        let pairs = self.read(&self.own_user(), ranges).await?.pairs;
+        let pairs = self.read(&self.internal_user(), ranges).await?.pairs;
         let timers: HashSet<_> =
             pairs.iter().filter_map(|pair| pair.key.strip_prefix(TIMERS.as_bytes())).collect();
         let mut due = Vec::new();
@@ -79,7 +79,7 @@ impl V2Api {
 
     /// The directory and its entry were written at `revision`. The compares protect one that was refreshed since.
     async fn expire(&self, path: NodePath, revision: i64) -> Result<(), V2Error> {
-        let (user, entry) = (self.own_user(), path.subtree(ENTRIES).0);
+        let (user, entry) = (self.internal_user(), path.subtree(ENTRIES).0);
         let compares = vec![is_absent(path.subtree(TIMERS).0), modified_at(path.dir_key(), revision)];
         if !self.txn(&user, compares, delete_directory(&path)).await?.succeeded {
             // The entry is still there if a v3 client has changed the directory.

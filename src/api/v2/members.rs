@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tonic::{Code, Status};
 
 use super::access::V2User;
-use super::error::{REFUSED, is_refusal};
+use super::error::{INSUFFICIENT_CREDENTIALS, is_auth_error};
 use super::request::content_type;
 use super::{V2Api, V2Body, line, text, wrong_method};
 use crate::api::rpc::{Caller, Rule};
@@ -30,16 +30,16 @@ impl V2Api {
         body: &[u8],
         caller: &Caller,
     ) -> Response<V2Body> {
-        let answer = async {
+        let result = async {
             let user = self.log_in(head, caller).await?;
             if matches!(head.method, Method::GET | Method::HEAD) {
                 return self.describe(path);
             }
-            self.auth.guard.confirm(Rule::Admin, user.request(()).extensions()).await?;
+            self.auth.guard.check_linearizable(Rule::Admin, user.request(()).extensions()).await?;
             tracing::info!(method = %head.method, client = %caller, "administrative request to the v2 API");
             self.change_member(&user, path["/v2/members".len()..].trim_matches('/'), head, body).await
         };
-        answer.await.unwrap_or_else(|status: Status| failure(&status))
+        result.await.unwrap_or_else(|status: Status| error_response(&status))
     }
 
     fn describe(&self, path: &str) -> Result<Response<V2Body>, Status> {
@@ -56,14 +56,14 @@ impl V2Api {
                 to_json(&members.get(status.leader).ok_or_else(|| Status::unavailable("During election"))?)
             }
             "/v2/stats/self" => {
-                let own = members.get(self.kv.headers.member).unwrap_or_default();
+                let local = members.get(self.kv.headers.member).unwrap_or_default();
                 let state = if status.is_leader { "StateLeader" } else { "StateFollower" };
                 let leader = json!({ "leader": format!("{:x}", status.leader.0) });
-                json!({ "name": own.name, "id": format!("{:x}", own.id), "state": state, "leaderInfo": leader })
+                json!({ "name": local.name, "id": format!("{:x}", local.id), "state": state, "leaderInfo": leader })
             }
             _ => return Err(Status::not_found("Not found")),
         };
-        Ok(answer(StatusCode::OK, &found))
+        Ok(json_response(StatusCode::OK, &found))
     }
 
     async fn change_member(
@@ -87,7 +87,7 @@ impl V2Api {
         if head.method == Method::POST {
             let add = pb::MemberAddRequest { peer_ur_ls: urls()?, is_learner: false };
             let added = self.cluster.member_add(user.request(add)).await?.into_inner().member;
-            return Ok(answer(StatusCode::CREATED, &to_json(&added.unwrap_or_default())));
+            return Ok(json_response(StatusCode::CREATED, &to_json(&added.unwrap_or_default())));
         }
         if id.is_empty() {
             return Ok(wrong_method("GET,POST"));
@@ -115,17 +115,17 @@ fn to_json(member: &pb::Member) -> Value {
     json!({ "id": format!("{:x}", member.id), "name": member.name, "peerURLs": member.peer_ur_ls, "clientURLs": member.client_ur_ls })
 }
 
-fn answer(status: StatusCode, value: &Value) -> Response<V2Body> {
+fn json_response(status: StatusCode, value: &Value) -> Response<V2Body> {
     super::json(status, V2Body::Whole(line(value)))
 }
 
 fn message(status: StatusCode, text: &str) -> Response<V2Body> {
-    answer(status, &json!({ "message": text }))
+    json_response(status, &json!({ "message": text }))
 }
 
-fn failure(status: &Status) -> Response<V2Body> {
+fn error_response(status: &Status) -> Response<V2Body> {
     let code = match status.code() {
-        _ if is_refusal(status) => return message(StatusCode::UNAUTHORIZED, REFUSED),
+        _ if is_auth_error(status) => return message(StatusCode::UNAUTHORIZED, INSUFFICIENT_CREDENTIALS),
         _ if status.message() == ClientError::PeerURLExist.text() => StatusCode::CONFLICT,
         Code::InvalidArgument => StatusCode::BAD_REQUEST,
         Code::NotFound => StatusCode::NOT_FOUND,

@@ -185,7 +185,7 @@ impl TreeNode {
     }
 
     /// The action of a deletion that has left no note of its own.
-    pub fn usual_end(&self) -> NodeAction {
+    pub fn default_deletion_action(&self) -> NodeAction {
         if self.expiration.is_some() { NodeAction::Expire } else { NodeAction::Delete }
     }
 }

@@ -74,18 +74,18 @@ impl V2Api {
         get: NodeGet,
         permit: &mut Permit,
     ) -> Result<NodeEvent, V2Error> {
-        let rights = user.may_read(path)?;
+        let permissions = user.may_read(path)?;
         if get.needs_quorum {
             self.barrier().await?;
         }
         loop {
             let (found, index) = self.look_up(user, path, 0).await?;
             let mut node = found.node(index)?;
-            rights.check(node.dir)?;
+            permissions.check(node.dir)?;
             if node.dir {
                 match self.list(user, path, (get, index), permit).await {
                     Err(error) if error.is(ClientError::Compacted) => continue,
-                    listed => adopt(&mut node, &mut listed?.into_iter().peekable()),
+                    listed => attach_children(&mut node, &mut listed?.into_iter().peekable()),
                 }
             }
             return Ok(NodeEvent { action: NodeAction::Get, node: Some(node), prev_node: None, index });
@@ -100,8 +100,8 @@ impl V2Api {
         (get, revision): (NodeGet, i64),
         permit: &mut Permit,
     ) -> Result<Vec<TreeNode>, V2Error> {
-        let (own_key, end) = path.subtree(KEYS);
-        let (mut from, mut nodes, mut bytes) = (after(&own_key), Vec::new(), 0);
+        let (dir_key, end) = path.subtree(KEYS);
+        let (mut from, mut nodes, mut bytes) = (after(&dir_key), Vec::new(), 0);
         let max_bytes = memory::part(16, MAX_LISTING_BYTES);
         let is_listed = |node: &TreeNode| {
             node.key.is_visible_in(path) && (get.is_recursive || node.key.depth() == path.depth() + 1)
@@ -122,10 +122,10 @@ impl V2Api {
             if bytes > MAX_SHORT_BYTES {
                 permit.resize(COPIES * max_bytes).await?;
             }
-            from = match last.key[own_key.len()..].iter().position(|byte| *byte == b'/') {
+            from = match last.key[dir_key.len()..].iter().position(|byte| *byte == b'/') {
                 // Skips the rest of a subdirectory.
                 Some(slash) if !get.is_recursive => {
-                    [&last.key[..own_key.len() + slash], b"0"].concat().into()
+                    [&last.key[..dir_key.len() + slash], b"0"].concat().into()
                 }
                 _ => after(&last.key),
             };
@@ -135,10 +135,10 @@ impl V2Api {
 }
 
 /// Moves the nodes below a directory into it. A node is dropped if a v3 client has deleted its parent.
-fn adopt(directory: &mut TreeNode, rest: &mut Peekable<std::vec::IntoIter<TreeNode>>) {
+fn attach_children(directory: &mut TreeNode, rest: &mut Peekable<std::vec::IntoIter<TreeNode>>) {
     while let Some(mut node) = rest.next_if(|node| node.key.is_below(&directory.key)) {
         if node.dir {
-            adopt(&mut node, rest);
+            attach_children(&mut node, rest);
         }
         if node.key.depth() == directory.key.depth() + 1 {
             directory.nodes.push(node);

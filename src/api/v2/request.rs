@@ -74,7 +74,8 @@ impl KeyRequest {
             return Err(V2Fault::PrevValueRequired.of(r#""prevValue" cannot be empty"#));
         }
         let (omits_nodes, ttl) = (form.flag("noValueOnSuccess")?, form.ttl()?);
-        let (must_exist, is_refresh) = (form.choice("prevExist")?, form.choice("refresh")? == Some(true));
+        let (must_exist, is_refresh) =
+            (form.optional_flag("prevExist")?, form.optional_flag("refresh")? == Some(true));
         let value = form.get("value").unwrap_or_default().to_owned();
         if is_refresh && !value.is_empty() {
             return Err(V2Fault::RefreshValue.of("A value was provided on a refresh"));
@@ -164,7 +165,7 @@ impl<'a> Form<'a> {
     }
 
     /// A flag that may be absent. etcd's error has no quotes here.
-    fn choice(&self, name: &str) -> Result<Option<bool>, V2Error> {
+    fn optional_flag(&self, name: &str) -> Result<Option<bool>, V2Error> {
         let parse =
             |text| boolean(text).ok_or_else(|| V2Fault::InvalidField.of(format!("invalid value for {name}")));
         self.get(name).map(parse).transpose()
@@ -184,7 +185,7 @@ fn check_escapes(text: &[u8]) -> Result<(), V2Error> {
     if text.contains(&b';') {
         return Err(V2Fault::InvalidForm.of("invalid semicolon separator in query"));
     }
-    let mut escapes = text.split(|byte| *byte == b'%').skip(1).map(|piece| &piece[..piece.len().min(2)]);
+    let mut escapes = text.split(|byte| *byte == b'%').skip(1).map(|rest| &rest[..rest.len().min(2)]);
     match escapes.find(|digits| digits.len() < 2 || !digits.iter().all(u8::is_ascii_hexdigit)) {
         Some(digits) => {
             Err(V2Fault::InvalidForm.of(format!("invalid URL escape \"%{}\"", digits.escape_ascii())))

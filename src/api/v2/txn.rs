@@ -11,7 +11,7 @@ use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::wire::etcdserverpb::kv_server::Kv;
 use crate::wire::etcdserverpb::request_op::Request as Operation;
-use crate::wire::etcdserverpb::response_op::Response as Answer;
+use crate::wire::etcdserverpb::response_op::Response as OpResponse;
 use crate::wire::{EncodedKeyValue, KeyValue};
 
 /// The result of a transaction.
@@ -32,21 +32,21 @@ impl V2Api {
         compare: Vec<pb::Compare>,
         success: Vec<pb::RequestOp>,
     ) -> Result<TxnResult, V2Error> {
-        self.run_txn(user.checked_request(pb::TxnRequest { compare, success, failure: Vec::new() })).await
+        self.run_txn(user.root_request(pb::TxnRequest { compare, success, failure: Vec::new() })).await
     }
 
     async fn run_txn(&self, request: Request<pb::TxnRequest>) -> Result<TxnResult, V2Error> {
         let response = self.kv.txn(request).await?.into_inner();
         let (mut pairs, mut counts): (Vec<EncodedKeyValue>, _) = (Vec::new(), Vec::new());
-        for answer in response.responses.into_iter().filter_map(|answer| answer.response) {
-            match answer {
-                Answer::ResponseRange(range) => {
+        for op_response in response.responses.into_iter().filter_map(|op_response| op_response.response) {
+            match op_response {
+                OpResponse::ResponseRange(range) => {
                     counts.push(range.count);
                     pairs.extend(range.kvs);
                 }
-                Answer::ResponsePut(put) => pairs.extend(put.prev_kv),
-                Answer::ResponseDeleteRange(delete) => pairs.extend(delete.prev_kvs),
-                Answer::ResponseTxn(_) => {}
+                OpResponse::ResponsePut(put) => pairs.extend(put.prev_kv),
+                OpResponse::ResponseDeleteRange(delete) => pairs.extend(delete.prev_kvs),
+                OpResponse::ResponseTxn(_) => {}
             }
         }
         let pairs = pairs.iter().map(decode).collect::<Result<_, _>>()?;
@@ -67,7 +67,7 @@ impl V2Api {
         let local =
             |range| operation(Operation::RequestRange(pb::RangeRequest { serializable: true, ..range }));
         let success = ranges.into_iter().map(local).collect();
-        let mut request = user.checked_request(pb::TxnRequest { success, ..pb::TxnRequest::default() });
+        let mut request = user.root_request(pb::TxnRequest { success, ..pb::TxnRequest::default() });
         // A listing holds the connection's memory for answers, so its pages would wait for the listing itself.
         request.extensions_mut().insert(Account::internal().clone());
         self.run_txn(request).await

@@ -8,13 +8,13 @@ use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt};
 
 use super::V2Api;
-use super::access::{NodeRights, V2User};
+use super::access::{NodePermissions, V2User};
 use super::error::{V2Error, V2Fault};
 use super::node::{KEYS, NodeEvent, NodePath, StoredNode, TreeNode};
 use super::read::Lookup;
 use super::request::NodeWait;
 use super::txn::{after, decode, key_at};
-use super::write::DELETION_NOTE;
+use super::write::DELETION_MARKER;
 use crate::base::budget::{Lane, Permit, STREAM_BYTES};
 use crate::client_error::ClientError;
 use crate::pipeline::watch::{HubResponse, StreamRequests, StreamResponses, WatchCreate, WatchOptions};
@@ -24,7 +24,7 @@ struct Waiter {
     api: Arc<V2Api>,
     path: NodePath,
     wait: NodeWait,
-    rights: NodeRights,
+    permissions: NodePermissions,
     /// Dropping it ends the watcher.
     _requests: StreamRequests,
     responses: StreamResponses,
@@ -49,17 +49,18 @@ impl V2Api {
         path: NodePath,
         wait: NodeWait,
     ) -> Result<(i64, BoxStream<'static, Bytes>), V2Error> {
-        let rights = user.may_read(&path)?;
+        let permissions = user.may_read(&path)?;
         if wait.is_recursive {
-            rights.check(true)?;
+            permissions.check(true)?;
         }
         let index = self.kv.reader.revision().0;
         let since = if wait.since == 0 { index + 1 } else { i64::try_from(wait.since).unwrap_or(i64::MAX) };
-        let is_watched_alone = |node: &TreeNode| rights.allows(node.dir) && !(node.dir && wait.is_recursive);
+        let is_watched_alone =
+            |node: &TreeNode| permissions.allows(node.dir) && !(node.dir && wait.is_recursive);
         let start_revision = self.start_revision(&path, since, is_watched_alone).await?;
         let range_end = if wait.is_recursive { path.subtree(KEYS).1 } else { after(&path.dir_key()) };
-        let wants = WatchOptions { previous: true, ..WatchOptions::default() };
-        let create = WatchCreate { key: path.file_key(), range_end, start_revision, id: 0, wants };
+        let options = WatchOptions { previous: true, ..WatchOptions::default() };
+        let create = WatchCreate { key: path.file_key(), range_end, start_revision, id: 0, wants: options };
         let stopped = |_| ClientError::Stopped;
         let permit = user.account.take_now(Lane::Calls, STREAM_BYTES)?;
         let (requests, responses) = self.hub.open_for(&user.account).await.map_err(stopped)?;
@@ -68,7 +69,7 @@ impl V2Api {
             api: self,
             path,
             wait,
-            rights,
+            permissions,
             _requests: requests,
             responses,
             _permit: permit,
@@ -101,7 +102,7 @@ impl V2Api {
             if since > compacted {
                 return Ok(since);
             }
-            match self.look_up(&self.own_user(), path, compacted).await {
+            match self.look_up(&self.internal_user(), path, compacted).await {
                 Ok((Lookup::Found(node), _)) if is_watched_alone(&node) && node.modified_index < since => {
                     return Ok(compacted + 1);
                 }
@@ -118,15 +119,16 @@ impl V2Api {
 
     /// The event of a revision that has deleted `path`, perhaps with a directory above it.
     async fn deletion(&self, path: &NodePath, index: i64) -> Result<NodeEvent, V2Error> {
-        let user = self.own_user();
+        let user = self.internal_user();
         let top = match self.look_up(&user, path, index).await?.0 {
             Lookup::Missing(top) => top,
             _ => path.clone(),
         };
         let old = self.look_up(&user, &top, index - 1).await?.0.node(index)?;
-        let notes = self.read(&user, [key_at(DELETION_NOTE.into(), index)]).await?.pairs;
-        let note = notes.first().filter(|note| note.mod_revision == index);
-        let action = note.map_or(old.usual_end(), |note| StoredNode::of(&note.value).action);
+        let markers = self.read(&user, [key_at(DELETION_MARKER.into(), index)]).await?.pairs;
+        let marker = markers.first().filter(|marker| marker.mod_revision == index);
+        let action =
+            marker.map_or(old.default_deletion_action(), |marker| StoredNode::of(&marker.value).action);
         Ok(NodeEvent::deletion(action, old, index))
     }
 }
@@ -172,8 +174,8 @@ impl Waiter {
         let event = event.decode().map_err(|error| V2Fault::Internal.of(error))?;
         let pair = decode(&event.kv.unwrap_or_default())?;
         let Some((path, is_dir)) = NodePath::of_key(KEYS, &pair.key) else { return Ok(()) };
-        let is_own = path == self.path && self.rights.allows(is_dir);
-        if is_own || (self.wait.is_recursive && path.is_visible_in(&self.path)) {
+        let is_watched_node = path == self.path && self.permissions.allows(is_dir);
+        if is_watched_node || (self.wait.is_recursive && path.is_visible_in(&self.path)) {
             let (is_deletion, previous) =
                 (event.r#type == EventType::Delete as i32, event.prev_kv.as_ref().map(decode).transpose()?);
             self.changes.push_back(Change { path, is_dir, is_deletion, pair, previous });

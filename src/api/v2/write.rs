@@ -4,7 +4,7 @@
 use bytes::Bytes;
 
 use super::V2Api;
-use super::access::{NodeRights, V2User};
+use super::access::{NodePermissions, V2User};
 use super::error::{V2Error, V2Fault};
 use super::expiry::{delete_directory, set_timer};
 use super::node::{KEYS, NodeAction, NodeEvent, NodePath, StoredNode, TreeNode, now_millis};
@@ -19,7 +19,7 @@ use crate::wire::etcdserverpb::lease_server::Lease;
 /// Each in-order key also writes this one. So names rise in the order of the writes.
 const SEQUENCE: &str = "/v2/sequence";
 /// The action of a deletion, at its revision. It is written only if `TreeNode::usual_end` would be wrong.
-pub(super) const DELETION_NOTE: &str = crate::api::rpc::V2_DELETION_NOTE;
+pub(super) const DELETION_MARKER: &str = crate::api::rpc::V2_DELETION_MARKER;
 
 /// A write that is possible in the state that was looked up.
 #[derive(Default)]
@@ -42,7 +42,7 @@ impl V2Api {
             return Ok(event);
         }
         let retries = async {
-            let _turn = self.retries.lock().await;
+            let _retry_guard = self.retries.lock().await;
             loop {
                 if let Some(event) = self.attempt(user, path, change).await? {
                     return Ok(event);
@@ -67,7 +67,7 @@ impl V2Api {
         } else {
             path.clone()
         };
-        let rights = user.may_change(&path)?;
+        let permissions = user.may_change(&path)?;
         let (found, index) = self.look_up(user, &path, 0).await?;
         // Another writer may have taken the name since it was chosen.
         if change.is_in_order && index >= next_index && matches!(found, Lookup::Found(_)) {
@@ -77,12 +77,12 @@ impl V2Api {
             return Err(V2Fault::RootReadOnly.at(index, "/"));
         }
         if let Lookup::Found(node) = &found {
-            rights.check(node.dir)?;
+            permissions.check(node.dir)?;
         }
         if matches!(change.action, NodeAction::Delete | NodeAction::CompareAndDelete) {
             return self.delete(user, found.node(index)?, change, index).await;
         }
-        let mut plan = plan(&path, found, change, (rights, index))?;
+        let mut plan = plan(&path, found, change, (permissions, index))?;
         if change.is_in_order {
             plan.compares.push(modified_before(SEQUENCE.into(), next_index));
             plan.operations.push(put(SEQUENCE.into(), Bytes::new(), 0));
@@ -117,16 +117,16 @@ impl V2Api {
             Err(error) if error.is(ClientError::LeaseNotFound) => return Ok(None),
             // Otherwise a writer that its prefix refuses could still fill the store, with leases.
             Err(error) if error.is_prefix_refusal() => {
-                self.release(user, lease);
+                self.revoke_unused_lease(user, lease);
                 return Err(error);
             }
             result => result?,
         };
         if !result.succeeded {
-            self.release(user, lease);
+            self.revoke_unused_lease(user, lease);
             return Ok(None);
         }
-        self.release_replaced(user, &result);
+        self.revoke_replaced_leases(user, &result);
         let (action, prev_node) = (stored.action, result.pairs.iter().find_map(TreeNode::of));
         let node = TreeNode::new(path, is_dir, stored, result.index);
         Ok(Some(NodeEvent { action, node: Some(node), prev_node, index: result.index }))
@@ -147,35 +147,35 @@ impl V2Api {
         }
         let mut compares = vec![modified_at(old.key.key(old.dir), old.modified_index)];
         if old.dir && !change.is_recursive {
-            let (own_key, range_end) = old.key.subtree(KEYS);
+            let (dir_key, range_end) = old.key.subtree(KEYS);
             let children =
-                pb::RangeRequest { count_only: true, ..range((after(&own_key), range_end.clone())) };
+                pb::RangeRequest { count_only: true, ..range((after(&dir_key), range_end.clone())) };
             let children = self.read(user, [children]).await?;
             if children.counts != [0] {
                 return Err(V2Fault::DirectoryNotEmpty.at(children.index, old.key));
             }
-            compares.push(pb::Compare { range_end, ..is_absent(after(&own_key)) });
+            compares.push(pb::Compare { range_end, ..is_absent(after(&dir_key)) });
         }
         let mut operations =
             if old.dir { delete_directory(&old.key) } else { vec![delete(old.key.file_key())] };
-        if change.action != old.usual_end() {
+        if change.action != old.default_deletion_action() {
             operations.push(put(
-                DELETION_NOTE.into(),
+                DELETION_MARKER.into(),
                 StoredNode { action: change.action, ..StoredNode::default() }.encode(),
                 0,
             ));
         }
         let result = self.txn(user, compares, operations).await?;
-        self.release_replaced(user, &result);
+        self.revoke_replaced_leases(user, &result);
         Ok(result.succeeded.then(|| NodeEvent::deletion(change.action, old, result.index)))
     }
 
-    fn release_replaced(&self, user: &V2User, result: &TxnResult) {
-        result.pairs.iter().for_each(|pair| self.release(user, pair.lease));
+    fn revoke_replaced_leases(&self, user: &V2User, result: &TxnResult) {
+        result.pairs.iter().for_each(|pair| self.revoke_unused_lease(user, pair.lease));
     }
 
     /// Revokes a lease that has no key. Otherwise each refresh would leave one behind until its TTL ends.
-    fn release(&self, user: &V2User, id: i64) {
+    fn revoke_unused_lease(&self, user: &V2User, id: i64) {
         if id == 0 || !self.lease.leases.keys(LeaseId(id)).is_empty() {
             return;
         }
@@ -193,12 +193,12 @@ fn plan(
     path: &NodePath,
     found: Lookup,
     change: &NodeChange,
-    (rights, index): (NodeRights, i64),
+    (permissions, index): (NodePermissions, i64),
 ) -> Result<Plan, V2Error> {
     let NodeChange { action, is_dir, is_refresh, .. } = *change;
     let replaces = matches!(action, NodeAction::Set | NodeAction::Create);
     if replaces {
-        rights.check(is_dir)?;
+        permissions.check(is_dir)?;
     }
     let value = if replaces && is_dir { String::new() } else { change.value.clone() };
     let stored = StoredNode { action, value, is_silent: is_refresh, ..StoredNode::default() };
@@ -207,7 +207,7 @@ fn plan(
     let is_blind = action == NodeAction::Set && !is_dir && !is_refresh;
     let old = match found {
         Lookup::Missing(first) if replaces && !is_refresh => {
-            plan.compares = is_no_directory(&first);
+            plan.compares = is_not_directory(&first);
             if !is_blind || first != *path {
                 plan.compares.push(is_absent(first.file_key()));
             }
@@ -227,7 +227,7 @@ fn plan(
         _ => {}
     }
     plan.compares = if is_blind {
-        is_no_directory(path)
+        is_not_directory(path)
     } else {
         vec![modified_at(path.key(old.dir), old.modified_index)]
     };
@@ -243,7 +243,7 @@ fn plan(
 }
 
 /// The compares for a path that is no directory, and whose parent is one.
-fn is_no_directory(path: &NodePath) -> Vec<pb::Compare> {
+fn is_not_directory(path: &NodePath) -> Vec<pb::Compare> {
     let parent = Some(path.parent()).filter(|parent| !parent.is_root());
     parent.map(|parent| exists(parent.dir_key())).into_iter().chain([is_absent(path.dir_key())]).collect()
 }

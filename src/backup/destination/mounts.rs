@@ -9,19 +9,19 @@ const FSTAB: &str = "/etc/fstab";
 const UNITS: &str = "/etc/systemd/system";
 
 /// The reason to believe that a folder lacks its file system, with the remedy. Unreadable settings give none.
-pub(super) fn missing_mount(folder: &Path) -> Option<String> {
-    let folder = absolute(folder).ok()?;
-    if let Some(link) = folder.ancestors().find(|path| path.is_symlink() && !path.exists()) {
+pub(super) fn missing_mount(directory: &Path) -> Option<String> {
+    let directory = absolute(directory).ok()?;
+    if let Some(link) = directory.ancestors().find(|path| path.is_symlink() && !path.exists()) {
         return Some(format!("the target of the link {} is not mounted; mount or create it", link.display()));
     }
-    let (folder, mounted) = (resolved(&folder), mount_points(&system::mount_table()?));
+    let (directory, mounted) = (resolved(&directory), mount_points(&system::mount_table()?));
     let listed = mount_points(&fs::read_to_string(FSTAB).unwrap_or_default());
-    let planned = listed.into_iter().map(|point| (point, PathBuf::from(FSTAB))).chain(mount_units());
+    let configured = listed.into_iter().map(|point| (point, PathBuf::from(FSTAB))).chain(mount_units());
     // A table in a container or a chroot may name a root that is no mount there.
-    let mut planned = planned.filter(|(point, _)| point.is_absolute() && point.parent().is_some());
-    let (point, file) = planned.find(|(point, _)| {
+    let mut configured = configured.filter(|(point, _)| point.is_absolute() && point.parent().is_some());
+    let (point, file) = configured.find(|(point, _)| {
         let point = resolved(point);
-        folder.starts_with(&point) && !mounted.contains(&point)
+        directory.starts_with(&point) && !mounted.contains(&point)
     })?;
     Some(format!("{} is not mounted; mount it, or remove it from {}", point.display(), file.display()))
 }
@@ -43,6 +43,6 @@ fn mount_units() -> impl Iterator<Item = (PathBuf, PathBuf)> {
 
 /// Follows the links in the part of a path that exists.
 fn resolved(path: &Path) -> PathBuf {
-    let real = |above: &Path| Some(above.canonicalize().ok()?.join(path.strip_prefix(above).ok()?));
+    let real = |ancestor: &Path| Some(ancestor.canonicalize().ok()?.join(path.strip_prefix(ancestor).ok()?));
     path.ancestors().find_map(real).unwrap_or_else(|| path.to_owned())
 }

@@ -16,10 +16,10 @@ use object_store::{ObjectStore, ObjectStoreExt, PutMode, RetryConfig};
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 
-use crate::backup::{Error, ObjectFlaw};
+use crate::backup::{Error, ObjectDefect};
 use crate::config::{AwsVariables, NamedFile, Setting, TlsConfig};
 use crate::net::Tls;
-use connections::{S3Connections, STALL_LIMIT};
+use connections::{S3Connections, STALL_TIMEOUT};
 use credentials::CredentialSource;
 
 /// The writer tries again by itself, and a person does not want to wait for a wrong address.
@@ -32,14 +32,14 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 const CHECKSUM_HEADERS: [&str; 2] = ["content-md5", "x-amz-checksum"];
 /// With these codes, the status 403 concerns one object, which is forbidden or archived. With others, such as
 /// `RequestTimeTooSkewed`, it concerns the caller, and says nothing about the object.
-const OBJECT_REFUSALS: [&str; 2] = ["<Code>AccessDenied<", "<Code>InvalidObjectState<"];
-const NOT_LOST: &str =
+const OBJECT_ERROR_CODES: [&str; 2] = ["<Code>AccessDenied<", "<Code>InvalidObjectState<"];
+const NOT_LOST_HINT: &str =
     "; the object is not lost, so first fix the permissions or retrieve it from archive storage, then retry";
-const NO_CONDITIONS: &str = "; use an object store that supports PUT with If-None-Match";
-const FOREIGN_KEY: &str = "; another program wrote this path, and it prevents listing the backup. List the \
+const NO_CONDITIONAL_PUT_HINT: &str = "; use an object store that supports PUT with If-None-Match";
+const INVALID_KEY_HINT: &str = "; another program wrote this path, and it prevents listing the backup. List the \
     keys that start with it, and move each one by its exact key. Do not use a recursive command, because some tools \
     drop the extra slash, and would remove the whole backup";
-const NO_CREDENTIALS: &str = "; unless this machine has an IAM role, set AWS_ACCESS_KEY_ID and \
+const NO_CREDENTIALS_HINT: &str = "; unless this machine has an IAM role, set AWS_ACCESS_KEY_ID and \
     AWS_SECRET_ACCESS_KEY (AWS_PROFILE is not read)";
 
 /// The methods are those of `ArchiveTarget`.
@@ -49,7 +49,7 @@ pub(in crate::backup) struct BackupBucket {
     /// some stores the second. Neither is the default, because other stores refuse checksums, and bulk removal is faster.
     fallback: AmazonS3,
     needs_checksum: AtomicBool,
-    has_answered: AtomicBool,
+    has_responded: AtomicBool,
     outage_warner: Option<OutageWarner>,
     prefix: Path,
     /// Follows each error.
@@ -70,31 +70,32 @@ impl BackupBucket {
         let mut builder = AmazonS3Builder::new();
         for (name, value) in &variables.0 {
             if let Ok(key) = name.to_ascii_lowercase().parse() {
-                check(name, value).map_err(|what| Error::Settings(format!("{name} {what}")))?;
+                check_variable(name, value).map_err(|reason| Error::Settings(format!("{name} {reason}")))?;
                 builder = builder.with_config(key, value);
             }
         }
-        let cas = variables.0.get_key_value("AWS_CA_BUNDLE");
-        let cas = cas.map(|(name, path)| NamedFile { path: path.into(), setting: Setting::variable(name) });
-        let tls = Tls::load(TlsConfig::of_client(cas, None, false)).map_err(settings)?;
+        let ca_bundle = variables.0.get_key_value("AWS_CA_BUNDLE");
+        let ca_bundle =
+            ca_bundle.map(|(name, path)| NamedFile { path: path.into(), setting: Setting::variable(name) });
+        let tls = Tls::load(TlsConfig::of_client(ca_bundle, None, false)).map_err(settings_error)?;
         let retry =
-            RetryConfig { max_retries: RETRIES, retry_timeout: STALL_LIMIT, ..RetryConfig::default() };
+            RetryConfig { max_retries: RETRIES, retry_timeout: STALL_TIMEOUT, ..RetryConfig::default() };
         let builder =
             builder.with_bucket_name(bucket).with_retry(retry).with_http_connector(S3Connections::new(tls));
-        let credentials = builder.clone().build().map_err(settings)?.credentials().clone();
+        let credentials = builder.clone().build().map_err(settings_error)?.credentials().clone();
         let builder = builder.with_credentials(source.guard(credentials));
-        let store = builder.clone().build().map_err(settings)?;
+        let store = builder.clone().build().map_err(settings_error)?;
         let fallback = builder.with_checksum_algorithm(Checksum::SHA256).with_disable_bulk_delete(true);
         Ok(Self {
             store,
-            fallback: fallback.build().map_err(settings)?,
+            fallback: fallback.build().map_err(settings_error)?,
             needs_checksum: AtomicBool::new(false),
-            has_answered: AtomicBool::new(false),
+            has_responded: AtomicBool::new(false),
             outage_warner: None,
-            prefix: Path::parse(prefix).map_err(settings)?,
-            hint: if source == CredentialSource::Machine { NO_CREDENTIALS } else { "" },
+            prefix: Path::parse(prefix).map_err(settings_error)?,
+            hint: if source == CredentialSource::Machine { NO_CREDENTIALS_HINT } else { "" },
             runtime: Some(
-                tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(settings)?,
+                tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(settings_error)?,
             ),
         })
     }
@@ -114,8 +115,10 @@ impl BackupBucket {
         if matches!(error, object_store::Error::AlreadyExists { .. }) && self.exists(name).await? {
             return Err(Error::Exists(name.to_owned()));
         }
-        match self.failed(&error) {
-            Error::S3(text) if text.contains("501 Not Implemented") => Err(Error::S3(text + NO_CONDITIONS)),
+        match self.convert_error(&error) {
+            Error::S3(text) if text.contains("501 Not Implemented") => {
+                Err(Error::S3(text + NO_CONDITIONAL_PUT_HINT))
+            }
             failure => Err(failure),
         }
     }
@@ -124,11 +127,11 @@ impl BackupBucket {
         let path = self.path(name);
         match self.read(async || self.store.get(&path).await?.bytes().await).await {
             Ok(content) => Ok(content),
-            Err(object_store::Error::NotFound { .. }) => Err(ObjectFlaw::Missing.at(name)),
+            Err(object_store::Error::NotFound { .. }) => Err(ObjectDefect::Missing.at(name)),
             Err(error) if concerns_object(&error) => {
-                Err(ObjectFlaw::Unreadable(self.failed(&error).to_string() + NOT_LOST).at(name))
+                Err(ObjectDefect::Unreadable(self.convert_error(&error).to_string() + NOT_LOST_HINT).at(name))
             }
-            Err(error) => Err(self.failed(&error)),
+            Err(error) => Err(self.convert_error(&error)),
         }
     }
 
@@ -137,14 +140,14 @@ impl BackupBucket {
         match self.read(async || self.store.head(&path).await).await {
             Ok(_) => Ok(true),
             Err(object_store::Error::NotFound { .. }) => Ok(false),
-            Err(error) => Err(self.failed(&error)),
+            Err(error) => Err(self.convert_error(&error)),
         }
     }
 
     pub async fn children(&self, name: &str) -> Result<Vec<String>, Error> {
         let path = self.path(name);
         let listed = self.read(async || self.store.list_with_delimiter(Some(&path)).await).await;
-        let listed = listed.map_err(|error| self.failed(&error))?;
+        let listed = listed.map_err(|error| self.convert_error(&error))?;
         let paths = listed.common_prefixes.iter().chain(listed.objects.iter().map(|object| &object.location));
         Ok(paths.filter_map(Path::filename).map(str::to_owned).collect())
     }
@@ -161,13 +164,13 @@ impl BackupBucket {
         };
         let Err(error) = remove_from(&self.store).await else { return Ok(()) };
         tracing::debug!(%error, "cannot remove objects in bulk; trying one by one");
-        remove_from(&self.fallback).await.map_err(|error| self.failed(&error))
+        remove_from(&self.fallback).await.map_err(|error| self.convert_error(&error))
     }
 
     async fn put(&self, path: &Path, content: Bytes) -> object_store::Result<()> {
         if !self.needs_checksum.load(Ordering::Relaxed) {
             match self.store.put_opts(path, content.clone().into(), PutMode::Create.into()).await {
-                Err(error) if asks_for_checksum(&error) => self.needs_checksum.store(true, Ordering::Relaxed),
+                Err(error) if requires_checksum(&error) => self.needs_checksum.store(true, Ordering::Relaxed),
                 put => return put.map(drop),
             }
         }
@@ -182,13 +185,13 @@ impl BackupBucket {
             let result = attempt().await;
             let error = result.as_ref().err();
             let Some(error) = error.filter(|error| !concerns_object(error) && !has_invalid_key(error)) else {
-                self.has_answered.store(true, Ordering::Relaxed);
+                self.has_responded.store(true, Ordering::Relaxed);
                 return result;
             };
-            let is_hopeful = self.has_answered.load(Ordering::Relaxed)
+            let should_retry = self.has_responded.load(Ordering::Relaxed)
                 && first_failure.get_or_insert_with(Instant::now).elapsed() < OUTAGE_LIMIT;
-            let Some(warner) = self.outage_warner.as_ref().filter(|_| is_hopeful) else { return result };
-            warner.report(&self.failed(error));
+            let Some(warner) = self.outage_warner.as_ref().filter(|_| should_retry) else { return result };
+            warner.report(&self.convert_error(error));
             tokio::time::sleep(OUTAGE_PAUSE).await;
         }
     }
@@ -198,14 +201,14 @@ impl BackupBucket {
     }
 
     /// The text may contain an answer of several lines.
-    fn failed(&self, error: &object_store::Error) -> Error {
+    fn convert_error(&self, error: &object_store::Error) -> Error {
         let text = match error {
             // The library's own words would claim that the object exists.
             object_store::Error::AlreadyExists { source, .. } => source.to_string(),
             error => error.to_string(),
         };
         if has_invalid_key(error) {
-            return Error::S3(text.replace(char::is_control, "?") + FOREIGN_KEY);
+            return Error::S3(text.replace(char::is_control, "?") + INVALID_KEY_HINT);
         }
         let words: Vec<&str> = text.trim_start_matches("Generic S3 error:").split_whitespace().collect();
         Error::S3(words.join(" ") + self.hint)
@@ -237,7 +240,7 @@ fn concerns_object(error: &object_store::Error) -> bool {
     match error {
         object_store::Error::NotFound { .. } => true,
         object_store::Error::PermissionDenied { .. } => {
-            OBJECT_REFUSALS.iter().any(|code| error.to_string().contains(code))
+            OBJECT_ERROR_CODES.iter().any(|code| error.to_string().contains(code))
         }
         _ => false,
     }
@@ -248,17 +251,17 @@ fn has_invalid_key(error: &object_store::Error) -> bool {
     matches!(error, object_store::Error::InvalidPath { .. })
 }
 
-fn asks_for_checksum(error: &object_store::Error) -> bool {
+fn requires_checksum(error: &object_store::Error) -> bool {
     let text = error.to_string().to_ascii_lowercase();
     CHECKSUM_HEADERS.iter().any(|header| text.contains(header))
 }
 
-fn settings(error: impl std::error::Error) -> Error {
+fn settings_error(error: impl std::error::Error) -> Error {
     Error::Settings(error.to_string())
 }
 
 /// The library panics on values that no URL or header can hold.
-fn check(name: &str, value: &str) -> Result<(), &'static str> {
+fn check_variable(name: &str, value: &str) -> Result<(), &'static str> {
     let is_url = || {
         let url = url::Url::parse(value).ok().filter(|_| value.parse::<Uri>().is_ok());
         url.is_some_and(|url| {

@@ -1,13 +1,13 @@
 //! Pins the JSON header that every object in the continuous backup has.
 
-use super::{Encryption, Head};
+use super::{Encryption, ObjectHeader};
 use crate::tests::golden::assert_round_trip;
 
 #[test]
 fn object_header() {
     let encryption = Some(Encryption { key: "k".into(), salt: "s".into() });
     assert_round_trip(
-        &Head { name: "n".into(), bytes: 1, encryption, about: 2_u64 },
+        &ObjectHeader { name: "n".into(), bytes: 1, encryption, about: 2_u64 },
         r#"{"name":"n","bytes":1,"encryption":{"key":"k","salt":"s"},"about":2}"#,
     );
 }

@@ -28,15 +28,15 @@ thread_local! {
 
 /// Cheap to clone. Each request of the connection has it among its extensions.
 #[derive(Clone)]
-pub(crate) struct Account(pub(super) Arc<Ledger>);
+pub(crate) struct Account(pub(super) Arc<AccountState>);
 
-pub(super) struct Ledger {
+pub(super) struct AccountState {
     budget: Arc<Budget>,
     pub number: u64,
     /// The name in log lines.
     pub client: String,
     pub lanes: [LaneState; Lane::ALL.len()],
-    turn: Mutex<()>,
+    yield_lock: Mutex<()>,
     wide_write: Mutex<()>,
     scan: Mutex<()>,
     logins: Semaphore,
@@ -55,7 +55,7 @@ pub(super) struct LaneState {
 pub(crate) struct ClientTransfer(Account, Lane);
 
 /// Bytes on their way to the client. hyper holds them after their call has ended.
-struct Unsent {
+struct UnsentBytes {
     bytes: Bytes,
     _permit: Permit,
     _transfer: ClientTransfer,
@@ -68,20 +68,20 @@ impl Account {
             open_transfers: AtomicUsize::new(0),
             done_transfers: AtomicU64::new(0),
         };
-        let ledger = Arc::new(Ledger {
+        let state = Arc::new(AccountState {
             budget: budget.clone(),
             number: budget.next_account.fetch_add(1, Ordering::Relaxed),
             client,
             lanes: Lane::ALL.map(lane),
-            turn: Mutex::new(()),
+            yield_lock: Mutex::new(()),
             wide_write: Mutex::new(()),
             scan: Mutex::new(()),
             logins: Semaphore::new(MAX_LOGINS),
             must_close: AtomicBool::new(false),
             connection: AtomicWaker::new(),
         });
-        budget.accounts.lock().insert(ledger.number, Arc::downgrade(&ledger));
-        Self(ledger)
+        budget.accounts.lock().insert(state.number, Arc::downgrade(&state));
+        Self(state)
     }
 
     /// The account for members, and for callers inside the process. Its budget has no limit.
@@ -146,13 +146,13 @@ impl Account {
     }
 
     /// Whether the pool of events has room. The hub never waits: without room, its watchers fall behind.
-    pub fn has_room_for_events(&self) -> bool {
+    pub fn has_capacity_for_events(&self) -> bool {
         let pool = self.budget().pool(Lane::Events);
-        let has_room = pool.main.used() < pool.main.capacity;
-        if !has_room {
-            self.budget().note_full(pool);
+        let has_capacity = pool.main.used() < pool.main.capacity;
+        if !has_capacity {
+            self.budget().record_full(pool);
         }
-        has_room
+        has_capacity
     }
 
     /// Takes memory for events, if the connection holds little or the pool has room. `is_light` says that the stream
@@ -161,14 +161,14 @@ impl Account {
         let mut permit = self.permit(Lane::Events);
         let is_reserved = permit.try_add_light(bytes) || (is_light && permit.try_add_reserve(bytes));
         if !is_reserved {
-            self.has_room_for_events().then(|| permit.overdraw(bytes))?;
+            self.has_capacity_for_events().then(|| permit.overdraw(bytes))?;
         }
         Some(permit)
     }
 
     /// # Errors
     /// If no request may have this size.
-    pub fn check_fit(&self, lane: Lane, bytes: usize) -> Result<(), Status> {
+    pub fn check_size(&self, lane: Lane, bytes: usize) -> Result<(), Status> {
         let max_bytes = self.budget().max_permit_bytes();
         if bytes <= max_bytes {
             return Ok(());
@@ -189,54 +189,54 @@ impl Account {
     }
 
     /// Waits until the other connections of this thread have run. For work that takes more than microseconds.
-    pub async fn turn(&self) -> MutexGuard<'_, ()> {
-        let turn = self.0.turn.lock().await;
+    pub async fn yield_to_others(&self) -> MutexGuard<'_, ()> {
+        let guard = self.0.yield_lock.lock().await;
         tokio::task::yield_now().await;
-        turn
+        guard
     }
 
     /// Waits until no other write of this member examines many keys.
-    pub async fn turn_for_wide_write(&self) -> OwnedMutexGuard<()> {
-        let _first_of_connection = self.0.wide_write.lock().await;
+    pub async fn lock_wide_write(&self) -> OwnedMutexGuard<()> {
+        let _connection_guard = self.0.wide_write.lock().await;
         self.budget().wide_write.clone().lock_owned().await
     }
 
     /// Waits until the connection has no other report of usage.
-    pub async fn turn_for_scan(&self) -> MutexGuard<'_, ()> {
+    pub async fn lock_scan(&self) -> MutexGuard<'_, ()> {
         self.0.scan.lock().await
     }
 
     /// Waits until the connection has few other logins.
-    pub async fn turn_for_login(&self) -> impl Send {
+    pub async fn acquire_login_slot(&self) -> impl Send {
         self.0.logins.acquire().await
     }
 
-    pub fn begin_transfer(&self, lane: Lane) -> ClientTransfer {
+    pub fn start_transfer(&self, lane: Lane) -> ClientTransfer {
         self.0.lanes[lane as usize].open_transfers.fetch_add(1, Ordering::Relaxed);
         ClientTransfer(self.clone(), lane)
     }
 
     /// Wraps the body of a request that has its memory. The client must keep sending until the body is dropped.
-    pub fn receiving<B: Body<Data = Bytes>>(
+    pub fn track_request_body<B: Body<Data = Bytes>>(
         &self,
         body: B,
     ) -> impl Body<Data = Bytes, Error = B::Error> + use<B> {
-        let mut transfer = self.begin_transfer(Lane::Requests);
+        let mut transfer = self.start_transfer(Lane::Requests);
         body.map_frame(move |frame| {
             if frame.data_ref().is_some_and(|data| data.len() >= MIN_PROGRESS_BYTES) {
-                transfer = transfer.0.begin_transfer(Lane::Requests);
+                transfer = transfer.0.start_transfer(Lane::Requests);
             }
             frame
         })
     }
 
     /// Charges bytes to this account until they are sent.
-    pub fn until_sent(&self, lane: Lane, bytes: Bytes, overhead: usize) -> Bytes {
+    pub fn charge_until_sent(&self, lane: Lane, bytes: Bytes, overhead: usize) -> Bytes {
         let mut permit = self.permit(lane);
         if !permit.try_add_light(bytes.len() + overhead) {
             permit.overdraw(bytes.len() + overhead);
         }
-        Bytes::from_owner(Unsent { bytes, _permit: permit, _transfer: self.begin_transfer(lane) })
+        Bytes::from_owner(UnsentBytes { bytes, _permit: permit, _transfer: self.start_transfer(lane) })
     }
 
     /// Returns when the connection must close, because its client keeps memory from others.
@@ -256,7 +256,7 @@ impl Account {
     }
 }
 
-impl Drop for Ledger {
+impl Drop for AccountState {
     fn drop(&mut self) {
         self.budget.accounts.lock().remove(&self.number);
     }
@@ -270,7 +270,7 @@ impl Drop for ClientTransfer {
     }
 }
 
-impl AsRef<[u8]> for Unsent {
+impl AsRef<[u8]> for UnsentBytes {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }

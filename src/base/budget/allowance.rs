@@ -12,20 +12,20 @@ pub(super) struct Allowance {
     /// The number of `QueuePlace`s.
     waiting: AtomicUsize,
     /// The first waiter holds this lock, which serves the others in order.
-    front: Mutex<()>,
+    head: Mutex<()>,
     returned: Notify,
 }
 
 /// A place in the queue.
-pub(super) struct QueuePlace<'a> {
+pub(super) struct QueueSlot<'a> {
     allowance: &'a Allowance,
-    front: Option<MutexGuard<'a, ()>>,
+    head: Option<MutexGuard<'a, ()>>,
 }
 
 impl Allowance {
     pub fn new(capacity: usize) -> Self {
         let (used, waiting) = Default::default();
-        Self { capacity, used, waiting, front: Mutex::new(()), returned: Notify::new() }
+        Self { capacity, used, waiting, head: Mutex::new(()), returned: Notify::new() }
     }
 
     pub fn used(&self) -> usize {
@@ -43,14 +43,14 @@ impl Allowance {
 
     /// Waits in the queue, and takes bytes. The next waiter moves up when the returned place is dropped.
     /// An allowance that is nearly unused gives any amount.
-    pub async fn take(&self, bytes: usize) -> QueuePlace<'_> {
+    pub async fn take(&self, bytes: usize) -> QueueSlot<'_> {
         self.waiting.fetch_add(1, SeqCst);
-        let mut place = QueuePlace { allowance: self, front: None };
-        place.front = Some(self.front.lock().await);
+        let mut slot = QueueSlot { allowance: self, head: None };
+        slot.head = Some(self.head.lock().await);
         while !self.add_if(bytes, |used| used + bytes <= self.capacity || used <= self.capacity / 8) {
             self.returned.notified().await;
         }
-        place
+        slot
     }
 
     pub fn overdraw(&self, bytes: usize) {
@@ -69,7 +69,7 @@ impl Allowance {
     }
 }
 
-impl Drop for QueuePlace<'_> {
+impl Drop for QueueSlot<'_> {
     fn drop(&mut self) {
         self.allowance.waiting.fetch_sub(1, SeqCst);
     }

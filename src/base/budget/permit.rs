@@ -17,13 +17,13 @@ pub(crate) struct Permit {
     lane: Lane,
     /// Bytes of the connection's share. Except during a wait, they are the sum of the two others.
     bytes: usize,
-    of_main: usize,
-    of_reserve: usize,
+    from_main: usize,
+    from_reserve: usize,
 }
 
 impl Permit {
     pub(super) fn empty(account: Account, lane: Lane) -> Self {
-        Self { account, lane, bytes: 0, of_main: 0, of_reserve: 0 }
+        Self { account, lane, bytes: 0, from_main: 0, from_reserve: 0 }
     }
 
     /// Changes the size if that needs no wait.
@@ -43,9 +43,9 @@ impl Permit {
         if bytes <= self.bytes || self.try_resize(bytes) {
             return Ok(());
         }
-        self.account.check_fit(self.lane, bytes)?;
+        self.account.check_size(self.lane, bytes)?;
         self.account.count_refusal(self.lane);
-        self.account.budget().note_full(self.account.budget().pool(self.lane));
+        self.account.budget().record_full(self.account.budget().pool(self.lane));
         Err(Status::unavailable(
             "decklog: open calls and watchers fill their part of the memory; open fewer at once",
         ))
@@ -60,7 +60,7 @@ impl Permit {
         self.account.share(self.lane).overdraw(more);
         self.account.budget().pool(self.lane).main.overdraw(more);
         self.bytes += more;
-        self.of_main += more;
+        self.from_main += more;
     }
 
     /// Changes the size. If that needs a wait, the permit is empty meanwhile.
@@ -71,7 +71,7 @@ impl Permit {
         if self.try_resize(bytes) {
             return Ok(());
         }
-        self.account.check_fit(self.lane, bytes)?;
+        self.account.check_size(self.lane, bytes)?;
         self.shrink(0);
         // Boxed, because it would enlarge the futures of all calls.
         Box::pin(self.wait_for(bytes)).await;
@@ -79,19 +79,19 @@ impl Permit {
     }
 
     async fn wait_for(&mut self, bytes: usize) {
-        let (began, account) = (Instant::now(), self.account.clone());
+        let (started, account) = (Instant::now(), self.account.clone());
         let (budget, pool) = (account.budget(), account.budget().pool(self.lane));
         budget.shortage.notify_one();
         // The connection's next call stays behind this one, so the pool's queue has one call per connection.
-        let _first_of_connection = account.share(self.lane).take(bytes).await;
+        let _connection_slot = account.share(self.lane).take(bytes).await;
         self.bytes = bytes;
         drop(pool.main.take(bytes).await);
-        self.of_main = bytes;
+        self.from_main = bytes;
         if let Some(metrics) = &budget.metrics {
             metrics
                 .wait_seconds
                 .with_label_values(&[pool.kind.name()])
-                .observe(began.elapsed().as_secs_f64());
+                .observe(started.elapsed().as_secs_f64());
         }
     }
 
@@ -118,7 +118,7 @@ impl Permit {
     fn count_reserve(&mut self, more: usize) {
         self.account.share(self.lane).overdraw(more);
         self.bytes += more;
-        self.of_reserve += more;
+        self.from_reserve += more;
     }
 
     fn try_add(&mut self, more: usize) -> bool {
@@ -131,7 +131,7 @@ impl Permit {
             return false;
         }
         self.bytes += more;
-        self.of_main += more;
+        self.from_main += more;
         true
     }
 
@@ -141,17 +141,17 @@ impl Permit {
             return;
         }
         let pool = self.account.budget().pool(self.lane);
-        let of_main = less.min(self.of_main);
-        let of_reserve = (less - of_main).min(self.of_reserve);
+        let from_main = less.min(self.from_main);
+        let from_reserve = (less - from_main).min(self.from_reserve);
         self.account.share(self.lane).give_back(less);
-        if of_main > 0 {
-            pool.main.give_back(of_main);
+        if from_main > 0 {
+            pool.main.give_back(from_main);
         }
-        if of_reserve > 0 {
-            pool.reserve.give_back(of_reserve);
+        if from_reserve > 0 {
+            pool.reserve.give_back(from_reserve);
         }
-        (self.bytes, self.of_main, self.of_reserve) =
-            (bytes, self.of_main - of_main, self.of_reserve - of_reserve);
+        (self.bytes, self.from_main, self.from_reserve) =
+            (bytes, self.from_main - from_main, self.from_reserve - from_reserve);
     }
 }
 

@@ -12,38 +12,38 @@ use super::{Account, Budget, Lane, Pool, PoolKind};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// A client may pause for this time while the pool is full.
-pub(super) const MAX_PAUSE: Duration = Duration::from_secs(2);
+pub(super) const MAX_STALL: Duration = Duration::from_secs(2);
 /// The same while only its own calls wait.
-pub(super) const MAX_OWN_PAUSE: Duration = Duration::from_secs(30);
+pub(super) const MAX_SELF_BLOCKING_STALL: Duration = Duration::from_secs(30);
 /// The minimum interval between two warnings about one pool.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
-struct Shortage {
+struct ShortageMonitor {
     /// For each account and lane with open transfers: the number of its completed ones, and when that last changed.
-    pauses: HashMap<(u64, usize), (u64, Instant)>,
+    stalls: HashMap<(u64, usize), (u64, Instant)>,
     warned_at: [Option<Instant>; PoolKind::ALL.len()],
 }
 
 impl Budget {
     /// Runs until it is dropped. It sleeps while no call waits.
     pub async fn watch_shortages(self: Arc<Self>) {
-        let mut shortage = Shortage::default();
+        let mut monitor = ShortageMonitor::default();
         loop {
             self.shortage.notified().await;
-            while shortage.check(&self) {
+            while monitor.check(&self) {
                 sleep(CHECK_INTERVAL).await;
             }
         }
     }
 }
 
-impl Shortage {
+impl ShortageMonitor {
     /// Returns whether any call waits.
     fn check(&mut self, budget: &Budget) -> bool {
         let accounts: Vec<_> =
             budget.accounts.lock().values().filter_map(Weak::upgrade).map(Account).collect();
-        let (earlier, mut any_waits) = (std::mem::take(&mut self.pauses), false);
+        let (earlier, mut any_waits) = (std::mem::take(&mut self.stalls), false);
         for pool in &budget.pools {
             let is_full = pool.was_full.swap(false, Ordering::Relaxed) || pool.main.has_waiters();
             let lanes = || Lane::ALL.into_iter().filter(|lane| lane.pool() == pool.kind);
@@ -57,11 +57,11 @@ impl Shortage {
                 self.warn(pool, account, account.share(lane).used());
             }
             for (account, lane) in shares() {
-                let Some(pause) = self.pause_of(account, lane, &earlier) else { continue };
-                let blocks_itself = account.share(lane).has_waiters() && pause >= MAX_OWN_PAUSE;
-                let blocks_others = is_full && pause >= MAX_PAUSE;
+                let Some(stall) = self.stall_time(account, lane, &earlier) else { continue };
+                let blocks_itself = account.share(lane).has_waiters() && stall >= MAX_SELF_BLOCKING_STALL;
+                let blocks_others = is_full && stall >= MAX_STALL;
                 if blocks_itself || blocks_others {
-                    close(account, lane, pause);
+                    close(account, lane, stall);
                 }
             }
         }
@@ -69,7 +69,7 @@ impl Shortage {
     }
 
     /// The time since a client last completed a transfer. `None` if it keeps no memory waiting.
-    fn pause_of(
+    fn stall_time(
         &mut self,
         account: &Account,
         lane: Lane,
@@ -82,7 +82,7 @@ impl Shortage {
         let done = state.done_transfers.load(Ordering::Relaxed);
         let unchanged = earlier.get(&key).filter(|(before, _)| *before == done);
         let since = unchanged.map_or_else(Instant::now, |(_, since)| *since);
-        self.pauses.insert(key, (done, since));
+        self.stalls.insert(key, (done, since));
         Some(since.elapsed())
     }
 
@@ -96,7 +96,7 @@ impl Shortage {
     }
 }
 
-fn close(account: &Account, lane: Lane, pause: Duration) {
+fn close(account: &Account, lane: Lane, stall: Duration) {
     if !account.close() {
         return;
     }
@@ -108,7 +108,7 @@ fn close(account: &Account, lane: Lane, pause: Duration) {
         pool,
         client,
         bytes,
-        ?pause,
+        pause = ?stall,
         "closed a stalled connection because other clients are waiting for memory"
     );
 }

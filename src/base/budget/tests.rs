@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Status};
 
-use super::shortage::{MAX_OWN_PAUSE, MAX_PAUSE};
+use super::shortage::{MAX_SELF_BLOCKING_STALL, MAX_STALL};
 use super::*;
 
 const MIB: usize = 1 << 20;
@@ -24,9 +24,9 @@ fn accounts<const N: usize>() -> (Arc<Budget>, [Account; N]) {
     (budget, accounts)
 }
 
-fn ask(account: &Account, bytes: usize) -> Waiter {
+fn request(account: &Account, bytes: usize) -> Waiter {
     let account = account.clone();
-    Box::pin(async move { account.take(Lane::Answers, bytes).await })
+    Box::pin(async move { account.take(Lane::Responses, bytes).await })
 }
 
 fn granted(waiter: &mut Waiter) -> Option<Permit> {
@@ -34,14 +34,14 @@ fn granted(waiter: &mut Waiter) -> Option<Permit> {
 }
 
 fn hold(account: &Account, bytes: usize) -> Permit {
-    granted(&mut ask(account, bytes)).expect("the memory is free")
+    granted(&mut request(account, bytes)).expect("the memory is free")
 }
 
 #[test]
 fn a_connection_gets_only_its_share() {
     let (_, [flood, other]) = accounts();
     let held = hold(&flood, SHARE);
-    let mut next = ask(&flood, MIB);
+    let mut next = request(&flood, MIB);
     assert!(granted(&mut next).is_none());
     let _other = hold(&other, SHARE);
     drop(held);
@@ -49,10 +49,10 @@ fn a_connection_gets_only_its_share() {
 }
 
 #[test]
-fn connections_take_turns_and_light_ones_pass() {
+fn connections_are_served_fairly_and_light_ones_skip_the_queue() {
     let (_, [first, second, third, flood, late, light]) = accounts();
     let mut held = [&first, &second, &third].map(|account| hold(account, SHARE));
-    let mut waiters = [&flood, &flood, &late].map(|account| ask(account, 2 * MIB));
+    let mut waiters = [&flood, &flood, &late].map(|account| request(account, 2 * MIB));
     assert!(waiters.iter_mut().all(|waiter| granted(waiter).is_none()));
     drop(hold(&light, MIB));
     let mut permits = Vec::new();
@@ -73,17 +73,18 @@ fn connections_take_turns_and_light_ones_pass() {
 fn an_oversized_request_runs_alone_or_fails() {
     let (_, [large, other]) = accounts();
     let held = hold(&other, SHARE);
-    let mut oversized = ask(&large, 128 * MIB);
+    let mut oversized = request(&large, 128 * MIB);
     assert!(granted(&mut oversized).is_none());
     drop(held);
     assert!(granted(&mut oversized).is_some());
-    let refusal = ask(&large, 129 * MIB).now_or_never().expect("no wait").err().expect("it can never fit");
+    let refusal =
+        request(&large, 129 * MIB).now_or_never().expect("no wait").err().expect("it can never fit");
     assert_eq!(refusal.code(), Code::ResourceExhausted);
     assert!(refusal.message().contains("needs 129 MiB of memory, but the per-request limit is 128 MiB"));
 }
 
 #[test]
-fn a_full_pool_of_calls_admits_essentials() {
+fn full_calls_pool_admits_essential_calls() {
     let (_, [flood, quiet]) = accounts();
     let held: Vec<_> = std::iter::from_fn(|| flood.take_now(Lane::Calls, 4096).ok()).collect();
     assert_eq!(held.len(), 96 * MIB / 4096);
@@ -94,16 +95,16 @@ fn a_full_pool_of_calls_admits_essentials() {
 async fn only_clients_that_block_others_are_closed() {
     let (budget, [stopped, reading, working, waiting]) = accounts();
     tokio::spawn(budget.watch_shortages());
-    let piece = |account: &Account| account.until_sent(Lane::Answers, Bytes::new(), SHARE);
-    let (_unsent, _working) = (piece(&stopped), hold(&working, SHARE));
-    let mut blocked = ask(&stopped, MIB);
-    assert!(timeout(MAX_OWN_PAUSE / 2, &mut blocked).await.is_err());
+    let unsent_chunk = |account: &Account| account.charge_until_sent(Lane::Responses, Bytes::new(), SHARE);
+    let (_unsent, _working) = (unsent_chunk(&stopped), hold(&working, SHARE));
+    let mut blocked = request(&stopped, MIB);
+    assert!(timeout(MAX_SELF_BLOCKING_STALL / 2, &mut blocked).await.is_err());
     assert!(stopped.must_close().now_or_never().is_none(), "it blocks only itself");
-    let (mut unsent, mut waiter) = (piece(&reading), ask(&waiting, SHARE));
+    let (mut unsent, mut waiter) = (unsent_chunk(&reading), request(&waiting, SHARE));
     assert!(granted(&mut waiter).is_none());
     for _ in 0..4 {
-        sleep(MAX_PAUSE / 2).await;
-        drop(std::mem::replace(&mut unsent, piece(&reading)));
+        sleep(MAX_STALL / 2).await;
+        drop(std::mem::replace(&mut unsent, unsent_chunk(&reading)));
     }
     let closed =
         [stopped, reading, working, waiting].map(|account| account.must_close().now_or_never().is_some());
@@ -134,7 +135,7 @@ proptest! {
         let (mut waiters, mut held): (Vec<Waiter>, Vec<Permit>) = Default::default();
         for (step, number, size) in steps {
             match step {
-                0 | 1 => waiters.push(ask(&accounts[number], 1 << size)),
+                0 | 1 => waiters.push(request(&accounts[number], 1 << size)),
                 2 if number < waiters.len() => drop(waiters.remove(number)),
                 3 if number < held.len() => drop(held.remove(number)),
                 4 if number < held.len() => drop(held[number].try_resize(1 << size)),
@@ -152,7 +153,7 @@ proptest! {
 }
 
 #[test]
-fn only_threads_for_clients_require_an_account() {
+fn only_client_threads_require_an_account() {
     let fails = |prepare: fn()| {
         let look_up = move || {
             prepare();

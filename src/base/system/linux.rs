@@ -28,7 +28,7 @@ pub const COARSE_CLOCK: ClockId = ClockId::MonotonicCoarse;
 /// A monotonic clock that continues while the machine is suspended.
 pub const UPTIME_CLOCK: ClockId = ClockId::Boottime;
 /// A folder that is in memory.
-pub const MEMORY_FOLDER: Option<&str> = Some("/dev/shm");
+pub const MEMORY_DIR: Option<&str> = Some("/dev/shm");
 
 /// Whether a file system has found its own structures damaged.
 pub fn is_file_system_damage(errno: Errno) -> bool {
@@ -75,9 +75,9 @@ pub fn is_on_btrfs(file: &File) -> bool {
 }
 
 /// For a folder on btrfs, whose new files inherit this (`chattr +C`).
-pub fn turn_off_copy_on_write(folder: &File) -> io::Result<()> {
+pub fn turn_off_copy_on_write(dir: &File) -> io::Result<()> {
     // btrfs compresses only what it copies.
-    Ok(ioctl_setflags(folder, (ioctl_getflags(folder)? - IFlags::COMPRESSED) | IFlags::NOCOW)?)
+    Ok(ioctl_setflags(dir, (ioctl_getflags(dir)? - IFlags::COMPRESSED) | IFlags::NOCOW)?)
 }
 
 pub fn copies_on_write(file: &File) -> bool {
@@ -110,13 +110,13 @@ pub fn path_of_open_file(file: BorrowedFd<'_>) -> Option<PathBuf> {
 }
 
 /// A path of this process's program. It still works after an upgrade has replaced the file.
-pub fn running_program() -> PathBuf {
+pub fn running_binary() -> PathBuf {
     "/proc/self/exe".into()
 }
 
 /// Holds back the packets of a TCP socket that are not full, or sends them and all later ones.
-pub fn cork(socket: BorrowedFd<'_>, holds_back: bool) -> io::Result<()> {
-    Ok(rustix::net::sockopt::set_tcp_cork(socket, holds_back)?)
+pub fn cork(socket: BorrowedFd<'_>, is_corked: bool) -> io::Result<()> {
+    Ok(rustix::net::sockopt::set_tcp_cork(socket, is_corked)?)
 }
 
 /// The address of a unix socket that has no file.

@@ -19,7 +19,7 @@ use super::ProcessUsage;
 pub const COARSE_CLOCK: ClockId = ClockId::Monotonic;
 /// On macOS, this one continues while the machine sleeps.
 pub const UPTIME_CLOCK: ClockId = ClockId::Monotonic;
-pub const MEMORY_FOLDER: Option<&str> = None;
+pub const MEMORY_DIR: Option<&str> = None;
 
 pub enum SystemTimer {}
 
@@ -80,7 +80,7 @@ pub fn is_on_btrfs(_file: &File) -> bool {
     false
 }
 
-pub fn turn_off_copy_on_write(_folder: &File) -> io::Result<()> {
+pub fn turn_off_copy_on_write(_dir: &File) -> io::Result<()> {
     Ok(())
 }
 
@@ -95,7 +95,9 @@ pub fn sync_file_system(file: &File) -> io::Result<()> {
 
 pub fn is_mount_point(path: &Path) -> bool {
     let device = |path: &Path| fs::metadata(path).ok().map(|found| found.dev());
-    device(path).zip(device(&path.join(".."))).is_some_and(|(own, above)| own != above)
+    device(path)
+        .zip(device(&path.join("..")))
+        .is_some_and(|(path_device, parent_device)| path_device != parent_device)
 }
 
 pub fn mount_table() -> Option<String> {
@@ -111,11 +113,11 @@ pub fn path_of_open_file(_file: BorrowedFd<'_>) -> Option<PathBuf> {
     None
 }
 
-pub fn running_program() -> PathBuf {
+pub fn running_binary() -> PathBuf {
     std::env::args_os().next().unwrap_or_default().into()
 }
 
-pub fn cork(_socket: BorrowedFd<'_>, _holds_back: bool) -> io::Result<()> {
+pub fn cork(_socket: BorrowedFd<'_>, _is_corked: bool) -> io::Result<()> {
     Ok(())
 }
 

@@ -18,29 +18,29 @@ const REVISION_INTERVAL: Duration = Duration::from_secs(300);
 const HOUR: Duration = Duration::from_secs(3600);
 /// In percent of the quota: a store is crowded above the first, if its history takes the second. A compaction of a store
 /// that is full of live keys would gain nothing, and make lagging watchers list again.
-const CROWDED_PERCENT: u64 = 80;
+const NEARLY_FULL_PERCENT: u64 = 80;
 const HISTORY_PERCENT: u64 = 10;
 
 /// Decides when to compact, and at which revision, from the revisions seen over time. The caller passes the time.
-struct Plan {
-    keep: AutoCompaction,
-    seen: VecDeque<(Instant, Revision)>,
+struct Schedule {
+    retention: AutoCompaction,
+    samples: VecDeque<(Instant, Revision)>,
     compacted: Revision,
-    next: Instant,
+    next_due: Instant,
 }
 
-impl Plan {
-    fn new(keep: AutoCompaction, now: Instant) -> Self {
-        let first = match keep {
+impl Schedule {
+    fn new(retention: AutoCompaction, now: Instant) -> Self {
+        let first_delay = match retention {
             AutoCompaction::Periodic(period) => period,
             AutoCompaction::Revision(_) => REVISION_INTERVAL,
         };
-        Self { keep, seen: VecDeque::new(), compacted: Revision(0), next: now + first }
+        Self { retention, samples: VecDeque::new(), compacted: Revision(0), next_due: now + first_delay }
     }
 
     /// How often to call `check`. For a period, that is ten times between two compactions.
     fn check_interval(&self) -> Duration {
-        match self.keep {
+        match self.retention {
             AutoCompaction::Periodic(period) => (period.min(HOUR) / 10).max(Duration::from_millis(10)),
             AutoCompaction::Revision(_) => REVISION_INTERVAL,
         }
@@ -48,81 +48,84 @@ impl Plan {
 
     /// Records the current revision. Returns the revision to compact at, when it is time.
     fn check(&mut self, now: Instant, current: Revision) -> Option<Revision> {
-        let wanted = match self.keep {
-            AutoCompaction::Revision(keep) => Revision(current.0 - keep),
+        let target = match self.retention {
+            AutoCompaction::Revision(retention) => Revision(current.0 - retention),
             AutoCompaction::Periodic(period) => {
-                self.seen.push_back((now, current));
-                let old = |(at, _): &(Instant, Revision)| *at + period <= now;
-                while self.seen.get(1).is_some_and(old) {
-                    self.seen.pop_front();
+                self.samples.push_back((now, current));
+                let is_old = |(at, _): &(Instant, Revision)| *at + period <= now;
+                while self.samples.get(1).is_some_and(is_old) {
+                    self.samples.pop_front();
                 }
-                self.seen.front().filter(|seen| old(seen)).map_or(Revision(0), |(_, revision)| *revision)
+                self.samples
+                    .front()
+                    .filter(|sample| is_old(sample))
+                    .map_or(Revision(0), |(_, revision)| *revision)
             }
         };
-        (now >= self.next && wanted.0 > 0 && wanted > self.compacted).then_some(wanted)
+        (now >= self.next_due && target.0 > 0 && target > self.compacted).then_some(target)
     }
 
     /// Notes a compaction at the revision that a check returned at `checked`. Without it, the next check returns one
     /// again.
-    fn done(&mut self, checked: Instant, revision: Revision) {
+    fn record_compaction(&mut self, checked_at: Instant, revision: Revision) {
         self.compacted = revision;
-        if let AutoCompaction::Periodic(period) = self.keep {
-            self.next = checked + period.min(HOUR);
+        if let AutoCompaction::Periodic(period) = self.retention {
+            self.next_due = checked_at + period.min(HOUR);
         }
     }
 }
 
 /// The bytes in the store, and how far its last compaction has come.
-struct StoreFill {
+struct StoreUsage {
     in_use: u64,
     live: u64,
     compacted: Revision,
-    removed_through: Revision,
+    swept_through: Revision,
 }
 
-impl StoreFill {
+impl StoreUsage {
     /// A snapshot or a backup can delay the removal of compacted history. Another compaction would not speed it up.
     fn needs_compaction(&self, at: Revision, quota_bytes: u64) -> bool {
-        self.in_use > quota_bytes / 100 * CROWDED_PERCENT
+        self.in_use > quota_bytes / 100 * NEARLY_FULL_PERCENT
             && self.in_use.saturating_sub(self.live) >= quota_bytes / 100 * HISTORY_PERCENT
-            && self.removed_through >= self.compacted
+            && self.swept_through >= self.compacted
             && at > self.compacted
     }
 }
 
 /// Runs until it is dropped. Only the leader compacts.
-pub async fn run(keep: AutoCompaction, reader: Reader, consensus: Handle) {
-    let mut plan = Plan::new(keep, now());
-    let mut ticks = tokio::time::interval(plan.check_interval());
+pub async fn run(retention: AutoCompaction, reader: Reader, consensus: Handle) {
+    let mut schedule = Schedule::new(retention, now());
+    let mut ticks = tokio::time::interval(schedule.check_interval());
     loop {
         ticks.tick().await;
-        let checked = now();
-        let Some(revision) = plan.check(checked, reader.revision()) else {
+        let checked_at = now();
+        let Some(revision) = schedule.check(checked_at, reader.revision()) else {
             continue;
         };
         if consensus.status().is_leader && compact(&consensus, revision).await {
-            plan.done(checked, revision);
+            schedule.record_compaction(checked_at, revision);
         }
     }
 }
 
 /// Runs until it is dropped. Followers record revisions, too, so that a new leader can compact at once.
 pub(crate) async fn run_when_full(
-    keep: Duration,
+    retention: Duration,
     quota_bytes: u64,
     reader: Reader,
     consensus: Handle,
-    removed_through: watch::Receiver<Revision>,
+    swept_through: watch::Receiver<Revision>,
 ) {
-    let mut plan = Plan::new(AutoCompaction::Periodic(keep), now());
-    let mut ticks = tokio::time::interval(plan.check_interval());
+    let mut schedule = Schedule::new(AutoCompaction::Periodic(retention), now());
+    let mut ticks = tokio::time::interval(schedule.check_interval());
     loop {
         ticks.tick().await;
         let current = reader.revision();
-        let Some(revision) = plan.check(now(), current) else { continue };
-        let store = StoreFill {
+        let Some(revision) = schedule.check(now(), current) else { continue };
+        let store = StoreUsage {
             // Read before the size, which is too high until the removal has ended.
-            removed_through: *removed_through.borrow(),
+            swept_through: *swept_through.borrow(),
             in_use: reader.sizes().in_use,
             live: reader.live_bytes_in_use(),
             compacted: reader.compacted(),
@@ -163,29 +166,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_store_crowded_with_history_is_compacted_early() {
-        let crowded =
-            StoreFill { in_use: 801, live: 701, compacted: Revision(5), removed_through: Revision(5) };
-        let is_due = |store: StoreFill| store.needs_compaction(Revision(9), 1000);
-        assert!(!is_due(StoreFill { in_use: 800, live: 0, ..crowded }), "it has room");
-        assert!(!is_due(StoreFill { in_use: 990, live: 891, ..crowded }), "it is full of live keys");
-        assert!(!is_due(StoreFill { live: 900, ..crowded }), "the store has not written the newest keys");
-        assert!(!is_due(StoreFill { removed_through: Revision(4), ..crowded }), "a compaction is unfinished");
-        assert!(!crowded.needs_compaction(Revision(5), 1000), "all history is too young");
-        assert!(is_due(crowded));
+    fn early_compaction_needs_a_nearly_full_store_with_history() {
+        let nearly_full =
+            StoreUsage { in_use: 801, live: 701, compacted: Revision(5), swept_through: Revision(5) };
+        let is_due = |store: StoreUsage| store.needs_compaction(Revision(9), 1000);
+        assert!(!is_due(StoreUsage { in_use: 800, live: 0, ..nearly_full }), "it has room");
+        assert!(!is_due(StoreUsage { in_use: 990, live: 891, ..nearly_full }), "it is full of live keys");
+        assert!(
+            !is_due(StoreUsage { live: 900, ..nearly_full }),
+            "the store has not written the newest keys"
+        );
+        assert!(
+            !is_due(StoreUsage { swept_through: Revision(4), ..nearly_full }),
+            "a compaction is unfinished"
+        );
+        assert!(!nearly_full.needs_compaction(Revision(5), 1000), "all history is too young");
+        assert!(is_due(nearly_full));
     }
 
     #[test]
-    fn a_period_is_kept_whole() {
+    fn periodic_mode_retains_a_full_period() {
         let start = Instant::now();
-        let mut plan = Plan::new(AutoCompaction::Periodic(Duration::from_secs(600)), start);
-        assert_eq!(plan.check_interval(), Duration::from_secs(60));
+        let mut schedule = Schedule::new(AutoCompaction::Periodic(Duration::from_secs(600)), start);
+        assert_eq!(schedule.check_interval(), Duration::from_secs(60));
         let mut compactions = Vec::new();
         for minute in 0..=30u32 {
             let (now, revision) =
                 (start + Duration::from_secs(60) * minute, Revision(i64::from(minute) * 10 + 1));
-            if let Some(at) = plan.check(now, revision) {
-                plan.done(now, at);
+            if let Some(at) = schedule.check(now, revision) {
+                schedule.record_compaction(now, at);
                 compactions.push((minute, at.0));
             }
         }
@@ -196,26 +205,26 @@ mod tests {
     #[test]
     fn a_failed_compaction_is_repeated_soon() {
         let start = Instant::now();
-        let mut plan = Plan::new(AutoCompaction::Periodic(HOUR), start);
-        assert_eq!(plan.check(start, Revision(5)), None);
+        let mut schedule = Schedule::new(AutoCompaction::Periodic(HOUR), start);
+        assert_eq!(schedule.check(start, Revision(5)), None);
         let due = start + HOUR;
-        assert_eq!(plan.check(due, Revision(50)), Some(Revision(5)));
-        let again = due + plan.check_interval();
-        assert_eq!(plan.check(again, Revision(60)), Some(Revision(5)));
-        plan.done(again, Revision(5));
-        assert_eq!(plan.check(again + plan.check_interval(), Revision(70)), None);
+        assert_eq!(schedule.check(due, Revision(50)), Some(Revision(5)));
+        let again = due + schedule.check_interval();
+        assert_eq!(schedule.check(again, Revision(60)), Some(Revision(5)));
+        schedule.record_compaction(again, Revision(5));
+        assert_eq!(schedule.check(again + schedule.check_interval(), Revision(70)), None);
     }
 
     #[test]
-    fn a_number_of_revisions_is_kept() {
+    fn revision_mode_retains_the_last_revisions() {
         let start = Instant::now();
-        let mut plan = Plan::new(AutoCompaction::Revision(100), start);
-        assert_eq!(plan.check(start, Revision(500)), None);
+        let mut schedule = Schedule::new(AutoCompaction::Revision(100), start);
+        assert_eq!(schedule.check(start, Revision(500)), None);
         let later = start + REVISION_INTERVAL;
-        assert_eq!(plan.check(later, Revision(50)), None);
-        assert_eq!(plan.check(later, Revision(500)), Some(Revision(400)));
-        plan.done(later, Revision(400));
-        assert_eq!(plan.check(later + REVISION_INTERVAL, Revision(500)), None);
-        assert!(plan.seen.is_empty(), "nothing would ever remove these");
+        assert_eq!(schedule.check(later, Revision(50)), None);
+        assert_eq!(schedule.check(later, Revision(500)), Some(Revision(400)));
+        schedule.record_compaction(later, Revision(400));
+        assert_eq!(schedule.check(later + REVISION_INTERVAL, Revision(500)), None);
+        assert!(schedule.samples.is_empty(), "nothing would ever remove these");
     }
 }

@@ -14,11 +14,15 @@ const MAX_CHECKS_WITHOUT_LEADER: u32 = 3;
 /// Runs until it is dropped. `leaderless` is true while streams that require a leader must end.
 pub async fn run(consensus: Handle, election_timeout: Duration, leaderless: watch::Sender<bool>) {
     let mut ticks = ticks::every(election_timeout);
-    let mut without = 0_u32;
+    let mut checks_without_leader = 0_u32;
     loop {
         ticks.tick().await;
-        without = if consensus.last_known_leader() == MemberId(0) { without.saturating_add(1) } else { 0 };
-        let is_lost = without >= MAX_CHECKS_WITHOUT_LEADER;
+        checks_without_leader = if consensus.last_known_leader() == MemberId(0) {
+            checks_without_leader.saturating_add(1)
+        } else {
+            0
+        };
+        let is_lost = checks_without_leader >= MAX_CHECKS_WITHOUT_LEADER;
         leaderless.send_if_modified(|before| std::mem::replace(before, is_lost) != is_lost);
     }
 }

@@ -54,7 +54,7 @@ pub async fn run(leases: Leases, consensus: Handle, metrics: Metrics, lead: impl
 /// later term it has no effect.
 pub(crate) async fn expire(leases: &Leases, consensus: &Handle, metrics: &Metrics, term: Term) {
     let progress = consensus.progress();
-    let term_ends = async {
+    let term_changed = async {
         while consensus.status().term == term {
             progress.sleep(CHECK_INTERVAL).await;
         }
@@ -63,7 +63,7 @@ pub(crate) async fn expire(leases: &Leases, consensus: &Handle, metrics: &Metric
     tokio::select! {
         biased;
         () = revoke_due(leases, || (progress.now(), progress.applied().index), revoke) => {}
-        () = term_ends => {}
+        () = term_changed => {}
     }
 }
 
@@ -141,11 +141,11 @@ async fn checkpoint_in_term<F: Future<Output = Result<Outcome, ConsensusError>>>
         return Ok(());
     }
     let ids = leases.to_checkpoint(Instant::now(), longer_than);
-    for some in ids.chunks(MAX_CHECKPOINTS_PER_COMMAND) {
+    for batch in ids.chunks(MAX_CHECKPOINTS_PER_COMMAND) {
         let mut proposed = Vec::new();
-        let submitted = leases.propose_checkpoint(some, Instant::now(), |left| {
-            proposed.extend(left.iter().map(|(id, _)| *id));
-            let checkpoints = left
+        let submitted = leases.propose_checkpoint(batch, Instant::now(), |remaining_ttls| {
+            proposed.extend(remaining_ttls.iter().map(|(id, _)| *id));
+            let checkpoints = remaining_ttls
                 .iter()
                 .map(|(id, remaining)| pb::LeaseCheckpoint { id: id.0, remaining_ttl: *remaining });
             let request = pb::LeaseCheckpointRequest { checkpoints: checkpoints.collect() };
@@ -173,12 +173,12 @@ mod tests {
 
     #[tokio::test]
     async fn one_check_revokes_all_expired_leases() {
-        let (leases, began) = (Leases::default(), Instant::now());
+        let (leases, start) = (Leases::default(), Instant::now());
         for id in 1..=6001 {
             leases.grant(LeaseId(id), if id == 1 { 60 } else { 5 }).expect("the id is new");
         }
-        assert!(leases.lead(Term(1), Term(1), began, Duration::ZERO));
-        let now = began + Duration::from_secs(5);
+        assert!(leases.lead(Term(1), Term(1), start, Duration::ZERO));
+        let now = start + Duration::from_secs(5);
         revoke_due(&leases, || (now, LogIndex(0)), |_, _| ready(Err(ConsensusError::TooManyRequests))).await;
         assert_eq!(leases.list(now).len(), 6001);
         let revoke = |id, _| ready(leases.revoke(id).map(drop).map_err(ConsensusError::Rejected));
@@ -188,10 +188,10 @@ mod tests {
 
     /// Prevents this bug: the rest of a round had the term of the next leader, and overwrote its renewals.
     #[tokio::test]
-    async fn a_round_of_checkpoints_counts_only_in_the_term_of_its_deadlines() {
-        let (leases, began) = (Leases::default(), Instant::now().checked_sub(Duration::from_secs(5)));
+    async fn checkpoints_apply_only_in_the_term_of_their_deadlines() {
+        let (leases, start) = (Leases::default(), Instant::now().checked_sub(Duration::from_secs(5)));
         (1..=2500).for_each(|id| assert_eq!(leases.grant(LeaseId(id), 60), Ok(60)));
-        assert!(leases.lead(Term(3), Term(3), began.expect("the machine has run that long"), Duration::ZERO));
+        assert!(leases.lead(Term(3), Term(3), start.expect("the machine has run that long"), Duration::ZERO));
         let terms = std::cell::RefCell::new(Vec::new());
         // The election comes after the first command.
         let submit = |command: &Command| {

@@ -18,7 +18,7 @@ where
 {
     let mut ticks = tokio::time::interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut logged = String::new();
+    let mut last_logged = String::new();
     loop {
         ticks.tick().await;
         let status = consensus.status();
@@ -30,8 +30,8 @@ where
         }
         match promote().await {
             Ok(()) => tracing::info!("this member is in sync and was promoted to voter"),
-            Err(error) if error.to_string() != logged => {
-                logged = error.to_string();
+            Err(error) if error.to_string() != last_logged => {
+                last_logged = error.to_string();
                 tracing::info!(%error, "this learner has not been promoted yet");
             }
             Err(_already_logged) => {}

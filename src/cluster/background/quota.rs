@@ -21,15 +21,15 @@ const WARNING_LEVELS: [u64; 2] = [80, 90];
 const DISARM_BELOW: u64 = 90;
 /// A warning is repeated only after the store was this far below its level.
 const MARGIN: u64 = 5;
-const NAMED_PREFIXES: usize = 5;
+const LOGGED_PREFIXES: usize = 5;
 /// The index has this many bytes for a key, and the key itself.
 const INDEX_BYTES_PER_KEY: u64 = 100;
 /// The part of a stored pair that counts as its key. That fits an event of Kubernetes, whose lease has the key, too.
 const MAX_KEY_BYTES: u64 = 150;
 /// The bytes in the store for each key of a large Kubernetes cluster. They stand in until the store has enough data.
-const USUAL_BYTES_PER_KEY: u64 = 3300;
+const TYPICAL_BYTES_PER_KEY: u64 = 3300;
 /// One part in this many of the quota is enough data to judge the rest.
-const SAMPLE_SHARE: u64 = 10;
+const SAMPLE_DIVISOR: u64 = 10;
 /// Only a higher quota gets a warning before there is data.
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 
@@ -40,24 +40,24 @@ pub(crate) struct QuotaMonitor {
     pub members: Members,
     pub member: MemberId,
     pub quota_bytes: u64,
-    pub disarms: bool,
+    pub auto_disarm: bool,
 }
 
 impl QuotaMonitor {
     /// Runs until it is dropped.
     pub async fn run(self) {
         let mut ticks = ticks::every(CHECK_INTERVAL);
-        let (mut warned_at, mut warned_of_memory) = (0, false);
+        let (mut warned_level, mut warned_of_memory) = (0, false);
         loop {
             ticks.tick().await;
             warned_of_memory = warned_of_memory || self.warn_of_memory();
             let percent = self.reader.sizes().in_use.saturating_mul(100) / self.quota_bytes.max(1);
-            warned_at = level(percent + MARGIN).min(warned_at);
-            if level(percent) > warned_at {
-                warned_at = level(percent);
+            warned_level = level(percent + MARGIN).min(warned_level);
+            if level(percent) > warned_level {
+                warned_level = level(percent);
                 self.warn(percent).await;
             }
-            if self.disarms && percent < DISARM_BELOW {
+            if self.auto_disarm && percent < DISARM_BELOW {
                 self.disarm(percent).await;
             }
         }
@@ -82,10 +82,10 @@ impl QuotaMonitor {
 
     async fn warn(&self, percent: u64) {
         let reader = self.reader.clone();
-        let scan = move || reader.snapshot().space_overview(&[], &[KeySpan::default()], NAMED_PREFIXES);
+        let scan = move || reader.snapshot().space_overview(&[], &[KeySpan::default()], LOGGED_PREFIXES);
         let Ok(space) = long_work::read(scan).await else { return };
         let describe = |share: &Share| {
-            format!("{} ({} bytes)", prefix::text(&share.prefix), share.live_bytes + share.history_bytes)
+            format!("{} ({} bytes)", prefix::printable(&share.prefix), share.live_bytes + share.history_bytes)
         };
         tracing::warn!(
             percent,
@@ -115,15 +115,15 @@ impl QuotaMonitor {
 
 /// An estimate of the index of a store that has reached its quota. Without a reason for one, it is that of today's keys.
 fn full_index_bytes(quota_bytes: u64, bytes_in_use: u64, keys: u64) -> u64 {
-    let stored_bytes = bytes_in_use.checked_div(keys).unwrap_or(USUAL_BYTES_PER_KEY).max(1);
+    let stored_bytes = bytes_in_use.checked_div(keys).unwrap_or(TYPICAL_BYTES_PER_KEY).max(1);
     let index_of =
         |keys: u64, bytes: u64| keys.saturating_mul(INDEX_BYTES_PER_KEY + bytes.min(MAX_KEY_BYTES));
     let expected = |bytes| index_of(quota_bytes / bytes, bytes);
-    if bytes_in_use >= quota_bytes / SAMPLE_SHARE {
+    if bytes_in_use >= quota_bytes / SAMPLE_DIVISOR {
         return expected(stored_bytes);
     }
-    let usual = if quota_bytes > DEFAULT_QUOTA_BYTES { expected(USUAL_BYTES_PER_KEY) } else { 0 };
-    usual.max(index_of(keys, stored_bytes))
+    let typical = if quota_bytes > DEFAULT_QUOTA_BYTES { expected(TYPICAL_BYTES_PER_KEY) } else { 0 };
+    typical.max(index_of(keys, stored_bytes))
 }
 
 /// The highest warning level that is reached, or 0.

@@ -15,7 +15,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 pub async fn run(sessions: Sessions, tokens: Tokens) {
     let mut ticks = interval(if matches!(tokens, Tokens::Jwt(_)) { CHECK_INTERVAL } else { SWEEP_INTERVAL });
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut logged = String::new();
+    let mut last_logged = String::new();
     loop {
         ticks.tick().await;
         let jwt = match &tokens {
@@ -31,11 +31,11 @@ pub async fn run(sessions: Sessions, tokens: Tokens) {
         match spawn_blocking(move || jwt.reload()).await {
             Ok(Ok(false)) => {}
             Ok(Ok(true)) => {
-                logged.clear();
+                last_logged.clear();
                 tracing::info!("reloaded the token keys; the old ones stay valid until their tokens expire");
             }
-            Ok(Err(error)) if error.to_string() != logged => {
-                logged = error.to_string();
+            Ok(Err(error)) if error.to_string() != last_logged => {
+                last_logged = error.to_string();
                 tracing::error!(%error, "changed token keys cannot be used; the old ones stay in use");
             }
             Ok(Err(_already_logged)) => {}

@@ -20,64 +20,67 @@ const MAX_PREFIXES: usize = 50;
 pub(crate) async fn run(reader: Reader, metrics: Metrics, parent: Option<String>) {
     let mut ticks = interval(load::SLICE);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut shown = None;
+    let mut last_exported = None;
     loop {
         ticks.tick().await;
         metrics.load().end_slice();
         let Some(parent) = parent.clone() else { continue };
         let (reader, metrics, now) =
             (reader.clone(), metrics.clone(), (reader.revision(), reader.compacted()));
-        let has_changed = shown.replace(now) != Some(now);
-        let show = move || {
+        let has_changed = last_exported.replace(now) != Some(now);
+        let export = move || {
             if has_changed {
-                show_space(&reader, &metrics, parent.as_bytes());
+                export_space(&reader, &metrics, parent.as_bytes());
             }
-            show_load(&metrics, parent.as_bytes());
+            export_load(&metrics, parent.as_bytes());
         };
-        if let Err(error) = long_work::read(show).await {
+        if let Err(error) = long_work::read(export).await {
             tracing::debug!(%error, "cannot show the prefixes");
         }
     }
 }
 
-fn show_space(reader: &Reader, metrics: &Metrics, parent: &[u8]) {
+fn export_space(reader: &Reader, metrics: &Metrics, parent: &[u8]) {
     let space = reader.snapshot().space(parent, &[KeySpan::default()], MAX_PREFIXES);
     let (mut keys, mut bytes) = (Vec::new(), Vec::new());
     for share in space.children.iter().chain(&space.others) {
-        let name = prefix::text(&share.prefix);
+        let name = prefix::printable(&share.prefix);
         bytes.push((vec![name.clone(), "live".to_owned()], share.live_bytes));
         bytes.push((vec![name.clone(), "history".to_owned()], share.history_bytes));
         keys.push((vec![name], share.keys));
     }
-    replace(&metrics.internal().prefix_keys, &keys);
-    replace(&metrics.internal().prefix_bytes, &bytes);
+    replace_series(&metrics.internal().prefix_keys, &keys);
+    replace_series(&metrics.internal().prefix_bytes, &bytes);
 }
 
-fn show_load(metrics: &Metrics, parent: &[u8]) {
+fn export_load(metrics: &Metrics, parent: &[u8]) {
     let mut rows = metrics.load().recent().prefixes(parent, |_| true).into_iter();
-    let named = rows
+    let listed = rows
         .by_ref()
         .take(MAX_PREFIXES)
-        .map(|row| (prefix::text(&row.prefix), row.traffic.unwrap_or_default()));
-    let (mut named, mut others): (Vec<_>, _) = (named.collect(), Traffic::default());
+        .map(|row| (prefix::printable(&row.prefix), row.traffic.unwrap_or_default()));
+    let (mut listed, mut others): (Vec<_>, _) = (listed.collect(), Traffic::default());
     rows.filter_map(|row| row.traffic).for_each(|traffic| load::add(&mut others, &traffic));
-    named.push((String::new(), others));
+    listed.push((String::new(), others));
     let series = |(name, traffic): (String, Traffic)| {
         [
             (vec![name.clone(), "read".to_owned()], traffic.reads),
             (vec![name, "write".to_owned()], traffic.writes),
         ]
     };
-    replace(&metrics.internal().prefix_calls, &named.into_iter().flat_map(series).collect::<Vec<_>>());
+    replace_series(
+        &metrics.internal().prefix_calls,
+        &listed.into_iter().flat_map(series).collect::<Vec<_>>(),
+    );
 }
 
 /// Sets all series, and drops those of other prefixes. After a reset, a scrape could find none.
-fn replace(gauges: &IntGaugeVec, series: &[(Vec<String>, i64)]) {
+fn replace_series(gauges: &IntGaugeVec, series: &[(Vec<String>, i64)]) {
     series.iter().for_each(|(labels, value)| gauges.with_label_values(labels).set(*value));
     let names: BTreeSet<&str> = series.iter().map(|(labels, _)| labels[0].as_str()).collect();
-    for known in gauges.collect().iter().flat_map(|family| family.get_metric()) {
+    for metric in gauges.collect().iter().flat_map(|family| family.get_metric()) {
         let labels: std::collections::HashMap<_, _> =
-            known.get_label().iter().map(|label| (label.name(), label.value())).collect();
+            metric.get_label().iter().map(|label| (label.name(), label.value())).collect();
         if !names.contains(labels["prefix"]) {
             // The series was just found, so it exists.
             drop(gauges.remove(&labels));

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 
 use crate::backup::MAX_OBJECT_BYTES;
-use crate::backup::records::{self, EFFECT_BYTES, ENTRY_BYTES, Moment};
+use crate::backup::records::{self, EFFECT_BYTES, ENTRY_BYTES, RestorePoint};
 use crate::base::ids::{LogPosition, Revision};
 use crate::pipeline::apply::AppliedEffects;
 use crate::storage::{StoredChange, TableWrite};
@@ -19,7 +19,7 @@ const CHUNK_BYTES: usize = 128 << 10;
 /// A segment could not hold a larger entry.
 const MAX_ENTRY_BYTES: usize = MAX_OBJECT_BYTES / 8 * 7;
 /// The buffer knows at most this many series of entries with unsure times. Older ones are joined.
-const MAX_UNSURE: usize = 32;
+const MAX_UNRELIABLE_RANGES: usize = 32;
 
 /// The entries between `apply` and the writer. It needs a lock, because `apply` adds entries and the writer takes
 /// them. The writer holds it only to share or drop chunks.
@@ -32,8 +32,8 @@ pub(super) struct EntryBuffer {
 
 struct State {
     /// The moment before the first entry.
-    start: Moment,
-    end: Moment,
+    start: RestorePoint,
+    end: RestorePoint,
     chunks: VecDeque<Chunk>,
     /// The size of `chunks`.
     bytes: usize,
@@ -42,7 +42,7 @@ struct State {
     /// The time of the oldest entry that is not known to be saved, also of a lost one.
     unsaved_since: Option<i64>,
     /// The first and the last index of each series of entries with unsure times.
-    unsure: Vec<(u64, u64)>,
+    unreliable: Vec<(u64, u64)>,
     is_closed: bool,
 }
 
@@ -50,28 +50,28 @@ struct State {
 #[derive(Clone)]
 struct Chunk {
     entries: Bytes,
-    end: Moment,
+    end: RestorePoint,
 }
 
 /// The content of the buffer at one time.
-pub(super) struct HeldEntries {
+pub(super) struct BufferedEntries {
     /// The moment before the first entry.
-    pub start: Moment,
+    pub start: RestorePoint,
     chunks: VecDeque<Chunk>,
-    unsure: Vec<(u64, u64)>,
+    unreliable: Vec<(u64, u64)>,
 }
 
 /// The content of one segment.
 pub(super) struct SegmentEntries {
-    pub pieces: Vec<Bytes>,
-    pub end: Moment,
+    pub chunks: Vec<Bytes>,
+    pub end: RestorePoint,
     /// The first and the last index of each series with unsure times.
-    pub unsure: Vec<(u64, u64)>,
+    pub unreliable: Vec<(u64, u64)>,
 }
 
 impl EntryBuffer {
     /// The state at `start` counts as unsaved, until it is found in the backup.
-    pub fn new(start: Moment, capacity: usize) -> Self {
+    pub fn new(start: RestorePoint, capacity: usize) -> Self {
         let state = State {
             start,
             end: start,
@@ -79,20 +79,23 @@ impl EntryBuffer {
             bytes: 0,
             open: Vec::new(),
             unsaved_since: Some(start.time),
-            unsure: Vec::new(),
+            unreliable: Vec::new(),
             is_closed: false,
         };
         Self { state: Mutex::new(state), changed: Condvar::new(), capacity }
     }
 
     /// `is_sure` tells whether `time` is that of an entry.
-    pub fn push(&self, effects: &AppliedEffects, time: i64, is_sure: impl Fn(LogPosition) -> bool) {
+    pub fn push(&self, effects: &AppliedEffects, time: i64, is_reliable: impl Fn(LogPosition) -> bool) {
         let mut state = self.state.lock();
         let (mut changes, mut first_row) = (effects.changes.as_slice(), 0);
         for entry in &effects.entries {
-            let own = take_through(&mut changes, entry.revision);
+            let entry_changes = take_through(&mut changes, entry.revision);
             let rows = &effects.rows[std::mem::replace(&mut first_row, entry.rows)..entry.rows];
-            let (after, bytes) = (Moment::new(entry.position, entry.revision, time), size(own, rows));
+            let (after, bytes) = (
+                RestorePoint::new(entry.position, entry.revision, time),
+                max_encoded_size(entry_changes, rows),
+            );
             if bytes > MAX_ENTRY_BYTES {
                 state.restart_at(after);
                 continue;
@@ -101,11 +104,11 @@ impl EntryBuffer {
             if bytes >= CHUNK_BYTES {
                 state.seal();
             }
-            if !is_sure(entry.position) {
-                state.add_unsure(after.index);
+            if !is_reliable(entry.position) {
+                state.mark_unreliable(after.index);
             }
             state.open.reserve(bytes + ENTRY_BYTES);
-            records::put_entry(&mut state.open, after, |out| encode(own, rows, out));
+            records::put_entry(&mut state.open, after, |out| encode(entry_changes, rows, out));
             state.end = after;
             state.unsaved_since.get_or_insert(time);
             if state.open.len() >= CHUNK_BYTES {
@@ -117,7 +120,7 @@ impl EntryBuffer {
     }
 
     /// Puts entries of the last run before the start of a new buffer. Returns `false` unless they lead to that start.
-    pub fn resume(&self, start: Moment, mut entries: Bytes, unsure: &[(u64, u64)]) -> bool {
+    pub fn resume(&self, start: RestorePoint, mut entries: Bytes, unreliable: &[(u64, u64)]) -> bool {
         let mut state = self.state.lock();
         // The store is not beyond the kept entries' start, so `apply` replays all of them from the raft log.
         if state.start.index <= start.index {
@@ -128,8 +131,8 @@ impl EntryBuffer {
         while earlier.end.index < state.start.index
             && let Ok((after, effects)) = records::take_entry(&mut entries)
         {
-            if unsure.iter().any(|(first, last)| (*first..=*last).contains(&after.index)) {
-                earlier.add_unsure(after.index);
+            if unreliable.iter().any(|(first, last)| (*first..=*last).contains(&after.index)) {
+                earlier.mark_unreliable(after.index);
             }
             records::put_entry(&mut earlier.open, after, |out| out.extend_from_slice(&effects));
             earlier.end = after;
@@ -147,12 +150,12 @@ impl EntryBuffer {
     }
 
     /// Loses all entries.
-    pub fn restart_at(&self, moment: Moment) {
-        self.state.lock().restart_at(moment);
+    pub fn restart_at(&self, point: RestorePoint) {
+        self.state.lock().restart_at(point);
     }
 
     /// The backup has all entries up to this one.
-    pub fn forget_through(&self, index: u64) {
+    pub fn mark_saved_through(&self, index: u64) {
         let state = &mut *self.state.lock();
         if index < state.start.index {
             return;
@@ -162,7 +165,7 @@ impl EntryBuffer {
             state.drop_first_chunk();
         }
         state.unsaved_since = None;
-        state.unsure.retain(|(_, last)| *last > index);
+        state.unreliable.retain(|(_, last)| *last > index);
         if let Some(chunk) = state.chunks.front_mut() {
             let (saved, end) = chunk.through(index).unwrap_or((Bytes::new(), state.start));
             chunk.entries = chunk.entries.slice(saved.len()..);
@@ -171,16 +174,20 @@ impl EntryBuffer {
         }
     }
 
-    pub fn held(&self) -> HeldEntries {
+    pub fn snapshot(&self) -> BufferedEntries {
         let mut state = self.state.lock();
         state.seal();
         // A writer that keeps failing comes here so often that `push` may never fill a chunk.
         state.shrink_to(self.capacity);
-        HeldEntries { start: state.start, chunks: state.chunks.clone(), unsure: state.unsure.clone() }
+        BufferedEntries {
+            start: state.start,
+            chunks: state.chunks.clone(),
+            unreliable: state.unreliable.clone(),
+        }
     }
 
     /// The moment after the newest entry.
-    pub fn end(&self) -> Moment {
+    pub fn end(&self) -> RestorePoint {
         self.state.lock().end
     }
 
@@ -203,10 +210,10 @@ impl EntryBuffer {
     }
 
     /// Waits for another full chunk, but no longer than `limit`. Returns whether the buffer is still open.
-    pub fn wait(&self, limit: Duration) -> bool {
+    pub fn wait(&self, timeout: Duration) -> bool {
         let mut state = self.state.lock();
         if !state.is_closed {
-            self.changed.wait_for(&mut state, limit);
+            self.changed.wait_for(&mut state, timeout);
         }
         !state.is_closed
     }
@@ -252,15 +259,15 @@ impl State {
     }
 
     /// Marks the entry that follows `end`.
-    fn add_unsure(&mut self, index: u64) {
-        match self.unsure.last_mut() {
+    fn mark_unreliable(&mut self, index: u64) {
+        match self.unreliable.last_mut() {
             Some((_, last)) if *last == self.end.index => *last = index,
-            _ => self.unsure.push((index, index)),
+            _ => self.unreliable.push((index, index)),
         }
-        if self.unsure.len() > MAX_UNSURE {
+        if self.unreliable.len() > MAX_UNRELIABLE_RANGES {
             // Joining makes the entries in between unsure, too. That can refuse a restore to a time, but not spoil one.
-            let (first, _) = self.unsure.remove(0);
-            self.unsure[0].0 = first;
+            let (first, _) = self.unreliable.remove(0);
+            self.unreliable[0].0 = first;
         }
     }
 
@@ -270,17 +277,17 @@ impl State {
         }
     }
 
-    fn restart_at(&mut self, moment: Moment) {
+    fn restart_at(&mut self, point: RestorePoint) {
         self.chunks.clear();
         self.open.clear();
-        (self.start, self.end, self.bytes) = (moment, moment, 0);
-        self.unsaved_since.get_or_insert(moment.time);
+        (self.start, self.end, self.bytes) = (point, point, 0);
+        self.unsaved_since.get_or_insert(point.time);
     }
 }
 
 impl Chunk {
     /// The entries up to `index`, and the moment after them. `None` if there is none.
-    fn through(&self, index: u64) -> Option<(Bytes, Moment)> {
+    fn through(&self, index: u64) -> Option<(Bytes, RestorePoint)> {
         if self.end.index <= index {
             return Some((self.entries.clone(), self.end));
         }
@@ -292,25 +299,25 @@ impl Chunk {
     }
 }
 
-impl HeldEntries {
+impl BufferedEntries {
     /// The entries for a segment of about `limit` bytes. It ends with `through` at the latest. If that entry is no
     /// longer here, the segment is empty and ends there.
-    pub fn first(mut self, limit: usize, through: Moment) -> SegmentEntries {
-        let (mut pieces, mut end, mut bytes) = (Vec::new(), through, 0);
-        for (piece, after) in self.chunks.iter().map_while(|chunk| chunk.through(through.index)) {
-            bytes += piece.len();
-            if bytes > limit && !pieces.is_empty() {
+    pub fn into_segment(mut self, max_bytes: usize, through: RestorePoint) -> SegmentEntries {
+        let (mut chunks, mut end, mut bytes) = (Vec::new(), through, 0);
+        for (encoded, after) in self.chunks.iter().map_while(|chunk| chunk.through(through.index)) {
+            bytes += encoded.len();
+            if bytes > max_bytes && !chunks.is_empty() {
                 break;
             }
-            pieces.push(piece);
+            chunks.push(encoded);
             end = after;
         }
-        self.unsure.retain(|(first, last)| *first <= end.index && *last > self.start.index);
-        SegmentEntries { pieces, end, unsure: self.unsure }
+        self.unreliable.retain(|(first, last)| *first <= end.index && *last > self.start.index);
+        SegmentEntries { chunks, end, unreliable: self.unreliable }
     }
 
     /// The entries from this index on, each with its effects.
-    pub fn from(&self, index: u64) -> impl Iterator<Item = (Moment, Bytes)> {
+    pub fn entries_from(&self, index: u64) -> impl Iterator<Item = (RestorePoint, Bytes)> {
         let chunks = self.chunks.iter().skip_while(move |chunk| chunk.end.index < index);
         chunks
             .flat_map(|chunk| entries(chunk.entries.clone()))
@@ -320,16 +327,16 @@ impl HeldEntries {
 
 impl SegmentEntries {
     /// The moment after each entry.
-    pub fn moments(&self) -> impl Iterator<Item = Moment> {
-        self.pieces.iter().flat_map(|piece| entries(piece.clone())).map(|(after, _)| after)
+    pub fn restore_points(&self) -> impl Iterator<Item = RestorePoint> {
+        self.chunks.iter().flat_map(|encoded| entries(encoded.clone())).map(|(after, _)| after)
     }
 }
 
-fn entries(mut bytes: Bytes) -> impl Iterator<Item = (Moment, Bytes)> {
+fn entries(mut bytes: Bytes) -> impl Iterator<Item = (RestorePoint, Bytes)> {
     std::iter::from_fn(move || next_entry(&mut bytes))
 }
 
-fn next_entry(bytes: &mut Bytes) -> Option<(Moment, Bytes)> {
+fn next_entry(bytes: &mut Bytes) -> Option<(RestorePoint, Bytes)> {
     (!bytes.is_empty()).then(|| records::take_entry(bytes).expect("a chunk has whole entries"))
 }
 
@@ -340,7 +347,7 @@ fn take_through<'a>(changes: &mut &'a [StoredChange], revision: Revision) -> &'a
     taken
 }
 
-fn size(changes: &[StoredChange], rows: &[(Revision, TableWrite)]) -> usize {
+fn max_encoded_size(changes: &[StoredChange], rows: &[(Revision, TableWrite)]) -> usize {
     let rows = rows.iter().map(|(_, row)| row.key.len() + row.value.as_ref().map_or(0, Bytes::len));
     changes.iter().map(|change| change.pair.len()).chain(rows).map(|bytes| bytes + EFFECT_BYTES).sum()
 }
@@ -361,18 +368,20 @@ mod tests {
     #[test]
     fn the_limit_holds_while_a_failing_writer_keeps_trying() {
         const CAPACITY: usize = 1 << 20;
-        let buffer = EntryBuffer::new(Moment::default(), CAPACITY);
+        let buffer = EntryBuffer::new(RestorePoint::default(), CAPACITY);
         for index in 1..=4000 {
             let mut state = buffer.state.lock();
-            let after = Moment { index, ..Moment::default() };
+            let after = RestorePoint { index, ..RestorePoint::default() };
             records::put_entry(&mut state.open, after, |out| out.extend([7; 1000]));
             state.end = after;
             drop(state);
-            buffer.forget_through(0);
-            assert!(buffer.held().chunks.len() <= CAPACITY / CHUNK_BYTES + 1 && buffer.bytes() <= CAPACITY);
+            buffer.mark_saved_through(0);
+            assert!(
+                buffer.snapshot().chunks.len() <= CAPACITY / CHUNK_BYTES + 1 && buffer.bytes() <= CAPACITY
+            );
         }
-        let held = buffer.held();
-        let kept = held.from(0).map(|(after, _)| after.index);
-        assert!(held.start.index < 3200 && kept.eq(held.start.index + 1..=4000));
+        let buffered = buffer.snapshot();
+        let kept = buffered.entries_from(0).map(|(after, _)| after.index);
+        assert!(buffered.start.index < 3200 && kept.eq(buffered.start.index + 1..=4000));
     }
 }

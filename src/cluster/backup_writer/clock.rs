@@ -8,13 +8,13 @@ use crate::backup::CLOCK_TOLERANCE;
 
 /// A new time of day is accepted after half the size of its jump, or after this many microseconds. So a short error
 /// leaves no wrong time in the log, and a step back is still seen there as a setback.
-const MAX_DOUBT: i64 = 600_000_000;
+const MAX_SETTLE_MICROS: i64 = 600_000_000;
 
 #[derive(Clone, Copy)]
 pub(super) struct ClockReading {
     /// In microseconds since 1970.
     pub time: i64,
-    pub is_sure: bool,
+    pub is_reliable: bool,
 }
 
 /// An offset is the time of day minus the uptime, and changes only when the clock is set.
@@ -43,11 +43,11 @@ impl SteadyClock {
                 );
                 (offset, uptime)
             });
-            if uptime - since < MAX_DOUBT.min(jump.abs() / 2) {
-                return ClockReading { time: self.offset + uptime, is_sure: false };
+            if uptime - since < MAX_SETTLE_MICROS.min(jump.abs() / 2) {
+                return ClockReading { time: self.offset + uptime, is_reliable: false };
             }
         }
         (self.offset, self.jumped) = (offset, None);
-        ClockReading { time: time_of_day, is_sure: true }
+        ClockReading { time: time_of_day, is_reliable: true }
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rustix::time::clock_gettime;
 
-use super::{BackupNote, BackupNoteFile, Error};
+use super::{BackupState, BackupStateFile, Error};
 use crate::backup::{SegmentAuthor, block_on, records};
 use crate::base::ids::{MemberId, Term};
 use crate::base::system;
@@ -21,22 +21,22 @@ pub(crate) trait BackupHost: Send + Sync {
     /// A clock that never jumps.
     fn uptime(&self) -> Duration;
     /// The current term, if this member leads.
-    fn led_term(&self) -> Option<Term>;
+    fn leader_term(&self) -> Option<Term>;
     /// Waits until every entry that was committed before this call is applied. Returns the newest index.
     fn catch_up(&self) -> Result<u64, Error>;
     /// The state after the newest applied entry.
-    fn capture(&self) -> Result<SnapshotSource, Error>;
+    fn capture_state(&self) -> Result<SnapshotSource, Error>;
     /// `None` if the data directory has no incarnation number.
     fn author(&self) -> Option<SegmentAuthor>;
     /// Whether an author belongs to this cluster. `None` if this member has never met one with that id.
-    fn knows(&self, author: SegmentAuthor) -> Option<bool>;
+    fn is_known_author(&self, author: SegmentAuthor) -> Option<bool>;
     /// Whether this cluster has removed a member with the id of this author.
     fn has_removed(&self, _author: SegmentAuthor) -> bool {
         false
     }
     /// The note about this target, from before the start.
-    fn read_note(&self) -> Option<BackupNote>;
-    fn write_note(&self, note: &BackupNote) -> io::Result<()>;
+    fn read_backup_state(&self) -> Option<BackupState>;
+    fn write_backup_state(&self, state: &BackupState) -> io::Result<()>;
     /// Whether this member is a standby whose data is known to be wrong. It must not write the backup.
     fn has_diverged(&self) -> bool {
         false
@@ -51,7 +51,7 @@ pub(crate) struct ServerHost {
     pub member: MemberId,
     pub incarnation: Incarnation,
     pub known: Arc<KnownMembers>,
-    pub note: BackupNoteFile,
+    pub state_file: BackupStateFile,
 }
 
 impl BackupHost for ServerHost {
@@ -64,7 +64,7 @@ impl BackupHost for ServerHost {
         Duration::try_from(clock_gettime(system::UPTIME_CLOCK)).unwrap_or_default()
     }
 
-    fn led_term(&self) -> Option<Term> {
+    fn leader_term(&self) -> Option<Term> {
         let status = self.consensus.status();
         status.is_leader.then_some(status.term)
     }
@@ -78,7 +78,7 @@ impl BackupHost for ServerHost {
         Ok(self.consensus.status().applied.index.0)
     }
 
-    fn capture(&self) -> Result<SnapshotSource, Error> {
+    fn capture_state(&self) -> Result<SnapshotSource, Error> {
         Ok(block_on(self.consensus.provide_snapshot())??)
     }
 
@@ -87,7 +87,7 @@ impl BackupHost for ServerHost {
         (self.incarnation != Incarnation::default()).then_some(author)
     }
 
-    fn knows(&self, author: SegmentAuthor) -> Option<bool> {
+    fn is_known_author(&self, author: SegmentAuthor) -> Option<bool> {
         let (member, incarnation) = (MemberId(author.member), Incarnation(author.incarnation));
         if member == self.member {
             return Some(incarnation == self.incarnation);
@@ -99,12 +99,12 @@ impl BackupHost for ServerHost {
         self.consensus.progress().is_removed(MemberId(author.member))
     }
 
-    fn read_note(&self) -> Option<BackupNote> {
-        self.note.read()
+    fn read_backup_state(&self) -> Option<BackupState> {
+        self.state_file.read()
     }
 
-    fn write_note(&self, note: &BackupNote) -> io::Result<()> {
-        self.note.write(note)
+    fn write_backup_state(&self, state: &BackupState) -> io::Result<()> {
+        self.state_file.write(state)
     }
 
     fn has_diverged(&self) -> bool {

@@ -29,7 +29,7 @@ pub(super) struct BackupMonitor {
 #[derive(Default)]
 struct State {
     /// The time of the oldest write that cannot be restored, because its run has no base yet.
-    without_base_since: Option<i64>,
+    without_full_backup_since: Option<i64>,
     /// The time at the end of the newest segment, while this member is the writer.
     saved_through: Option<i64>,
     /// When each kind of failure was last logged.
@@ -44,7 +44,7 @@ impl BackupMonitor {
         Self { recorder, metrics, state: Arc::default() }
     }
 
-    pub fn failed(&self, what: &'static str, error: &dyn Display) {
+    pub fn report_failure(&self, what: &'static str, error: &dyn Display) {
         self.metrics.backup_failures.inc();
         let mut state = self.state.lock();
         if state.logged.get(what).is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
@@ -56,9 +56,9 @@ impl BackupMonitor {
 
     /// This member has written a segment, whose entries are still in the buffer. `earlier` is the timeline that its
     /// cluster had on this target.
-    pub fn saved(&self, segment: &Segment, earlier: Option<u64>) {
-        if segment.begins_run() {
-            self.set_has_base(false);
+    pub fn segment_saved(&self, segment: &Segment, earlier: Option<u64>) {
+        if segment.starts_run() {
+            self.set_has_full_backup(false);
             self.report_run(segment, earlier);
         }
         self.state.lock().saved_through = Some(segment.header.end.time);
@@ -72,7 +72,7 @@ impl BackupMonitor {
                 timeline,
                 "some restore points are missing from the backup; continuing with a new full backup"
             );
-        } else if origin.is_some_and(|origin| origin.is_of_copy) {
+        } else if origin.is_some_and(|origin| origin.is_from_copy) {
             tracing::warn!(
                 timeline,
                 "started a backup timeline, because the data directory was copied or moved"
@@ -99,20 +99,20 @@ impl BackupMonitor {
         }
     }
 
-    pub fn set_has_base(&self, has_base: bool) {
+    pub fn set_has_full_backup(&self, has_full_backup: bool) {
         let oldest = || self.recorder.buffer.unsaved_since().unwrap_or_else(|| self.recorder.now().time);
-        let since = &mut self.state.lock().without_base_since;
-        *since = (!has_base).then(|| since.unwrap_or_else(oldest));
+        let since = &mut self.state.lock().without_full_backup_since;
+        *since = (!has_full_backup).then(|| since.unwrap_or_else(oldest));
     }
 
-    pub fn lacks_base(&self) -> bool {
-        self.state.lock().without_base_since.is_some()
+    pub fn lacks_full_backup(&self) -> bool {
+        self.state.lock().without_full_backup_since.is_some()
     }
 
     /// Another member writes the log now, and reports a missing base.
     pub fn resign(&self) {
         let state = &mut *self.state.lock();
-        (state.without_base_since, state.saved_through) = (None, None);
+        (state.without_full_backup_since, state.saved_through) = (None, None);
     }
 
     /// Sets the gauges. A member that cannot read the target does not learn what the others save. So an alert must
@@ -120,10 +120,10 @@ impl BackupMonitor {
     pub fn sample(&self) {
         let (unsaved_since, now) = (self.recorder.buffer.unsaved_since(), self.recorder.now().time);
         let state = &mut *self.state.lock();
-        if let (Some(time), None) = (state.saved_through, state.without_base_since) {
+        if let (Some(time), None) = (state.saved_through, state.without_full_backup_since) {
             self.metrics.internal().backup_last_save.set(time / 1_000_000);
         }
-        let since = [unsaved_since, state.without_base_since].into_iter().flatten().min();
+        let since = [unsaved_since, state.without_full_backup_since].into_iter().flatten().min();
         let seconds = since.map_or(0, |since| now.saturating_sub(since).max(0) / 1_000_000);
         self.metrics.backup_unsaved_seconds.set(seconds);
         if seconds < LATE_SECONDS && state.warned.take().is_some() {

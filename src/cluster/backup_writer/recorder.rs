@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use super::buffer::EntryBuffer;
 use super::clock::{ClockReading, SteadyClock};
 use super::{BackupHost, Error};
-use crate::backup::Moment;
+use crate::backup::RestorePoint;
 use crate::base::ids::{LogIndex, LogPosition, Revision, Term};
 use crate::pipeline::apply::AppliedEffects;
 use crate::pipeline::consensus::ConsensusError;
@@ -37,17 +37,17 @@ pub(crate) struct RecorderStart {
 
 /// The circumstances under which entries are applied.
 #[derive(Clone, Copy)]
-pub(crate) struct TurnStamp {
+pub(crate) struct BatchStamp {
     clock: ClockReading,
     is_in_contact: bool,
-    led_term: Option<Term>,
+    leader_term: Option<Term>,
 }
 
 impl Recorder {
     pub(super) fn new(host: Arc<dyn BackupHost>, start: &RecorderStart, capacity: usize) -> Self {
         let time = host.time_of_day();
         Self {
-            buffer: EntryBuffer::new(Moment::new(start.position, start.revision, time), capacity),
+            buffer: EntryBuffer::new(RestorePoint::new(start.position, start.revision, time), capacity),
             replayed_through: start.replayed_through,
             clock: Mutex::new(SteadyClock::new(time, host.uptime())),
             caught_up_at: Mutex::new(None),
@@ -56,23 +56,23 @@ impl Recorder {
     }
 
     /// `apply` calls this before it answers, so that a restore to a time has every write acknowledged by then.
-    pub fn stamp(&self) -> TurnStamp {
+    pub fn stamp(&self) -> BatchStamp {
         let caught_up_at = *self.caught_up_at.lock();
         let is_in_contact = caught_up_at.is_some_and(|at| self.host.uptime() <= at + CONTACT_LIMIT);
-        TurnStamp { clock: self.now(), is_in_contact, led_term: self.host.led_term() }
+        BatchStamp { clock: self.now(), is_in_contact, leader_term: self.host.leader_term() }
     }
 
-    pub fn record(&self, effects: &AppliedEffects, stamp: TurnStamp) {
+    pub fn record(&self, effects: &AppliedEffects, stamp: BatchStamp) {
         self.buffer.push(effects, stamp.clock.time, |entry| {
             // A leader applies the entries of its own term as soon as they are committed, so it needs no barrier.
-            let is_fresh = stamp.is_in_contact || stamp.led_term == Some(entry.term);
-            stamp.clock.is_sure && is_fresh && entry.index > self.replayed_through
+            let is_fresh = stamp.is_in_contact || stamp.leader_term == Some(entry.term);
+            stamp.clock.is_reliable && is_fresh && entry.index > self.replayed_through
         });
     }
 
     /// The state has jumped to a received snapshot.
     pub fn skip_to(&self, position: LogPosition, revision: Revision) {
-        self.buffer.restart_at(Moment::new(position, revision, self.now().time));
+        self.buffer.restart_at(RestorePoint::new(position, revision, self.now().time));
     }
 
     /// Keeps the times of a follower sure, if it is called more often than `CONTACT_LIMIT`.
@@ -88,7 +88,7 @@ impl Recorder {
 
     /// Waits until the buffer has every entry that was committed before this call. Returns the newest index.
     pub(super) fn catch_up(&self) -> Result<u64, Error> {
-        let began = self.host.uptime();
+        let started = self.host.uptime();
         let applied = self.host.catch_up()?;
         // `apply` answers the barrier before it fills the buffer, so the last entries may still be on their way.
         while self.buffer.end().index < applied {
@@ -97,7 +97,7 @@ impl Recorder {
             }
         }
         let at = &mut *self.caught_up_at.lock();
-        *at = Some(began).max(*at);
+        *at = Some(started).max(*at);
         Ok(applied)
     }
 }

@@ -13,8 +13,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::buffer::EntryBuffer;
-use crate::backup::Moment;
-use crate::storage::disk::{private_file, sync_name};
+use crate::backup::RestorePoint;
+use crate::storage::disk::{fsync_parent, private_file};
 
 const FILE: &str = "backup.unsaved";
 
@@ -25,39 +25,46 @@ pub(crate) struct UnsavedFile {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Head {
+struct Header {
     incarnation: u64,
-    start: Moment,
-    unsure: Vec<(u64, u64)>,
+    start: RestorePoint,
+    #[serde(rename = "unsure")]
+    unreliable: Vec<(u64, u64)>,
 }
 
 impl UnsavedFile {
-    pub fn new(folder: &Path, incarnation: u64) -> Self {
-        Self { path: folder.join(FILE), incarnation }
+    pub fn new(directory: &Path, incarnation: u64) -> Self {
+        Self { path: directory.join(FILE), incarnation }
     }
 
     /// Returns whether there were entries to keep.
-    pub(super) fn keep(&self, buffer: &EntryBuffer) -> io::Result<bool> {
-        let held = buffer.held();
-        let (start, entries) = (held.start, held.first(usize::MAX, buffer.end()));
-        if entries.pieces.is_empty() {
+    pub(super) fn save(&self, buffer: &EntryBuffer) -> io::Result<bool> {
+        let buffered = buffer.snapshot();
+        let (start, entries) = (buffered.start, buffered.into_segment(usize::MAX, buffer.end()));
+        if entries.chunks.is_empty() {
             return Ok(false);
         }
-        let head =
-            serde_json::to_string(&Head { incarnation: self.incarnation, start, unsure: entries.unsure })?;
-        let written = self.write(std::iter::once(Bytes::from(head + "\n")).chain(entries.pieces));
+        let header = serde_json::to_string(&Header {
+            incarnation: self.incarnation,
+            start,
+            unreliable: entries.unreliable,
+        })?;
+        let written = self.write(std::iter::once(Bytes::from(header + "\n")).chain(entries.chunks));
         // The store may need the room.
         written.map(|()| true).inspect_err(|_| self.remove())
     }
 
     /// Moves the entries into a new buffer.
-    pub(super) fn take(&self, buffer: &EntryBuffer) {
+    pub(super) fn load_into(&self, buffer: &EntryBuffer) {
         match fs::read(&self.path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return,
             Err(error) => tracing::warn!(%error, "cannot read the pending backup entries"),
             Ok(content) => {
-                let own = decode(content.into()).filter(|(head, _)| head.incarnation == self.incarnation);
-                if !own.is_some_and(|(head, entries)| buffer.resume(head.start, entries, &head.unsure)) {
+                let decoded =
+                    decode(content.into()).filter(|(header, _)| header.incarnation == self.incarnation);
+                if !decoded
+                    .is_some_and(|(header, entries)| buffer.resume(header.start, entries, &header.unreliable))
+                {
                     tracing::warn!(
                         "ignoring pending backup entries that are corrupt or do not match the data"
                     );
@@ -69,31 +76,33 @@ impl UnsavedFile {
 
     /// Also for a member that no longer has a backup.
     pub fn remove(&self) {
-        if let Some(error) = fs::remove_file(&self.path).err().filter(|it| it.kind() != ErrorKind::NotFound) {
+        if let Some(error) =
+            fs::remove_file(&self.path).err().filter(|error| error.kind() != ErrorKind::NotFound)
+        {
             tracing::warn!(path = %self.path.display(), %error, "cannot remove the pending backup entries");
         }
     }
 
-    fn write(&self, pieces: impl Iterator<Item = Bytes>) -> io::Result<()> {
+    fn write(&self, chunks: impl Iterator<Item = Bytes>) -> io::Result<()> {
         let mut file = BufWriter::new(private_file().truncate(true).open(&self.path)?);
         let mut checksum = 0;
-        for piece in pieces {
-            checksum = crc32c::crc32c_append(checksum, &piece);
-            file.write_all(&piece)?;
+        for chunk in chunks {
+            checksum = crc32c::crc32c_append(checksum, &chunk);
+            file.write_all(&chunk)?;
         }
         file.write_all(&checksum.to_le_bytes())?;
         file.into_inner()?.sync_all()?;
-        sync_name(&self.path)
+        fsync_parent(&self.path)
     }
 }
 
-fn decode(mut content: Bytes) -> Option<(Head, Bytes)> {
+fn decode(mut content: Bytes) -> Option<(Header, Bytes)> {
     let checksum = content.split_off(content.len().checked_sub(4)?);
     if *checksum != crc32c::crc32c(&content).to_le_bytes() {
         return None;
     }
-    let head = content.split_to(content.iter().position(|byte| *byte == b'\n')? + 1);
-    Some((serde_json::from_slice(&head).ok()?, content))
+    let header = content.split_to(content.iter().position(|byte| *byte == b'\n')? + 1);
+    Some((serde_json::from_slice(&header).ok()?, content))
 }
 
 #[cfg(test)]

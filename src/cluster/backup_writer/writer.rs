@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::buffer::SegmentEntries;
-use super::kinship::{Continuation, KinshipCheck};
+use super::maintenance::Maintenance;
 use super::monitor::BackupMonitor;
-use super::upkeep::Upkeep;
-use super::{BackupNote, BackupWriterParts, Error, MemberLineage, Recorder, micros};
+use super::timeline_match::{Continuation, TimelineMatcher};
+use super::{BackupState, BackupWriterParts, Error, MemberLineage, Recorder, micros};
 use crate::backup::{
-    self, Archive, Moment, Segment, SegmentHeader, SegmentTimes, TimelineEnd, TimelineOrigin,
+    self, Archive, RestorePoint, Segment, SegmentHeader, SegmentTimes, TimelineEnd, TimelineOrigin,
 };
 use crate::state::mvcc::Reader;
 
@@ -22,8 +22,8 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(3);
 /// The same without writes. An empty segment tells a restore that the cluster was quiet, and not the backup dead.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
 /// The time between two looks of another member. It steps in at the second look, so within twice this time.
-const LOOK_INTERVAL: Duration = Duration::from_secs(4);
-const QUIET_LOOK_INTERVAL: Duration = Duration::from_secs(90);
+const POLL_INTERVAL: Duration = Duration::from_secs(4);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(90);
 /// A copy begins its timeline after this many looks without progress. If only this member was moved, the others
 /// continue the old one before that.
 const STALLS_FOR_COPY: u32 = 3;
@@ -40,36 +40,36 @@ pub(crate) struct SegmentWriter {
     recorder: Arc<Recorder>,
     reader: Reader,
     monitor: BackupMonitor,
-    upkeep: Upkeep,
+    maintenance: Maintenance,
     cluster: String,
-    keep: Duration,
+    retention: Duration,
     segment_bytes: usize,
     phase: Phase,
     /// The end of the pause after a failure.
     not_before: Duration,
     /// The timeline and number of the last segment that the target has refused, and when it first did.
     refused: Option<((u64, u64), Duration)>,
-    note: Option<BackupNote>,
+    backup_state: Option<BackupState>,
     /// The note is written once after each start, because that of an earlier release does not show a copy.
-    is_noted: bool,
+    is_state_persisted: bool,
     lineage: MemberLineage,
     /// The digest of the newest known segment, and since when it is known.
-    known_since: (String, Duration),
+    head_known_since: (String, Duration),
 }
 
 enum Phase {
     /// The target has not yet shown that it lets only one writer create an object.
     Untested,
     /// Another member writes, or the place of the next segment is unknown. A leader leaves this phase at once.
-    Watching(Option<Look>),
+    Polling(Option<PollResult>),
     /// This member writes, until it fails or another one is first.
     Writing { head: Segment, saved_at: Duration },
 }
 
 /// The result of a look at the backup.
-struct Look {
+struct PollResult {
     at: Duration,
-    place: Continuation,
+    continuation: Continuation,
     has_unsaved: bool,
     /// The number of looks before it with the same result.
     stalls: u32,
@@ -78,35 +78,35 @@ struct Look {
 /// The moment with which a series of segments ends.
 #[derive(Clone, Copy)]
 struct Goal {
-    moment: Moment,
+    point: RestorePoint,
     /// No later entry was committed at the time of `moment`. This counts if the segment has no entry with its own time.
     is_confirmed: bool,
 }
 
 impl SegmentWriter {
     pub fn new(parts: BackupWriterParts) -> Self {
-        let BackupWriterParts { archive, keep, cluster, lineage, host, reader, metrics, start, memory } =
+        let BackupWriterParts { archive, retention, cluster, lineage, host, reader, metrics, start, memory } =
             parts;
-        let (note, segment_bytes) = (host.read_note(), (memory / 8).min(MAX_SEGMENT_BYTES));
+        let (backup_state, segment_bytes) = (host.read_backup_state(), (memory / 8).min(MAX_SEGMENT_BYTES));
         // Reading a segment takes its size three times: as stored, decrypted, and decompressed.
         let recorder = Arc::new(Recorder::new(host.clone(), &start, memory - 3 * segment_bytes));
         let monitor = BackupMonitor::new(recorder.clone(), metrics);
         Self {
-            upkeep: Upkeep::new(archive.clone(), keep, host, monitor.clone()),
+            maintenance: Maintenance::new(archive.clone(), retention, host, monitor.clone()),
             archive,
             recorder,
             reader,
             monitor,
             cluster: format!("{:x}", cluster.0),
-            keep,
+            retention,
             segment_bytes,
             phase: Phase::Untested,
             not_before: Duration::ZERO,
             refused: None,
-            note,
-            is_noted: false,
+            backup_state,
+            is_state_persisted: false,
             lineage,
-            known_since: (String::new(), Duration::ZERO),
+            head_known_since: (String::new(), Duration::ZERO),
         }
     }
 
@@ -123,14 +123,14 @@ impl SegmentWriter {
         if self.uptime() < self.not_before {
             return;
         }
-        let is_leader = self.recorder.host.led_term().is_some();
+        let is_leader = self.recorder.host.leader_term().is_some();
         self.change_phase(|writer, phase| match phase {
             Phase::Untested => writer.test_target(),
-            Phase::Watching(look) if is_leader && !writer.lineage.is_copy => {
-                let place = writer.find_place(look.as_ref())?;
-                writer.take_over(place)
+            Phase::Polling(last_poll) if is_leader && !writer.lineage.is_copy => {
+                let continuation = writer.find_continuation(last_poll.as_ref())?;
+                writer.take_over(continuation)
             }
-            Phase::Watching(look) => writer.watch(look),
+            Phase::Polling(last_poll) => writer.poll(last_poll),
             Phase::Writing { head, saved_at } => writer.write(head, saved_at),
         });
     }
@@ -141,24 +141,24 @@ impl SegmentWriter {
         // then looks again, and saves what is left.
         for _ in 0..4 {
             if self.recorder.buffer.has_unsaved() {
-                self.change_phase(Self::save_rest);
+                self.change_phase(Self::save_remaining);
             }
         }
-        self.upkeep.wait_for_base();
+        self.maintenance.wait_for_full_backup();
         // A member that stops in its first second has not seen any segment of its cluster yet.
-        if self.note.is_none() && self.recorder.buffer.has_unsaved() {
-            self.monitor.set_has_base(false);
+        if self.backup_state.is_none() && self.recorder.buffer.has_unsaved() {
+            self.monitor.set_has_full_backup(false);
         }
     }
 
     fn change_phase(&mut self, work: impl FnOnce(&mut Self, Phase) -> Result<Phase, Error>) {
         if self.recorder.host.has_diverged() {
-            return self.upkeep.resign();
+            return self.maintenance.resign();
         }
         // After a failure, the segment may exist or not, and others may have continued. So the member looks again.
         let after_failure = match self.phase {
             Phase::Untested => Phase::Untested,
-            _ => Phase::Watching(None),
+            _ => Phase::Polling(None),
         };
         let phase = std::mem::replace(&mut self.phase, after_failure);
         match work(self, phase) {
@@ -170,8 +170,8 @@ impl SegmentWriter {
                 self.not_before = self.uptime() + RETRY_PAUSE;
             }
             Err(error) => {
-                self.monitor.failed("cannot write the backup; retrying", &error);
-                let pause = if matches!(error, Error::MissingKey(_)) { LOOK_INTERVAL } else { RETRY_PAUSE };
+                self.monitor.report_failure("cannot write the backup; retrying", &error);
+                let pause = if matches!(error, Error::MissingKey(_)) { POLL_INTERVAL } else { RETRY_PAUSE };
                 self.not_before = self.not_before.max(self.uptime() + pause);
             }
         }
@@ -184,21 +184,21 @@ impl SegmentWriter {
         let backoff = (now - since) / UPLOAD_BACKOFF_DIVISOR;
         (self.refused, self.not_before) = (Some((segment, since)), now + backoff.min(MAX_UPLOAD_PAUSE));
         let running_time = self.running_time(previous);
-        Ok(self.upkeep.make_room(previous, running_time, backoff)?)
+        Ok(self.maintenance.free_space(previous, running_time, backoff)?)
     }
 
     fn test_target(&self) -> Result<Phase, Error> {
         self.check_mounted()?;
         self.archive.check_exclusive()?;
-        Ok(Phase::Watching(None))
+        Ok(Phase::Polling(None))
     }
 
     /// Refuses a folder that has lost this member's backup, because its volume is probably not mounted. Objects there
     /// would fill the wrong disk, and be hidden by the next mount.
     fn check_mounted(&self) -> Result<(), Error> {
-        match &self.note {
-            Some(note) if self.archive.has_vanished(note.timeline)? => {
-                self.check_key().and(Err(Error::Vanished))
+        match &self.backup_state {
+            Some(backup_state) if self.archive.is_backup_missing(backup_state.timeline)? => {
+                self.check_key().and(Err(Error::BackupMissing))
             }
             _ => Ok(()),
         }
@@ -207,40 +207,42 @@ impl SegmentWriter {
     /// Refuses to write without a key if the backup once had one. Only the note can tell: the target may have been
     /// emptied, or a member of an earlier release may have written its newest segments without encryption.
     fn check_key(&self) -> Result<(), Error> {
-        match self.note.as_ref().and_then(|note| note.key.clone()) {
+        match self.backup_state.as_ref().and_then(|backup_state| backup_state.key.clone()) {
             Some(key) if self.archive.key_id().is_none() => Err(Error::MissingKey(key)),
             _ => Ok(()),
         }
     }
 
     /// Learns what other members have saved. Steps in if none has made progress since the last look.
-    fn watch(&mut self, last: Option<Look>) -> Result<Phase, Error> {
-        self.upkeep.resign();
-        let interval = if self.recorder.buffer.has_unsaved() { LOOK_INTERVAL } else { QUIET_LOOK_INTERVAL };
+    fn poll(&mut self, last: Option<PollResult>) -> Result<Phase, Error> {
+        self.maintenance.resign();
+        let interval = if self.recorder.buffer.has_unsaved() { POLL_INTERVAL } else { IDLE_POLL_INTERVAL };
         let at = self.uptime();
         if last.as_ref().is_some_and(|last| at < last.at + interval) {
-            return Ok(Phase::Watching(last));
+            return Ok(Phase::Polling(last));
         }
-        let place = self.find_place(last.as_ref())?;
+        let continuation = self.find_continuation(last.as_ref())?;
         let has_unsaved = self.recorder.buffer.has_unsaved();
-        let same =
-            last.filter(|last| (last.place.progress(), last.has_unsaved) == (place.progress(), has_unsaved));
+        let same = last.filter(|last| {
+            (last.continuation.progress(), last.has_unsaved) == (continuation.progress(), has_unsaved)
+        });
         let stalls = same.map_or(0, |last| last.stalls + 1);
-        let waits_for_others = self.lineage.is_copy && !self.lineage.is_alone && place.ancestor().is_some();
-        let patience = if waits_for_others { STALLS_FOR_COPY } else { 1 };
-        if stalls >= patience {
-            return self.take_over(place);
+        let waits_for_peers =
+            self.lineage.is_copy && !self.lineage.is_single_member && continuation.ancestor().is_some();
+        let max_stalls = if waits_for_peers { STALLS_FOR_COPY } else { 1 };
+        if stalls >= max_stalls {
+            return self.take_over(continuation);
         }
-        Ok(Phase::Watching(Some(Look { at, place, has_unsaved, stalls })))
+        Ok(Phase::Polling(Some(PollResult { at, continuation, has_unsaved, stalls })))
     }
 
-    fn take_over(&mut self, place: Continuation) -> Result<Phase, Error> {
+    fn take_over(&mut self, continuation: Continuation) -> Result<Phase, Error> {
         // Buffered entries are committed, so even a member without a leader may save them. An empty segment or a new
         // run says "this is the state now", which a leader must confirm.
-        let has_entries = place.head().is_some() && self.recorder.buffer.has_unsaved();
-        let goal = if has_entries { self.newest_entry() } else { self.present()? };
+        let has_entries = continuation.head().is_some() && self.recorder.buffer.has_unsaved();
+        let goal = if has_entries { self.buffered_goal() } else { self.confirmed_goal()? };
         let saved_at = self.uptime();
-        Ok(Phase::Writing { head: self.save(place, goal)?, saved_at })
+        Ok(Phase::Writing { head: self.save(continuation, goal)?, saved_at })
     }
 
     fn write(&mut self, mut head: Segment, mut saved_at: Duration) -> Result<Phase, Error> {
@@ -248,137 +250,143 @@ impl SegmentWriter {
         // A burst must not overflow the buffer before the next interval.
         let is_filling = buffer.bytes() >= self.segment_bytes / 2;
         let goal = if buffer.has_unsaved() {
-            (is_filling || now >= saved_at + SAVE_INTERVAL).then(|| self.newest_entry())
+            (is_filling || now >= saved_at + SAVE_INTERVAL).then(|| self.buffered_goal())
         } else {
-            (now >= saved_at + HEARTBEAT_INTERVAL).then(|| self.present()).transpose()?
+            (now >= saved_at + HEARTBEAT_INTERVAL).then(|| self.confirmed_goal()).transpose()?
         };
         if let Some(goal) = goal {
             (head, saved_at) = (self.save(Continuation::Unbroken(head), goal)?, now);
         }
         let running_time = self.running_time(&head);
-        if self.upkeep.needs_base(&head, running_time)? {
+        if self.maintenance.needs_full_backup(&head, running_time)? {
             // A base is the state at the end of a segment. So the state is captured first, and a segment is cut to end
             // there. Winning that segment also makes this member the only one that writes its base.
-            let (present, state) = (self.present()?, self.recorder.host.capture()?);
-            let moment = Moment::new(state.position(), state.revisions().0, present.moment.time);
-            head = self.save(Continuation::Unbroken(head), Goal { moment, ..present })?;
-            self.upkeep.write_base(&head, state)?;
+            let (confirmed, state) = (self.confirmed_goal()?, self.recorder.host.capture_state()?);
+            let point = RestorePoint::new(state.position(), state.revisions().0, confirmed.point.time);
+            head = self.save(Continuation::Unbroken(head), Goal { point, ..confirmed })?;
+            self.maintenance.write_full_backup(&head, state)?;
         }
         Ok(Phase::Writing { head, saved_at })
     }
 
-    fn save_rest(&mut self, phase: Phase) -> Result<Phase, Error> {
-        let place = match phase {
+    fn save_remaining(&mut self, phase: Phase) -> Result<Phase, Error> {
+        let continuation = match phase {
             Phase::Untested => return self.test_target(),
-            Phase::Watching(look) => self.find_place(look.as_ref())?,
+            Phase::Polling(last_poll) => self.find_continuation(last_poll.as_ref())?,
             Phase::Writing { head, .. } => Continuation::Unbroken(head),
         };
         // After a gap, the rest is useless without a base.
-        if place.head().is_some() && self.recorder.buffer.has_unsaved() {
-            self.save(place, self.newest_entry())?;
+        if continuation.head().is_some() && self.recorder.buffer.has_unsaved() {
+            self.save(continuation, self.buffered_goal())?;
         }
-        Ok(Phase::Watching(None))
+        Ok(Phase::Polling(None))
     }
 
-    fn newest_entry(&self) -> Goal {
-        Goal { moment: self.recorder.buffer.end(), is_confirmed: false }
+    fn buffered_goal(&self) -> Goal {
+        Goal { point: self.recorder.buffer.end(), is_confirmed: false }
     }
 
     /// The state of the cluster now, as the leader confirms it.
-    fn present(&self) -> Result<Goal, Error> {
+    fn confirmed_goal(&self) -> Result<Goal, Error> {
         let now = self.recorder.now();
         self.recorder.catch_up()?;
         Ok(Goal {
-            moment: Moment { time: now.time, ..self.recorder.buffer.end() },
-            is_confirmed: now.is_sure,
+            point: RestorePoint { time: now.time, ..self.recorder.buffer.end() },
+            is_confirmed: now.is_reliable,
         })
     }
 
-    fn find_place(&mut self, last: Option<&Look>) -> Result<Continuation, Error> {
+    fn find_continuation(&mut self, last: Option<&PollResult>) -> Result<Continuation, Error> {
         self.check_mounted()?;
-        let check = KinshipCheck {
+        let matcher = TimelineMatcher {
             archive: &self.archive,
             recorder: &self.recorder,
             cluster: &self.cluster,
             reader: &self.reader,
             lineage: &self.lineage,
-            noted: self.note.as_ref().map(|note| note.timeline),
+            recorded_timeline: self.backup_state.as_ref().map(|backup_state| backup_state.timeline),
         };
-        let place = check.find(last.and_then(|look| look.place.head()))?;
-        if let Some(head) = place.head() {
-            self.recorder.buffer.forget_through(head.header.end.index);
+        let continuation = matcher.find(last.and_then(|last_poll| last_poll.continuation.head()))?;
+        if let Some(head) = continuation.head() {
+            self.recorder.buffer.mark_saved_through(head.header.end.index);
         }
-        if let Some(previous) = place.previous() {
-            self.learn_of(previous);
+        if let Some(previous) = continuation.previous() {
+            self.record_head(previous);
         }
-        self.upkeep.forget();
-        self.check_key().map(|()| place)
+        self.maintenance.invalidate_inspection();
+        self.check_key().map(|()| continuation)
     }
 
     /// Notes the newest segment of this cluster.
-    fn learn_of(&mut self, segment: &Segment) {
-        if self.known_since.0 != segment.digest {
-            self.known_since = (segment.digest.clone(), self.uptime());
+    fn record_head(&mut self, segment: &Segment) {
+        if self.head_known_since.0 != segment.digest {
+            self.head_known_since = (segment.digest.clone(), self.uptime());
         }
-        let key = segment.key.clone().or_else(|| self.note.as_ref()?.key.clone());
-        let note = BackupNote { timeline: segment.timeline, key };
-        self.lineage = MemberLineage { founders: self.lineage.founders, ..MemberLineage::default() };
-        if !self.is_noted || self.note.as_ref() != Some(&note) {
-            if let Err(error) = self.recorder.host.write_note(&note) {
-                self.monitor.failed("cannot record the backup state in the data directory", &error);
+        let key = segment.key.clone().or_else(|| self.backup_state.as_ref()?.key.clone());
+        let backup_state = BackupState { timeline: segment.timeline, key };
+        self.lineage = MemberLineage {
+            initial_cluster_hash: self.lineage.initial_cluster_hash,
+            ..MemberLineage::default()
+        };
+        if !self.is_state_persisted || self.backup_state.as_ref() != Some(&backup_state) {
+            if let Err(error) = self.recorder.host.write_backup_state(&backup_state) {
+                self.monitor.report_failure("cannot record the backup state in the data directory", &error);
             }
-            (self.note, self.is_noted) = (Some(note), true);
+            (self.backup_state, self.is_state_persisted) = (Some(backup_state), true);
         }
     }
 
     /// The running time of the timeline now. `newest` is the segment that this member has learned of last.
     fn running_time(&self, newest: &Segment) -> i64 {
-        newest.running_time().saturating_add(micros(self.uptime().saturating_sub(self.known_since.1)))
+        newest.running_time().saturating_add(micros(self.uptime().saturating_sub(self.head_known_since.1)))
     }
 
     /// Writes segments, at least one, until one ends with the goal. Returns that one.
-    fn save(&mut self, mut place: Continuation, goal: Goal) -> Result<Segment, Error> {
+    fn save(&mut self, mut continuation: Continuation, goal: Goal) -> Result<Segment, Error> {
         loop {
-            let (previous, (timeline, number)) = (place.previous(), place.next());
+            let (previous, (timeline, number)) = (continuation.previous(), continuation.next());
             // The target may have been emptied, or this member may have slept until its place was pruned.
             if previous.is_some() && !self.archive.has_segment(timeline, number - 1)? {
-                return self.check_mounted().and(Err(Error::Lost(timeline)));
+                return self.check_mounted().and(Err(Error::HeadLost(timeline)));
             }
-            let (began, held) = (self.uptime(), self.recorder.buffer.held());
+            let (started, buffered) = (self.uptime(), self.recorder.buffer.snapshot());
             // The run continues only if the buffer begins where the log ends. Otherwise entries were lost in between.
-            let run = place.head().filter(|head| head.header.end.index == held.start.index);
+            let run = continuation.head().filter(|head| head.header.end.index == buffered.start.index);
             let run = run.map_or(number, |head| head.header.run);
             // A refused segment is retried with the smallest size. Otherwise each attempt would compress and upload more.
             let is_retry = self.refused.is_some_and(|(refused, _)| refused == (timeline, number));
-            let entries = held.first(if is_retry { 0 } else { self.segment_bytes }, goal.moment);
-            let header = self.header(&place, run, &entries, goal)?;
-            let appended = self.archive.append((timeline, number), header, entries.pieces);
+            let entries = buffered.into_segment(if is_retry { 0 } else { self.segment_bytes }, goal.point);
+            let header = self.header(&continuation, run, &entries, goal)?;
+            let appended = self.archive.append((timeline, number), header, entries.chunks);
             if let Some(previous) = previous
                 && matches!(appended, Err(backup::Error::Io { .. } | backup::Error::S3(_)))
             {
                 self.back_off((timeline, number), previous)?;
             }
             let segment = appended?;
-            self.monitor.saved(&segment, self.note.as_ref().map(|note| note.timeline));
-            self.known_since = (segment.digest.clone(), began);
-            self.learn_of(&segment);
-            self.recorder.buffer.forget_through(segment.header.end.index);
-            if segment.header.end.index == goal.moment.index {
+            self.monitor.segment_saved(
+                &segment,
+                self.backup_state.as_ref().map(|backup_state| backup_state.timeline),
+            );
+            self.head_known_since = (segment.digest.clone(), started);
+            self.record_head(&segment);
+            self.recorder.buffer.mark_saved_through(segment.header.end.index);
+            if segment.header.end.index == goal.point.index {
                 return Ok(segment);
             }
-            place = Continuation::Unbroken(segment);
+            continuation = Continuation::Unbroken(segment);
         }
     }
 
     fn header(
         &self,
-        place: &Continuation,
+        continuation: &Continuation,
         run: u64,
         entries: &SegmentEntries,
         goal: Goal,
     ) -> Result<SegmentHeader, Error> {
-        let previous = place.previous();
-        let bytes: usize = entries.pieces.iter().map(|piece| piece.len()).sum();
+        let previous = continuation.previous();
+        let bytes: usize = entries.chunks.iter().map(|chunk| chunk.len()).sum();
         let entries_in = previous.map(|segment| segment.header.entries_in.unwrap_or(segment.number));
         Ok(SegmentHeader {
             cluster: self.cluster.clone(),
@@ -389,8 +397,10 @@ impl SegmentWriter {
             author: self.recorder.host.author(),
             entries_in: entries_in.filter(|_| bytes == 0),
             times: self.times(previous, entries, goal)?,
-            origin: previous
-                .map_or_else(|| Some(self.origin(place.ancestor())), |it| it.header.origin.clone()),
+            origin: previous.map_or_else(
+                || Some(self.origin(continuation.ancestor())),
+                |segment| segment.header.origin.clone(),
+            ),
         })
     }
 
@@ -404,7 +414,11 @@ impl SegmentWriter {
                 segment: head.number,
             });
         }
-        TimelineOrigin { founders: self.lineage.founders, replaces, is_of_copy: self.lineage.is_copy }
+        TimelineOrigin {
+            initial_cluster_hash: self.lineage.initial_cluster_hash,
+            replaces,
+            is_from_copy: self.lineage.is_copy,
+        }
     }
 
     fn times(
@@ -414,20 +428,26 @@ impl SegmentWriter {
         goal: Goal,
     ) -> Result<SegmentTimes, Error> {
         let running_time = previous.map_or(entries.end.time, |segment| self.running_time(segment));
-        let own = SegmentTimes { unsure: entries.unsure.clone(), ..SegmentTimes::default() };
-        let is_end_sure =
-            if entries.pieces.is_empty() { goal.is_confirmed } else { own.is_sure(entries.end.index) };
-        let mut times =
-            SegmentTimes { is_end_unsure: !is_end_sure, running_time: Some(running_time), ..own.clone() };
-        let sure = entries.moments().filter(|after| own.is_sure(after.index));
-        times.follow(previous, sure.chain(is_end_sure.then_some(entries.end)));
+        let entry_times = SegmentTimes { unreliable: entries.unreliable.clone(), ..SegmentTimes::default() };
+        let is_end_reliable = if entries.chunks.is_empty() {
+            goal.is_confirmed
+        } else {
+            entry_times.is_reliable(entries.end.index)
+        };
+        let mut times = SegmentTimes {
+            is_end_unreliable: !is_end_reliable,
+            running_time: Some(running_time),
+            ..entry_times.clone()
+        };
+        let reliable_points = entries.restore_points().filter(|after| entry_times.is_reliable(after.index));
+        times.continue_from(previous, reliable_points.chain(is_end_reliable.then_some(entries.end)));
         // A setback leaves the list once its segment is pruned, and twice the kept time has passed. It outlasts its
         // segment, because a clock that was set back also gives wrong times to the later ones.
-        if let (Some(previous), Some(oldest)) = (previous, times.setbacks.first())
-            && running_time.saturating_sub(oldest.running_time) / 2 > micros(self.keep)
+        if let (Some(previous), Some(oldest)) = (previous, times.clock_regressions.first())
+            && running_time.saturating_sub(oldest.running_time) / 2 > micros(self.retention)
             && !self.archive.has_segment(previous.timeline, oldest.segment)?
         {
-            times.setbacks.remove(0);
+            times.clock_regressions.remove(0);
         }
         Ok(times)
     }

@@ -9,12 +9,12 @@ use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use super::route::HashCallError;
-use super::{CorruptionChecks, DataDiffers, Occasion};
+use super::{CheckTrigger, CorruptionChecks, DataDiffers};
 use crate::state::mvcc::HashKv;
 
 /// The state of the check for one compaction.
 struct CompactionCheck {
-    own: HashKv,
+    local_hash: HashKv,
     /// These members are not asked again. One that has not kept the hash reads all its data for each answer.
     done: BTreeSet<u64>,
 }
@@ -27,9 +27,9 @@ impl CorruptionChecks {
         let mut newest: Option<CompactionCheck> = None;
         loop {
             sleep(self.config.compaction_interval).await;
-            let Some(own) = self.hash_to_compare().await else { continue };
-            newest.take_if(|check| check.own != own);
-            let check = newest.get_or_insert(CompactionCheck { own, done: BTreeSet::new() });
+            let Some(local_hash) = self.hash_to_compare().await else { continue };
+            newest.take_if(|check| check.local_hash != local_hash);
+            let check = newest.get_or_insert(CompactionCheck { local_hash, done: BTreeSet::new() });
             if let Err(differs) = self.check_compaction(check).await {
                 return differs;
             }
@@ -37,7 +37,7 @@ impl CorruptionChecks {
     }
 
     async fn hash_to_compare(&self) -> Option<HashKv> {
-        let newest = self.reader.newest_compaction_hash().filter(|_| self.is_responsible())?;
+        let newest = self.reader.newest_compaction_hash().filter(|_| self.runs_checks())?;
         if !self.is_mixed() {
             return Some(newest);
         }
@@ -51,21 +51,23 @@ impl CorruptionChecks {
     }
 
     async fn check_compaction(&self, check: &mut CompactionCheck) -> Result<(), DataDiffers> {
-        let (own, time, mut others) = (check.own, self.consensus.request_timeout(), self.others());
-        others.retain(|member| !check.done.contains(&member.id));
-        if others.is_empty() {
+        let (local_hash, time, mut peers) =
+            (check.local_hash, self.consensus.request_timeout(), self.peers_to_compare());
+        peers.retain(|member| !check.done.contains(&member.id));
+        if peers.is_empty() {
             return Ok(());
         }
         // After a difference, no member is done. So the alarm returns after a disarm.
-        if !self.check_tables(Occasion::Compaction).await? {
+        if !self.check_tables(CheckTrigger::Compaction).await? {
             return Ok(());
         }
-        let answers = join_all(others.iter().map(|member| self.ask(member, own.revision, time))).await;
+        let responses =
+            join_all(peers.iter().map(|member| self.request_hash(member, local_hash.revision, time))).await;
         let (mut different, mut skipped) = (Vec::new(), Vec::new());
-        for (member, answer) in others.iter().zip(answers) {
-            let (is_done, skip) = match answer.map(|answer| answer.hash) {
-                Ok(hash) if hash == own => (true, None),
-                Ok(hash) if hash.compacted == own.compacted => {
+        for (member, response) in peers.iter().zip(responses) {
+            let (is_done, skip_reason) = match response.map(|response| response.hash) {
+                Ok(hash) if hash == local_hash => (true, None),
+                Ok(hash) if hash.compacted == local_hash.compacted => {
                     different.push(member.id);
                     continue;
                 }
@@ -73,13 +75,13 @@ impl CorruptionChecks {
                 Err(error) => (matches!(error, HashCallError::Unsupported), Some(error.to_string())),
             };
             check.done.extend(is_done.then_some(member.id));
-            skipped.extend(skip.map(|reason| format!("member {:x}: {reason}", member.id)));
+            skipped.extend(skip_reason.map(|reason| format!("member {:x}: {reason}", member.id)));
         }
-        let (name, revision) = (Occasion::Compaction.name(), own.revision.0);
+        let (name, revision) = (CheckTrigger::Compaction.name(), local_hash.revision.0);
         if !different.is_empty() {
             let members: Vec<_> = different.iter().map(|member| format!("{member:x}")).collect();
             let members = members.join(",");
-            if self.is_standby() && 2 * different.len() <= self.others().len() {
+            if self.is_standby() && 2 * different.len() <= self.peers_to_compare().len() {
                 // Only a majority of the voters can outvote a standby, so their present data would decide nothing.
                 tracing::warn!(
                     revision,
@@ -92,14 +94,14 @@ impl CorruptionChecks {
             tracing::warn!(revision, members, "compaction hashes differ: comparing the current data");
             // A difference that is still there raises the alarm again after a disarm. A standby raises none, so
             // it makes the voters hash all their data at most once for each compaction.
-            if self.check(Occasion::Compaction, || ()).await? || self.is_standby() {
+            if self.check(CheckTrigger::Compaction, || ()).await? || self.is_standby() {
                 check.done.extend(different);
             }
         } else if skipped.is_empty() {
-            self.count(Occasion::Compaction, "equal");
+            self.count_check(CheckTrigger::Compaction, "equal");
             tracing::info!(check = name, revision, "no member has a different compaction hash");
         } else {
-            self.count(Occasion::Compaction, "incomplete");
+            self.count_check(CheckTrigger::Compaction, "incomplete");
             let skipped = skipped.join("; ");
             tracing::info!(check = name, revision, skipped, "the data of some members could not be compared");
         }

@@ -60,7 +60,7 @@ pub(super) enum Subject {
 impl Subject {
     pub fn revision(self) -> Option<i64> {
         match self {
-            Self::Keys(own) => Some(own.revision.0),
+            Self::Keys(local_hash) => Some(local_hash.revision.0),
             Self::Tables(_) => None,
         }
     }
@@ -83,18 +83,20 @@ impl Comparison {
             return VoteResult::Equal;
         }
         let counted = || self.votes.iter().filter(|(id, _)| Some(**id) != self.standby).map(|(_, vote)| vote);
-        let all = counted().count() + self.skipped.len();
-        let is_majority = |vote: &&Vote| 2 * counted().filter(|other| other == vote).count() > all;
+        let total = counted().count() + self.skipped.len();
+        let is_majority = |vote: &&Vote| 2 * counted().filter(|other| other == vote).count() > total;
         let Some(majority) = self.votes.values().find(is_majority) else { return VoteResult::NoMajority };
-        let others = self.votes.iter().filter(|(_, vote)| *vote != majority);
-        VoteResult::Outvoted(others.map(|(member, _)| *member).collect())
+        let outvoted = self.votes.iter().filter(|(_, vote)| *vote != majority);
+        VoteResult::Outvoted(outvoted.map(|(member, _)| *member).collect())
     }
 }
 
 impl fmt::Display for Comparison {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.subject {
-            Subject::Keys(own) => write!(f, "at revision {}, compacted at {}", own.revision, own.compacted)?,
+            Subject::Keys(local_hash) => {
+                write!(f, "at revision {}, compacted at {}", local_hash.revision, local_hash.compacted)?
+            }
             Subject::Tables(index) => write!(f, "after entry {index}")?,
         }
         for (member, vote) in &self.votes {
@@ -116,16 +118,17 @@ impl fmt::Display for Comparison {
 
 impl CorruptionChecks {
     /// A comparison that has only this member's vote so far.
-    pub(super) fn begin_comparison(&self, subject: Subject, own: Vote) -> Comparison {
-        let (votes, standby) = (BTreeMap::from([(self.own, own)]), self.is_standby().then_some(self.own));
+    pub(super) fn new_comparison(&self, subject: Subject, local_vote: Vote) -> Comparison {
+        let (votes, standby) =
+            (BTreeMap::from([(self.local_id, local_vote)]), self.is_standby().then_some(self.local_id));
         Comparison { subject, votes, skipped: Vec::new(), standby }
     }
 
     /// `confirmed` is called once a majority has this member's hash, without waiting for the other answers.
-    pub(super) async fn compare(&self, confirmed: impl Fn()) -> Result<Comparison, Error> {
+    pub(super) async fn compare(&self, on_majority: impl Fn()) -> Result<Comparison, Error> {
         for _ in 1..ATTEMPTS {
             let compacted = self.reader.compacted();
-            let outcome = self.compare_once(&confirmed).await;
+            let outcome = self.compare_once(&on_majority).await;
             let is_decided = outcome.as_ref().is_ok_and(|comparison| {
                 comparison.votes.len() > comparison.skipped.len() || comparison.result() != VoteResult::Equal
             });
@@ -133,37 +136,44 @@ impl CorruptionChecks {
                 return outcome;
             }
         }
-        self.compare_once(&confirmed).await
+        self.compare_once(&on_majority).await
     }
 
-    async fn compare_once(&self, confirmed: &impl Fn()) -> Result<Comparison, Error> {
-        let (snapshot, began) = (self.reader.snapshot(), Instant::now());
-        let hashing = move || snapshot.hash_kv(0).map(|own| (own, snapshot.has_keys()));
-        let (own, has_keys) = tokio::task::spawn_blocking(hashing).await??;
-        if !has_keys && own.compacted > Revision(0) && self.is_mixed() {
+    async fn compare_once(&self, on_majority: &impl Fn()) -> Result<Comparison, Error> {
+        let (snapshot, start) = (self.reader.snapshot(), Instant::now());
+        let hashing = move || snapshot.hash_kv(0).map(|local_hash| (local_hash, snapshot.has_keys()));
+        let (local_hash, has_keys) = tokio::task::spawn_blocking(hashing).await??;
+        if !has_keys && local_hash.compacted > Revision(0) && self.is_mixed() {
             return Err(Error::NoKeys);
         }
         // At the revision of a compaction, a member answers with the hash that it took then. That says nothing about
         // its present data, and follows another rule if there are no keys. At revision 0 it always reads its data.
-        let asked = if has_keys && own.revision > own.compacted { own.revision } else { Revision(0) };
-        let others = self.others();
+        let revision = if has_keys && local_hash.revision > local_hash.compacted {
+            local_hash.revision
+        } else {
+            Revision(0)
+        };
+        let peers = self.peers_to_compare();
         // A member hashes for one caller at a time, and all may ask at once.
-        let time = self.consensus.request_timeout() + began.elapsed().mul_f64(2.0 * others.len() as f64);
-        let ask = async |member| (member, self.ask(member, asked, time).await);
-        let mut calls: FuturesUnordered<_> = others.iter().map(ask).collect();
-        let (mut answers, mut equal) = (Vec::new(), 1);
-        while let Some((member, answer)) = calls.next().await {
-            equal += usize::from(answer.as_ref().is_ok_and(|answer| answer.hash == own));
-            if 2 * equal > others.len() + 1 {
-                confirmed();
+        let timeout = self.consensus.request_timeout() + start.elapsed().mul_f64(2.0 * peers.len() as f64);
+        let query = async |member| (member, self.request_hash(member, revision, timeout).await);
+        let mut calls: FuturesUnordered<_> = peers.iter().map(query).collect();
+        let (mut responses, mut equal) = (Vec::new(), 1);
+        while let Some((member, response)) = calls.next().await {
+            equal += usize::from(response.as_ref().is_ok_and(|response| response.hash == local_hash));
+            if 2 * equal > peers.len() + 1 {
+                on_majority();
             }
-            answers.push((MemberId(member.id), answer));
+            responses.push((MemberId(member.id), response));
         }
         // After the barrier, this member has applied all entries that any answer includes.
         self.consensus.read_barrier().await?;
-        let mut comparison = self.begin_comparison(Subject::Keys(own), Vote::Hash(own.hash));
-        for (member, answer) in answers {
-            match answer.map_err(|error| error.to_string()).and_then(|answer| self.vote(answer, own)) {
+        let mut comparison = self.new_comparison(Subject::Keys(local_hash), Vote::Hash(local_hash.hash));
+        for (member, response) in responses {
+            match response
+                .map_err(|error| error.to_string())
+                .and_then(|response| self.vote(response, local_hash))
+            {
                 Ok(vote) => drop(comparison.votes.insert(member, vote)),
                 Err(reason) => comparison.skipped.push(format!("member {:x}: {reason}", member.0)),
             }
@@ -171,22 +181,22 @@ impl CorruptionChecks {
         Ok(comparison)
     }
 
-    fn vote(&self, PeerHash { hash, current }: PeerHash, own: HashKv) -> Result<Vote, String> {
+    fn vote(&self, PeerHash { hash, current }: PeerHash, local_hash: HashKv) -> Result<Vote, String> {
         if current > self.reader.revision() || hash.compacted > self.reader.compacted() {
             Ok(Vote::Ahead)
-        } else if (hash.revision, hash.compacted) == (own.revision, own.compacted) {
+        } else if (hash.revision, hash.compacted) == (local_hash.revision, local_hash.compacted) {
             Ok(Vote::Hash(hash.hash))
         } else {
             Err(format!("its hash is for revision {}, compacted at {}", hash.revision, hash.compacted))
         }
     }
 
-    pub(super) async fn ask(
+    pub(super) async fn request_hash(
         &self,
         member: &Member,
         revision: Revision,
-        time: Duration,
+        timeout: Duration,
     ) -> Result<PeerHash, HashCallError> {
-        route::ask(self.cluster, member, revision, &self.tls, time).await
+        route::request_hash(self.cluster, member, revision, &self.tls, timeout).await
     }
 }

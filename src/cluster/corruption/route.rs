@@ -19,7 +19,7 @@ use crate::wire::etcdserverpb::Member;
 
 pub(crate) const PATH: &str = "/members/hashkv";
 /// Its request has the field `index`, and its answer is a `TableSums`. It refuses in the words of etcd's route.
-pub(crate) const SUMS_PATH: &str = "/decklog/table-sums";
+pub(crate) const CHECKSUMS_PATH: &str = "/decklog/table-sums";
 pub(crate) const CLUSTER_HEADER: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
 /// The member that answers, because its predecessor may still run at the same URL. etcd does not send this.
 pub(crate) const MEMBER_HEADER: HeaderName = HeaderName::from_static("decklog-member");
@@ -31,7 +31,7 @@ pub(crate) const FUTURE_REVISION: &str = "mvcc: required revision is a future re
 const RETRIES: u32 = 5;
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// The most characters of a refusal that a log line shows.
-const MAX_SHOWN: usize = 200;
+const MAX_LOGGED_CHARS: usize = 200;
 
 /// The answer of a member.
 #[derive(Clone, Copy, Debug)]
@@ -85,14 +85,16 @@ impl PeerHash {
     pub fn to_json(self) -> String {
         let Self { hash: HashKv { hash, compacted, revision }, current } = self;
         let header = Header { revision: current.0 };
-        let answer = Answer { header, hash, compact_revision: compacted.0, hash_revision: Some(revision.0) };
-        serde_json::to_string(&answer).expect("numbers can be written as JSON")
+        let response =
+            Answer { header, hash, compact_revision: compacted.0, hash_revision: Some(revision.0) };
+        serde_json::to_string(&response).expect("numbers can be written as JSON")
     }
 
-    fn of_json(body: &[u8], asked: Revision) -> Result<Self, serde_json::Error> {
+    fn from_json(body: &[u8], requested: Revision) -> Result<Self, serde_json::Error> {
         let Answer { header, hash, compact_revision, hash_revision } = serde_json::from_slice(body)?;
         let current = Revision(header.revision);
-        let revision = hash_revision.map_or(if asked == Revision(0) { current } else { asked }, Revision);
+        let revision =
+            hash_revision.map_or(if requested == Revision(0) { current } else { requested }, Revision);
         Ok(Self { hash: HashKv { hash, compacted: Revision(compact_revision), revision }, current })
     }
 }
@@ -103,27 +105,27 @@ pub(crate) fn id_header(id: u64) -> HeaderValue {
 }
 
 /// Asks a member for its hash at `revision`, where 0 is its newest. `time` limits each call.
-pub(super) async fn ask(
+pub(super) async fn request_hash(
     cluster: ClusterId,
     member: &Member,
     revision: Revision,
     tls: &Tls,
-    time: Duration,
+    time_limit: Duration,
 ) -> Result<PeerHash, HashCallError> {
     let request = request(cluster, PATH, &json!({"revision": revision.0}));
-    Ok(PeerHash::of_json(&exchange(cluster, member, &request, tls, time).await?, revision)?)
+    Ok(PeerHash::from_json(&exchange(cluster, member, &request, tls, time_limit).await?, revision)?)
 }
 
 /// Asks a member for the sums of its tables after an entry.
-pub(super) async fn ask_for_sums(
+pub(super) async fn request_checksums(
     cluster: ClusterId,
     member: &Member,
     index: LogIndex,
     tls: &Tls,
-    time: Duration,
+    time_limit: Duration,
 ) -> Result<TableSums, HashCallError> {
-    let request = request(cluster, SUMS_PATH, &json!({"index": index.0}));
-    Ok(serde_json::from_slice(&exchange(cluster, member, &request, tls, time).await?)?)
+    let request = request(cluster, CHECKSUMS_PATH, &json!({"index": index.0}));
+    Ok(serde_json::from_slice(&exchange(cluster, member, &request, tls, time_limit).await?)?)
 }
 
 /// Returns the body of the member's answer.
@@ -132,14 +134,15 @@ async fn exchange(
     member: &Member,
     request: &Request<Bytes>,
     tls: &Tls,
-    time: Duration,
+    time_limit: Duration,
 ) -> Result<Bytes, HashCallError> {
     let mut retries = 0..RETRIES;
     let mut outcome = Err(HashCallError::NoUrl);
     for url in &member.peer_ur_ls {
         loop {
-            let answer = call((url, tls), request.clone(), time).await;
-            outcome = answer.map_err(Into::into).and_then(|answer| read(&answer, cluster, member));
+            let response = call((url, tls), request.clone(), time_limit).await;
+            outcome =
+                response.map_err(Into::into).and_then(|response| check_response(&response, cluster, member));
             match outcome {
                 Err(HashCallError::Behind) if retries.next().is_some() => sleep(RETRY_PAUSE).await,
                 Err(HashCallError::Call(_)) => break,
@@ -154,11 +157,13 @@ async fn exchange(
 async fn call(
     (url, tls): (&str, &Tls),
     request: Request<Bytes>,
-    time: Duration,
+    time_limit: Duration,
 ) -> io::Result<Response<Bytes>> {
     let target = Target::of(url).ok_or_else(|| io::Error::other("its URL is invalid"))?;
-    timeout(time, async { HttpConnection::open(&target, tls).await?.call(request, MAX_BODY_BYTES).await })
-        .await?
+    timeout(time_limit, async {
+        HttpConnection::open(&target, tls).await?.call(request, MAX_BODY_BYTES).await
+    })
+    .await?
 }
 
 fn request(cluster: ClusterId, path: &'static str, body: &serde_json::Value) -> Request<Bytes> {
@@ -169,16 +174,20 @@ fn request(cluster: ClusterId, path: &'static str, body: &serde_json::Value) -> 
     request
 }
 
-fn read(answer: &Response<Bytes>, cluster: ClusterId, member: &Member) -> Result<Bytes, HashCallError> {
-    let (headers, text) = (answer.headers(), String::from_utf8_lossy(answer.body()));
+fn check_response(
+    response: &Response<Bytes>,
+    cluster: ClusterId,
+    member: &Member,
+) -> Result<Bytes, HashCallError> {
+    let (headers, text) = (response.headers(), String::from_utf8_lossy(response.body()));
     let is_from_member = headers.get(CLUSTER_HEADER) == Some(&id_header(cluster.0))
         && headers.get(MEMBER_HEADER).is_none_or(|id| *id == id_header(member.id));
-    match answer.status() {
-        StatusCode::OK if is_from_member => Ok(answer.body().clone()),
+    match response.status() {
+        StatusCode::OK if is_from_member => Ok(response.body().clone()),
         StatusCode::OK | StatusCode::PRECONDITION_FAILED => Err(HashCallError::OtherServer),
         StatusCode::NOT_FOUND => Err(HashCallError::Unsupported),
         StatusCode::BAD_REQUEST if text.contains(FUTURE_REVISION) => Err(HashCallError::Behind),
-        status => Err(HashCallError::Refused(status, text.trim().chars().take(MAX_SHOWN).collect())),
+        status => Err(HashCallError::Refused(status, text.trim().chars().take(MAX_LOGGED_CHARS).collect())),
     }
 }
 

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::comparison::{Comparison, Subject, Vote, VoteResult};
 use super::route::{self, HashCallError};
-use super::{CorruptionChecks, DataDiffers, Occasion};
+use super::{CheckTrigger, CorruptionChecks, DataDiffers};
 use crate::base::ids::{LogIndex, MemberId};
 use crate::state::auth::Auth;
 use crate::state::lease::Leases;
@@ -23,32 +23,33 @@ pub(crate) struct TableSums {
 impl TableSums {
     /// The entry must be applied. `None` if that was too long ago.
     pub fn after(index: LogIndex, leases: &Leases, auth: &Auth) -> Option<Self> {
-        Some(Self { leases: leases.sum_after(index)?, users: auth.sum_after(index)? })
+        Some(Self { leases: leases.checksum_after(index)?, users: auth.checksum_after(index)? })
     }
 }
 
 impl CorruptionChecks {
     /// Compares the tables, and acts on a difference. Returns `false` after an alarm. A mixed cluster is not compared,
     /// because etcd has no such sums.
-    pub(super) async fn check_tables(&self, occasion: Occasion) -> Result<bool, DataDiffers> {
+    pub(super) async fn check_tables(&self, trigger: CheckTrigger) -> Result<bool, DataDiffers> {
         let index = self.consensus.progress().applied().index;
-        let Some(own) = TableSums::after(index, &self.leases, &self.auth).filter(|_| !self.is_mixed()) else {
+        let Some(local) = TableSums::after(index, &self.leases, &self.auth).filter(|_| !self.is_mixed())
+        else {
             return Ok(true);
         };
-        let (comparison, has_earlier_release) = self.compare_tables(occasion, index, own).await;
+        let (comparison, has_earlier_release) = self.compare_tables(trigger, index, local).await;
         // An alarm would stop an upgrade halfway, and name no member to replace. A starting member can wait instead.
         let lacks_votes =
-            has_earlier_release || occasion != Occasion::Start && !comparison.skipped.is_empty();
+            has_earlier_release || trigger != CheckTrigger::Startup && !comparison.skipped.is_empty();
         if lacks_votes && comparison.result() == VoteResult::NoMajority {
-            self.count(occasion, "different");
+            self.count_check(trigger, "different");
             tracing::error!(sums = %comparison, "leases, users or roles differ; start and upgrade all members, so that a majority decides");
             return Ok(true);
         }
         if comparison.result() != VoteResult::Equal {
-            return self.act_on_difference(occasion, &comparison).await.map(|()| false);
+            return self.act_on_difference(trigger, &comparison).await.map(|()| false);
         }
         let (check, members, skipped) =
-            (occasion.name(), comparison.votes.len(), comparison.skipped.join("; "));
+            (trigger.name(), comparison.votes.len(), comparison.skipped.join("; "));
         tracing::info!(check, members, skipped, "the compared members have the same leases, users and roles");
         Ok(true)
     }
@@ -56,21 +57,22 @@ impl CorruptionChecks {
     /// Also returns whether a member runs a release without sums.
     async fn compare_tables(
         &self,
-        occasion: Occasion,
+        trigger: CheckTrigger,
         index: LogIndex,
-        own: TableSums,
+        local: TableSums,
     ) -> (Comparison, bool) {
-        let (others, time) = (self.others(), self.consensus.request_timeout());
-        let ask =
-            async |member| (member, route::ask_for_sums(self.cluster, member, index, &self.tls, time).await);
-        let mut calls: FuturesUnordered<_> = others.iter().map(ask).collect();
-        let mut comparison = self.begin_comparison(Subject::Tables(index), Vote::Tables(own));
+        let (peers, timeout) = (self.peers_to_compare(), self.consensus.request_timeout());
+        let query = async |member| {
+            (member, route::request_checksums(self.cluster, member, index, &self.tls, timeout).await)
+        };
+        let mut calls: FuturesUnordered<_> = peers.iter().map(query).collect();
+        let mut comparison = self.new_comparison(Subject::Tables(index), Vote::Tables(local));
         let (mut equal, mut earlier_releases) = (1_usize, 0_usize);
-        while let Some((member, answer)) = calls.next().await {
-            match answer {
-                Ok(sums) => {
-                    equal += usize::from(sums == own);
-                    comparison.votes.insert(MemberId(member.id), Vote::Tables(sums));
+        while let Some((member, response)) = calls.next().await {
+            match response {
+                Ok(checksums) => {
+                    equal += usize::from(checksums == local);
+                    comparison.votes.insert(MemberId(member.id), Vote::Tables(checksums));
                 }
                 Err(error) => {
                     earlier_releases += usize::from(matches!(error, HashCallError::Unsupported));
@@ -79,8 +81,8 @@ impl CorruptionChecks {
             }
             // A member that hangs must not delay a start that a majority allows.
             let is_allowed =
-                2 * (equal + earlier_releases) > others.len() + 1 && comparison.result() == VoteResult::Equal;
-            if occasion == Occasion::Start && is_allowed {
+                2 * (equal + earlier_releases) > peers.len() + 1 && comparison.result() == VoteResult::Equal;
+            if trigger == CheckTrigger::Startup && is_allowed {
                 break;
             }
         }

@@ -14,12 +14,12 @@ const SERVICES: [(&str, &str); 2] = [("etcd-server-ssl", "https"), ("etcd-server
 /// All members, in the form of `--initial-cluster`. This member is recognised by its address. The others get numbers as
 /// names.
 pub async fn members(
-    (name, own_urls): (&str, &[Url]),
+    (name, local_urls): (&str, &[Url]),
     (domain, suffix): (&str, &str),
 ) -> Result<String, Error> {
-    let mut own = Vec::new();
-    for url in own_urls {
-        own.extend(
+    let mut local_addresses = Vec::new();
+    for url in local_urls {
+        local_addresses.extend(
             addresses((url.host(), url.port())).await.into_iter().map(|address| (url.scheme(), address)),
         );
     }
@@ -35,19 +35,19 @@ pub async fn members(
         };
         for Record { host, port, .. } in records {
             let found = addresses((&host, port)).await;
-            let is_own = found.iter().any(|address| own.contains(&(scheme, *address)));
+            let is_local = found.iter().any(|address| local_addresses.contains(&(scheme, *address)));
             // This member's address under the other scheme is no further member.
-            if !is_own && own.iter().any(|(_, address)| found.contains(address)) {
+            if !is_local && local_addresses.iter().any(|(_, address)| found.contains(address)) {
                 failed
                     .push(format!("_{service}: {host}:{port} is this member, but it does not use {scheme}"));
                 continue;
             }
-            let member = if is_own { name.to_owned() } else { members.len().to_string() };
-            members.push((is_own, format!("{member}={scheme}://{host}:{port}")));
+            let member = if is_local { name.to_owned() } else { members.len().to_string() };
+            members.push((is_local, format!("{member}={scheme}://{host}:{port}")));
         }
     }
     let all: Vec<_> = members.iter().map(|(_, member)| member.as_str()).collect();
-    match members.iter().any(|(is_own, _)| *is_own) {
+    match members.iter().any(|(is_local, _)| *is_local) {
         true => Ok(all.join(",")),
         false if all.is_empty() => Err(Error::Dns(failed.join("; "))),
         false => {

@@ -30,7 +30,7 @@ enum Failure {
     Retryable(String),
     /// The token has expired or is outdated. A new login helps.
     OldToken(String),
-    Final(Error),
+    Permanent(Error),
 }
 
 impl From<Status> for Failure {
@@ -46,11 +46,11 @@ impl From<Status> for Failure {
 }
 
 fn refused(why: &str) -> Failure {
-    Failure::Final(Error::Service(why.to_owned()))
+    Failure::Permanent(Error::Service(why.to_owned()))
 }
 
 /// Registers a member, and waits until the cluster is complete. Returns all members in the form of `--initial-cluster`.
-pub async fn join(service: &DiscoveryService, id: MemberId, own: &str) -> Result<String, Error> {
+pub async fn join(service: &DiscoveryService, id: MemberId, registration: &str) -> Result<String, Error> {
     let (mut pause, tls) = (FIRST_PAUSE, Tls::load(service.tls.clone())?);
     loop {
         let mut failed = Vec::new();
@@ -64,7 +64,7 @@ pub async fn join(service: &DiscoveryService, id: MemberId, own: &str) -> Result
             let joined = async {
                 let dialer = Dialer { target, tls: tls.clone() };
                 loop {
-                    match Registry::open(service, dialer.clone()).await?.join(id, own).await {
+                    match Registry::open(service, dialer.clone()).await?.join(id, registration).await {
                         Err(Failure::OldToken(error)) if service.user.is_some() => {
                             tracing::info!(error, "logging in to the discovery service again");
                             sleep(CHECK_INTERVAL).await;
@@ -75,7 +75,7 @@ pub async fn join(service: &DiscoveryService, id: MemberId, own: &str) -> Result
             };
             match joined.await {
                 Ok(cluster) => return Ok(cluster),
-                Err(Failure::Final(error)) => return Err(error),
+                Err(Failure::Permanent(error)) => return Err(error),
                 Err(Failure::OldToken(why)) => return Err(Error::Service(why)),
                 Err(Failure::Retryable(why)) => failed.push(format!("{endpoint}: {why}")),
             }
@@ -116,7 +116,7 @@ impl<'a> Registry<'a> {
         Ok(Self { service, kv: KvClient::new(channel), token })
     }
 
-    async fn join(&mut self, id: MemberId, own: &str) -> Result<String, Failure> {
+    async fn join(&mut self, id: MemberId, registration: &str) -> Result<String, Failure> {
         let root = format!("{REGISTRY}/{}", self.service.token);
         let size = self.range(format!("{root}/_config/size"), Vec::new()).await?;
         let size = size.first().ok_or_else(|| refused("size key not found"))?;
@@ -141,7 +141,7 @@ impl<'a> Registry<'a> {
             } else {
                 let put = PutRequest {
                     key: key.clone().into(),
-                    value: own.to_owned().into(),
+                    value: registration.to_owned().into(),
                     ..PutRequest::default()
                 };
                 let put = with_token(put, self.token.as_ref());

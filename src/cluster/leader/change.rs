@@ -31,8 +31,8 @@ pub fn peer_urls(urls: Vec<String>) -> Result<Vec<String>, Status> {
 /// # Errors
 /// `MemberBadURLs`; `MemberNotFound` for an id that no member has.
 pub fn validated(change: Change) -> Result<Change, Status> {
-    if let Some(size) = size::set_by(&change) {
-        return Ok(size::change_to(Some(size)).kind.expect("the change has a kind"));
+    if let Some(size) = size::size_in_change(&change) {
+        return Ok(size::resize_change(Some(size)).kind.expect("the change has a kind"));
     }
     Ok(match change {
         Change::Add(member) if member.id == 0 => return Err(ClientError::MemberNotFound.into()),

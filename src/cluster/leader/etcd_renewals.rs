@@ -17,33 +17,35 @@ use crate::base::ids::{LeaseId, Term};
 pub(crate) struct LastConfirmation(Mutex<Option<(Term, Instant)>>);
 
 impl LastConfirmation {
-    fn note(&self, term: Term, began: Instant) {
+    fn record(&self, term: Term, started_at: Instant) {
         let mut last = self.0.lock();
-        *last = last.max(Some((term, began)));
+        *last = last.max(Some((term, started_at)));
     }
 
     /// Only half of the extension is used, because the next leader may have another clock or election timeout.
     fn covers(&self, term: Term, now: Instant, extension: Duration) -> bool {
-        self.0.lock().is_some_and(|(confirmed, began)| confirmed == term && now < began + extension / 2)
+        self.0
+            .lock()
+            .is_some_and(|(confirmed, started_at)| confirmed == term && now < started_at + extension / 2)
     }
 }
 
 impl Leader {
     /// Like `renew_lease`, but usually without a barrier.
     pub(crate) async fn renew_for_etcd(&self, id: LeaseId, last: &LastConfirmation) -> Result<i64, Status> {
-        let (term, now) = (self.term()?, Instant::now());
+        let (term, now) = (self.leader_term()?, Instant::now());
         // In this order: a revocation that is applied by now has left the table of leases.
         if last.covers(term, now, self.extension)
             && self.lead(term)
             && !self.consensus.progress().may_revoke(id)
-            && self.term()? == term
+            && self.leader_term()? == term
             && let Some(renewed) = self.leases.renew(id, now).filter(|renewed| !renewed.is_checkpointed)
         {
             self.metrics.lease_renewed.inc();
             return Ok(renewed.ttl);
         }
         let ttl = self.renew_lease(id).await?;
-        last.note(term, now);
+        last.record(term, now);
         Ok(ttl)
     }
 }
@@ -53,14 +55,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_confirmation_serves_its_term_for_half_the_extension() {
-        let (last, began) = (LastConfirmation::default(), Instant::now());
+    fn confirmation_covers_its_term_for_half_the_extension() {
+        let (last, started_at) = (LastConfirmation::default(), Instant::now());
         let covers = |term, millis| {
-            last.covers(Term(term), began + Duration::from_millis(millis), Duration::from_secs(1))
+            last.covers(Term(term), started_at + Duration::from_millis(millis), Duration::from_secs(1))
         };
         assert!(!covers(2, 0));
-        last.note(Term(2), began);
-        last.note(Term(1), began + Duration::from_secs(1));
+        last.record(Term(2), started_at);
+        last.record(Term(1), started_at + Duration::from_secs(1));
         assert_eq!([covers(2, 499), covers(2, 500), covers(1, 0), covers(3, 0)], [true, false, false, false]);
     }
 }

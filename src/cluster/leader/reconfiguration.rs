@@ -11,17 +11,17 @@ use crate::wire::log::member_change::Kind as Change;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Connection {
     /// The leader itself.
-    Own,
+    Local,
     /// It has lasted long enough to be relied on.
-    Sound,
+    Stable,
     /// It is still too young to be relied on.
-    Fresh,
-    Broken,
+    Recent,
+    Down,
 }
 
 impl Connection {
-    fn counts(self) -> bool {
-        matches!(self, Self::Own | Self::Sound)
+    fn counts_for_quorum(self) -> bool {
+        matches!(self, Self::Local | Self::Stable)
     }
 }
 
@@ -35,24 +35,24 @@ pub fn check(
     connection: impl Fn(MemberId) -> Connection,
 ) -> Result<(), ClientError> {
     let voters = || members.iter().filter(|member| !member.is_learner);
-    let all = voters().count();
+    let voter_count = voters().count();
     let started = voters().filter(|member| is_started(member)).count();
-    let connected = voters().filter(|member| connection(MemberId(member.id)).counts()).count();
+    let connected = voters().filter(|member| connection(MemberId(member.id)).counts_for_quorum()).count();
     match &change.kind {
         Some(Change::Add(added)) => {
             // Otherwise a cluster of one member could never grow.
-            let is_second = all == 1 && started == 1;
-            if !added.is_learner && !is_second && started < quorum(all + 1) {
+            let is_second_voter = voter_count == 1 && started == 1;
+            if !added.is_learner && !is_second_voter && started < quorum(voter_count + 1) {
                 return Err(ClientError::MemberNotEnoughStarted);
             }
             // The new member counts as unreachable.
-            if all > 1 && connected < quorum(all + 1) {
+            if voter_count > 1 && connected < quorum(voter_count + 1) {
                 return Err(ClientError::Unhealthy);
             }
         }
         Some(Change::Promote(_)) => {
             // The learner is in sync, so it has started.
-            if started + 1 < quorum(all + 1) {
+            if started + 1 < quorum(voter_count + 1) {
                 return Err(ClientError::MemberNotEnoughStarted);
             }
         }
@@ -60,13 +60,13 @@ pub fn check(
             if members.iter().any(|member| member.id == *id && member.is_learner) {
                 return Ok(());
             }
-            let left = || voters().filter(|member| member.id != *id);
-            if left().filter(|member| is_started(member)).count() < quorum(left().count()) {
+            let remaining = || voters().filter(|member| member.id != *id);
+            if remaining().filter(|member| is_started(member)).count() < quorum(remaining().count()) {
                 return Err(ClientError::MemberNotEnoughStarted);
             }
             // A member that is down does not belong to the present quorum.
-            let is_down = connection(MemberId(*id)) == Connection::Broken;
-            if !is_down && connected < 1 + quorum(all.saturating_sub(1)) {
+            let is_down = connection(MemberId(*id)) == Connection::Down;
+            if !is_down && connected < 1 + quorum(voter_count.saturating_sub(1)) {
                 return Err(ClientError::Unhealthy);
             }
         }

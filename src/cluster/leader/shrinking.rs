@@ -17,22 +17,22 @@ const WAITING: &str = "too few of the remaining voters have been connected and i
 
 impl Leader {
     /// Runs on every member until it is dropped, and acts while the member leads.
-    pub(crate) async fn keep_wanted_size(self) {
+    pub(crate) async fn enforce_desired_size(self) {
         let mut ticks = ticks::every(CHECK_INTERVAL);
-        let (mut logged, mut committed) = (String::new(), None);
+        let (mut last_logged, mut committed) = (String::new(), None);
         loop {
             ticks.tick().await;
             let status = self.consensus.status();
             // A new leader knows the progress of the others only at its second check.
-            let before =
+            let prev_commit =
                 std::mem::replace(&mut committed, status.is_leader.then_some(status.committed.index));
-            let Some(before) = before.filter(|_| status.is_leader) else { continue };
-            match self.remove_unwanted(before).await {
-                Ok(()) => logged.clear(),
-                Err(why) if why.message() != logged => {
-                    why.message().clone_into(&mut logged);
+            let Some(prev_commit) = prev_commit.filter(|_| status.is_leader) else { continue };
+            match self.remove_excess_members(prev_commit).await {
+                Ok(()) => last_logged.clear(),
+                Err(why) if why.message() != last_logged => {
+                    why.message().clone_into(&mut last_logged);
                     tracing::info!(
-                        reason = logged,
+                        reason = last_logged,
                         "members beyond the desired cluster size have not been removed yet"
                     );
                 }
@@ -43,22 +43,22 @@ impl Leader {
 
     /// Takes all steps that are possible now, so that a cluster has two voters only briefly. Sound members have the
     /// entry `needed`.
-    async fn remove_unwanted(&self, needed: LogIndex) -> Result<(), Status> {
-        while self.has_unwanted() {
+    async fn remove_excess_members(&self, min_index: LogIndex) -> Result<(), Status> {
+        while self.has_excess_members() {
             // A new leader may not have applied the newest size yet.
-            self.confirm(self.term()?).await?;
+            self.confirm_leadership(self.leader_term()?).await?;
             let members = self.members.now();
             let size = members.wanted_size();
-            match size::next_step(&members.list(), size, self.own, |id| self.is_sound(id, needed)) {
+            match size::next_step(&members.list(), size, self.own, |id| self.is_in_sync(id, min_index)) {
                 Some(SizeStep::Remove(id)) => {
                     let removal =
                         MemberChange { kind: Some(Change::Remove(id.0)), ..MemberChange::default() };
                     self.change_members(removal).await?;
                     let (member, name) =
-                        (format!("{:x}", id.0), members.get(id).map(|one| one.name.as_str()));
+                        (format!("{:x}", id.0), members.get(id).map(|removed| removed.name.as_str()));
                     tracing::info!(member, name, size, "removed a member beyond the desired cluster size");
                 }
-                Some(SizeStep::HandOver(to)) => {
+                Some(SizeStep::TransferLeadership(to)) => {
                     let to_id = format!("{:x}", to.0);
                     tracing::info!(
                         to = to_id,
@@ -68,29 +68,29 @@ impl Leader {
                     self.consensus.transfer_leadership(Some(to));
                     break;
                 }
-                None if self.has_unwanted() => return Err(Status::unavailable(WAITING)),
+                None if self.has_excess_members() => return Err(Status::unavailable(WAITING)),
                 None => {}
             }
         }
         Ok(())
     }
 
-    fn has_unwanted(&self) -> bool {
+    fn has_excess_members(&self) -> bool {
         let members = self.members.now();
         let size = members.wanted_size();
         size.is_some() && members.list().iter().any(|member| !size::is_member_wanted(member, size))
     }
 
     /// A member with a stalled disk may stay connected, so its progress counts, too.
-    fn is_sound(&self, member: MemberId, needed: LogIndex) -> bool {
-        let allowed_lag = self.consensus.status().committed.index.0.saturating_sub(needed.0);
+    fn is_in_sync(&self, member: MemberId, min_index: LogIndex) -> bool {
+        let allowed_lag = self.consensus.status().committed.index.0.saturating_sub(min_index.0);
         let lags = self.consensus.progress().lags();
-        self.connection(member) == Connection::Sound
+        self.connection(member) == Connection::Stable
             && lags.iter().any(|(id, lag)| *id == member && *lag <= allowed_lag)
     }
 
     /// Checks that a learner may become a voter. An unwanted one may be stopped at any time, which could cost the quorum.
-    pub(super) fn check_is_wanted(&self, id: MemberId) -> Result<(), Status> {
+    pub(super) fn check_within_size(&self, id: MemberId) -> Result<(), Status> {
         let members = self.members.now();
         match members.get(id).filter(|member| !size::is_wanted(&member.name, members.wanted_size())) {
             Some(member) => Err(Status::failed_precondition(format!(

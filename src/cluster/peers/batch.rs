@@ -9,7 +9,7 @@ use crate::wire::peer as pb;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum DropReason {
     #[error("its sender is another member")]
-    Foreign,
+    WrongSender,
     #[error("its batch has too many messages")]
     TooMany,
     #[error(transparent)]
@@ -29,27 +29,27 @@ pub(super) struct CheckedBatch {
 impl CheckedBatch {
     /// Drops invalid messages, messages in another member's name, and those beyond `MAX_BATCH_MESSAGES`.
     pub fn of(from: MemberId, batch: pb::MessageBatch) -> Self {
-        let most = batch.messages.len().min(MAX_BATCH_MESSAGES);
-        let mut sorted = Self { messages: Vec::with_capacity(most), ..Self::default() };
-        for (number, message) in batch.messages.into_iter().enumerate() {
-            match check_message(from, number, message) {
-                Ok(message) => sorted.messages.push(message),
-                Err(refusal) => {
-                    sorted.refused += 1;
-                    sorted.why.get_or_insert(refusal);
+        let limit = batch.messages.len().min(MAX_BATCH_MESSAGES);
+        let mut checked = Self { messages: Vec::with_capacity(limit), ..Self::default() };
+        for (position, message) in batch.messages.into_iter().enumerate() {
+            match check_message(from, position, message) {
+                Ok(message) => checked.messages.push(message),
+                Err(reason) => {
+                    checked.refused += 1;
+                    checked.why.get_or_insert(reason);
                 }
             }
         }
-        sorted
+        checked
     }
 }
 
-fn check_message(from: MemberId, number: usize, message: pb::RaftMessage) -> Result<Message, DropReason> {
-    if number >= MAX_BATCH_MESSAGES {
+fn check_message(from: MemberId, position: usize, message: pb::RaftMessage) -> Result<Message, DropReason> {
+    if position >= MAX_BATCH_MESSAGES {
         return Err(DropReason::TooMany);
     }
     if message.from != from.0 {
-        return Err(DropReason::Foreign);
+        return Err(DropReason::WrongSender);
     }
     Ok(from_wire(message)?)
 }
@@ -63,24 +63,24 @@ mod tests {
         pb::RaftMessage { kind: MessageType::MsgHeartbeat as u32, from, to: 1, ..Default::default() }
     }
 
-    fn sorted(messages: Vec<pb::RaftMessage>) -> (usize, u64, Option<DropReason>) {
-        let sorted = CheckedBatch::of(MemberId(2), pb::MessageBatch { messages, sent_at: 0 });
-        (sorted.messages.len(), sorted.refused, sorted.why)
+    fn check(messages: Vec<pb::RaftMessage>) -> (usize, u64, Option<DropReason>) {
+        let checked = CheckedBatch::of(MemberId(2), pb::MessageBatch { messages, sent_at: 0 });
+        (checked.messages.len(), checked.refused, checked.why)
     }
 
     #[test]
     fn the_first_error_of_a_batch_is_reported() {
         let no_kind = pb::RaftMessage { kind: 99, ..heartbeat(2) };
-        assert_eq!(sorted(vec![heartbeat(2), heartbeat(2)]), (2, 0, None));
+        assert_eq!(check(vec![heartbeat(2), heartbeat(2)]), (2, 0, None));
         let wrong = vec![heartbeat(2), heartbeat(3), no_kind.clone(), heartbeat(2)];
-        assert_eq!(sorted(wrong), (2, 2, Some(DropReason::Foreign)));
-        assert_eq!(sorted(vec![no_kind; 3]), (0, 3, Some(DropReason::Bad(BadMessage::Kind(99)))));
+        assert_eq!(check(wrong), (2, 2, Some(DropReason::WrongSender)));
+        assert_eq!(check(vec![no_kind; 3]), (0, 3, Some(DropReason::Bad(BadMessage::Kind(99)))));
     }
 
     #[test]
     fn a_batch_has_a_message_limit() {
-        let most = MAX_BATCH_MESSAGES;
-        assert_eq!(sorted(vec![heartbeat(2); most]), (most, 0, None));
-        assert_eq!(sorted(vec![heartbeat(2); most + 3]), (most, 3, Some(DropReason::TooMany)));
+        let limit = MAX_BATCH_MESSAGES;
+        assert_eq!(check(vec![heartbeat(2); limit]), (limit, 0, None));
+        assert_eq!(check(vec![heartbeat(2); limit + 3]), (limit, 3, Some(DropReason::TooMany)));
     }
 }

@@ -7,7 +7,7 @@ use super::Peers;
 use crate::base::ids::MemberId;
 
 #[derive(Default)]
-pub(super) struct JudgedCallers {
+pub(super) struct CallerFilter {
     trusted: BTreeSet<u64>,
     refused: BTreeSet<String>,
 }
@@ -36,16 +36,16 @@ impl Peers {
             && self.0.callers.lock().as_ref().is_some_and(|callers| !callers.trusted.contains(&caller.0))
     }
 
-    pub(super) fn note_refused_caller(&self, urls: Vec<String>) {
-        if let Some(JudgedCallers { refused, .. }) = &mut *self.0.callers.lock() {
-            keep_callers(refused, urls);
+    pub(super) fn record_refused_caller(&self, urls: Vec<String>) {
+        if let Some(CallerFilter { refused, .. }) = &mut *self.0.callers.lock() {
+            add_caller_urls(refused, urls);
         }
     }
 }
 
 /// Adds the URLs of callers while there is room. Anyone may call, and one that is dropped calls again.
-pub(crate) fn keep_callers(kept: &mut BTreeSet<String>, urls: impl IntoIterator<Item = String>) {
+pub(crate) fn add_caller_urls(collected: &mut BTreeSet<String>, urls: impl IntoIterator<Item = String>) {
     const MAX_CALLERS: usize = 16;
-    let room = MAX_CALLERS.saturating_sub(kept.len());
-    kept.extend(urls.into_iter().take(room));
+    let free_slots = MAX_CALLERS.saturating_sub(collected.len());
+    collected.extend(urls.into_iter().take(free_slots));
 }

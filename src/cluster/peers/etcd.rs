@@ -39,8 +39,8 @@ use crate::storage::EtcdVersions;
 use crate::storage::datadir::{DataDir, V2DataMark};
 use crate::wire::peer as pb;
 
-use bodies::RequestRoom;
-pub(super) use calls::ask_members;
+use bodies::RequestBudget;
+pub(super) use calls::fetch_members;
 use client::ReportedVersions;
 pub(super) use client::version_at;
 pub(super) use frames::fuzz;
@@ -70,7 +70,7 @@ pub(super) struct EtcdMembers {
     v2_data: V2DataMark,
     /// The last member whose version was refused, and why. A lock, because each link has its own task.
     unsupported: Mutex<Option<(MemberId, String)>>,
-    requests: RequestRoom,
+    request_budget: RequestBudget,
     confirmation: LastConfirmation,
     /// When a refused member was last logged. A lock, because any thread may serve its requests.
     last_refusal: Mutex<Option<Instant>>,
@@ -87,7 +87,7 @@ impl EtcdMembers {
             versions: EtcdVersions::next_to(&data_dir.store()),
             v2_data: V2DataMark::of(data_dir.root()),
             unsupported: Mutex::default(),
-            requests: RequestRoom::new(),
+            request_budget: RequestBudget::new(),
             confirmation: LastConfirmation::default(),
             last_refusal: Mutex::default(),
         }
@@ -122,7 +122,7 @@ impl Peers {
     }
 
     /// Records the result of a member's version check for `unmet_etcd_requirement`.
-    fn note_version(&self, member: MemberId, versions: &ReportedVersions) {
+    fn record_version_check(&self, member: MemberId, versions: &ReportedVersions) {
         let (refusal, mut unsupported) = (self.version_refusal(versions), self.0.etcd.unsupported.lock());
         unsupported.take_if(|(earlier, _)| *earlier == member);
         if let Some(why) = refusal {
@@ -133,7 +133,7 @@ impl Peers {
     }
 
     /// Whether members may run etcd. A member that joins learns that only from the leader's data.
-    pub(super) fn may_meet_etcd(&self) -> bool {
+    pub(super) fn may_have_etcd_peers(&self) -> bool {
         let members = self.0.tables.members.now();
         members.mixed().is_some() || self.0.etcd.has_joined && members.voters().is_empty()
     }
@@ -163,7 +163,7 @@ impl Peers {
     }
 
     /// The session for anything that a mere follower does not send.
-    fn full_session(&self, member: MemberId) -> Result<Arc<Session>, Status> {
+    fn unrestricted_session(&self, member: MemberId) -> Result<Arc<Session>, Status> {
         if self.only_follows_etcd() {
             return Err(Status::unavailable(AUTHENTICATION_IS_ON));
         }
@@ -180,7 +180,7 @@ impl Peers {
     /// # Errors
     /// Cause and remedy.
     fn check_mixing(&self, versions: &ReportedVersions) -> Result<(), String> {
-        let cause = if !self.may_meet_etcd() {
+        let cause = if !self.may_have_etcd_peers() {
             "the migration to Decklog is finalized; convert that member with decklog import".to_owned()
         } else if let Some(why) = self.version_refusal(versions) {
             format!(

@@ -19,9 +19,9 @@ pub(super) struct FailureLog {
 
 impl FailureLog {
     /// Notes a failure, and returns whether to log it.
-    pub fn admits(&mut self, url: &str, error: &str) -> bool {
+    pub fn should_log(&mut self, url: &str, error: &str) -> bool {
         // Some errors contain the present time, such as that for an expired certificate.
-        let kind = (url.to_owned(), error.replace(|letter: char| letter.is_ascii_digit(), ""));
+        let kind = (url.to_owned(), error.replace(|character: char| character.is_ascii_digit(), ""));
         if self.logged.iter().any(|(known, _)| *known == kind) {
             return false;
         }
@@ -43,9 +43,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn endless_kinds_are_logged_once_a_minute() {
         let mut log = FailureLog::default();
-        assert_eq!((1..100).filter(|length| log.admits("url", &"x".repeat(*length))).count(), MAX_KINDS);
+        assert_eq!((1..100).filter(|length| log.should_log("url", &"x".repeat(*length))).count(), MAX_KINDS);
         tokio::time::advance(PAUSE).await;
-        assert!(log.admits("url", "new"));
-        assert!(!log.admits("url", "newer"));
+        assert!(log.should_log("url", "new"));
+        assert!(!log.should_log("url", "newer"));
     }
 }

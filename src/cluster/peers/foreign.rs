@@ -8,20 +8,20 @@ use super::frames::{FrameReader, PREFACE, write_all};
 use crate::net::{SharedStream, Target, Tls, WireProtocol};
 
 /// A member stays silent after the preface. Other servers refuse it within this time.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The most bytes of an answer that a message shows.
 const MAX_SHOWN_BYTES: usize = 40;
 /// A member checks the certificate of a caller after the caller has finished its side of the handshake. The caller then
 /// sees an alert, a reset or a closed connection, whichever arrives first. One text for all keeps its log quiet.
-pub(crate) const HANGS_UP: &str = "it closed the connection after the TLS handshake. Unless it has just stopped, \
+pub(crate) const CLOSED_AFTER_TLS: &str = "it closed the connection after the TLS handshake. Unless it has just stopped, \
                                    it refuses this member's peer certificate because of its CA, name or addresses; \
                                    check its log";
 
 /// Cause and remedy, if the first bytes of an answer are not those of a member.
-pub(super) fn explain(answer: &[u8]) -> Option<String> {
-    let line = answer.iter().take(MAX_SHOWN_BYTES).take_while(|byte| !b"\r\n".contains(byte));
+pub(super) fn explain(response: &[u8]) -> Option<String> {
+    let line = response.iter().take(MAX_SHOWN_BYTES).take_while(|byte| !b"\r\n".contains(byte));
     let line = String::from_utf8_lossy(&line.copied().collect::<Vec<_>>()).into_owned();
-    let sender = match answer {
+    let sender = match response {
         [b'H', b'T', b'T', b'P', ..] => format!("an HTTP server or proxy responded with {line:?}"),
         // A SETTINGS frame.
         [0, 0, _, 4, 0, 0, 0, 0, 0, ..] => "an HTTP/2 server or proxy responded".to_owned(),
@@ -39,16 +39,16 @@ pub(super) fn explain(answer: &[u8]) -> Option<String> {
 
 /// Finds out which program listens at a URL, after a gRPC call has failed there. `None` for a member, or no answer.
 pub(super) async fn probe(url: &str, tls: &Tls) -> Option<String> {
-    let asked = async {
+    let attempt = async {
         let target = Target::of(url)?;
         let stream = SharedStream::from(target.connect(tls, WireProtocol::Members).await.ok()?);
         let mut frames = FrameReader::new(0);
         if write_all(&stream, PREFACE).await.is_ok()
-            && let Ok(answer @ [_, ..]) = frames.peek(&stream).await
+            && let Ok(response @ [_, ..]) = frames.peek(&stream).await
         {
-            return explain(answer);
+            return explain(response);
         }
-        target.is_secure().then(|| HANGS_UP.to_owned())
+        target.is_secure().then(|| CLOSED_AFTER_TLS.to_owned())
     };
-    timeout(ANSWER_TIMEOUT, asked).await.ok()?
+    timeout(PROBE_TIMEOUT, attempt).await.ok()?
 }

@@ -29,7 +29,7 @@ pub(super) fn put_frame(message: &impl Message, out: &mut Vec<u8>) {
 
 /// The frames that arrive on a connection.
 pub(super) struct FrameReader {
-    read: BytesMut,
+    buffer: BytesMut,
     /// The size limit of a message.
     max_bytes: usize,
     /// Whether data has arrived since the last call of `has_received`.
@@ -38,7 +38,7 @@ pub(super) struct FrameReader {
 
 impl FrameReader {
     pub fn new(max_bytes: usize) -> Self {
-        Self { read: BytesMut::new(), max_bytes, has_received: false }
+        Self { buffer: BytesMut::new(), max_bytes, has_received: false }
     }
 
     /// Sets the size limit of the next messages.
@@ -64,7 +64,7 @@ impl FrameReader {
                 return Ok(Some(M::decode(message)?));
             }
             if !self.read_more(stream).await? {
-                return if self.read.is_empty() { Ok(None) } else { Err(ErrorKind::UnexpectedEof.into()) };
+                return if self.buffer.is_empty() { Ok(None) } else { Err(ErrorKind::UnexpectedEof.into()) };
             }
         }
     }
@@ -74,15 +74,15 @@ impl FrameReader {
     /// # Errors
     /// I/O errors of the connection.
     pub async fn peek(&mut self, stream: &SharedStream) -> Result<&[u8]> {
-        while self.read.is_empty() && self.read_more(stream).await? {}
-        Ok(&self.read)
+        while self.buffer.is_empty() && self.read_more(stream).await? {}
+        Ok(&self.buffer)
     }
 
     /// Reads the bytes that have arrived, if any. `false` if the connection has ended.
     async fn read_more(&mut self, stream: &SharedStream) -> Result<bool> {
-        self.make_room();
+        self.reserve_capacity();
         stream.readable().await?;
-        match stream.try_read_buf(&mut self.read) {
+        match stream.try_read_buf(&mut self.buffer) {
             Ok(0) => return Ok(false),
             Ok(_) => self.has_received = true,
             Err(error) if error.kind() == ErrorKind::WouldBlock => {}
@@ -93,21 +93,21 @@ impl FrameReader {
 
     /// A large message keeps its buffer. Above `READ_BYTES`, the buffer therefore grows only to the end of the message.
     /// Its length is only a claim, and gets memory in proportion to the bytes that have arrived.
-    fn make_room(&mut self) {
-        let (filled, capacity) = (self.read.len(), self.read.capacity());
+    fn reserve_capacity(&mut self) {
+        let (filled, capacity) = (self.buffer.len(), self.buffer.capacity());
         let frame_bytes = self.next_length().map_or(0, |bytes| LENGTH_BYTES + bytes);
         let is_large = frame_bytes > filled.max(READ_BYTES);
         if is_large && filled == capacity {
             let mut larger = BytesMut::with_capacity(frame_bytes.min(3 * filled + READ_BYTES));
-            larger.extend_from_slice(&self.read);
-            self.read = larger;
+            larger.extend_from_slice(&self.buffer);
+            self.buffer = larger;
         } else if !is_large && capacity - filled < MIN_FREE_BYTES {
-            self.read.reserve(READ_BYTES);
+            self.buffer.reserve(READ_BYTES);
         }
     }
 
     fn next_length(&self) -> Option<usize> {
-        self.read.first_chunk::<LENGTH_BYTES>().map(|length| u32::from_be_bytes(*length) as usize)
+        self.buffer.first_chunk::<LENGTH_BYTES>().map(|length| u32::from_be_bytes(*length) as usize)
     }
 
     fn take(&mut self) -> Result<Option<Bytes>> {
@@ -118,17 +118,17 @@ impl FrameReader {
             let why = format!("a message of {bytes} bytes exceeds the limit of {}", self.max_bytes);
             return Err(Error::new(ErrorKind::InvalidData, why));
         }
-        if self.read.len() < LENGTH_BYTES + bytes {
+        if self.buffer.len() < LENGTH_BYTES + bytes {
             return Ok(None);
         }
-        self.read.advance(LENGTH_BYTES);
+        self.buffer.advance(LENGTH_BYTES);
         if bytes < LARGE_BYTES {
-            let message = Bytes::copy_from_slice(&self.read[..bytes]);
-            self.read.advance(bytes);
+            let message = Bytes::copy_from_slice(&self.buffer[..bytes]);
+            self.buffer.advance(bytes);
             return Ok(Some(message));
         }
-        let message = self.read.split_to(bytes).freeze();
-        self.read = BytesMut::from(&self.read[..]);
+        let message = self.buffer.split_to(bytes).freeze();
+        self.buffer = BytesMut::from(&self.buffer[..]);
         Ok(Some(message))
     }
 }
@@ -183,18 +183,18 @@ mod tests {
         #![proptest_config(crate::tests::seeds::properties(256))]
 
         #[test]
-        fn messages_are_read_from_any_pieces(
+        fn messages_are_read_from_arbitrary_chunks(
             sizes in proptest::collection::vec(prop_oneof![0usize..200, 2700usize..2800], 0..20),
-            pieces in proptest::collection::vec(1usize..60_000, 1..20),
+            chunks in proptest::collection::vec(1usize..60_000, 1..20),
         ) {
             let sent: Vec<_> = sizes.into_iter().map(batch).collect();
             let mut bytes = Vec::new();
             sent.iter().for_each(|message| put_frame(message, &mut bytes));
             let mut frames = FrameReader::new(1 << 20);
             let (mut left, mut received) = (&bytes[..], Vec::new());
-            for piece in pieces.iter().cycle() {
-                let (piece, rest) = left.split_at(left.len().min(*piece));
-                frames.read.extend_from_slice(piece);
+            for chunk in chunks.iter().cycle() {
+                let (chunk, rest) = left.split_at(left.len().min(*chunk));
+                frames.buffer.extend_from_slice(chunk);
                 while let Some(message) = frames.take().expect("no message is too long") {
                     received.push(pb::Hello::decode(message).expect("a valid message"));
                 }
@@ -204,18 +204,18 @@ mod tests {
                 }
             }
             prop_assert_eq!(received, sent);
-            prop_assert!(frames.read.is_empty());
+            prop_assert!(frames.buffer.is_empty());
         }
 
         #[test]
-        fn a_large_message_keeps_no_spare_memory(urls in 6000usize..60_000, piece in 1000usize..200_000) {
+        fn a_large_message_keeps_no_spare_memory(urls in 6000usize..60_000, chunk in 1000usize..200_000) {
             let (mut frames, mut bytes) = (FrameReader::new(1 << 20), Vec::new());
             put_frame(&batch(urls), &mut bytes);
-            while frames.read.len() < bytes.len() {
-                frames.make_room();
-                let (filled, capacity) = (frames.read.len(), frames.read.capacity());
+            while frames.buffer.len() < bytes.len() {
+                frames.reserve_capacity();
+                let (filled, capacity) = (frames.buffer.len(), frames.buffer.capacity());
                 prop_assert!(filled < capacity && capacity <= bytes.len().min(3 * filled + READ_BYTES));
-                frames.read.extend_from_slice(&bytes[filled..capacity.min(filled + piece)]);
+                frames.buffer.extend_from_slice(&bytes[filled..capacity.min(filled + chunk)]);
             }
             prop_assert_eq!(&frames.take().expect("not too long").expect("whole")[..], &bytes[LENGTH_BYTES..]);
         }
@@ -224,11 +224,11 @@ mod tests {
         #[test]
         fn any_bytes_are_messages_or_refused(bytes in proptest::collection::vec(any::<u8>(), 0..100)) {
             let mut frames = FrameReader::new(50);
-            frames.read.extend_from_slice(&bytes);
+            frames.buffer.extend_from_slice(&bytes);
             while let Ok(Some(message)) = frames.take() {
                 prop_assert!(message.len() <= 50);
             }
-            prop_assert!(frames.read.len() <= bytes.len());
+            prop_assert!(frames.buffer.len() <= bytes.len());
         }
     }
 }

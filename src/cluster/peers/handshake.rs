@@ -13,7 +13,7 @@ use crate::net::{SharedStream, Target, WireProtocol};
 use crate::wire::peer as pb;
 
 /// The largest frame that the other member may answer with.
-const MAX_HEARD_BYTES: usize = 64 << 10;
+const MAX_ACK_BYTES: usize = 64 << 10;
 
 impl Peers {
     /// Connects to a member and does the handshake. `None` if the member does not answer within `handshake_timeout`.
@@ -28,8 +28,8 @@ impl Peers {
     ) -> Result<Option<(SharedStream, FrameReader)>, Status> {
         let stream = target.connect(&self.0.tls, WireProtocol::Members).await.map_err(broken)?;
         let stream = SharedStream::from(stream);
-        let greeted = async {
-            let mut frames = FrameReader::new(MAX_HEARD_BYTES);
+        let exchange = async {
+            let mut frames = FrameReader::new(MAX_ACK_BYTES);
             // In one write, because another program may close the connection after the preface.
             let mut greeting = PREFACE.to_vec();
             put_frame(&self.hello(member), &mut greeting);
@@ -37,13 +37,13 @@ impl Peers {
             if let Some(why) = foreign::explain(frames.peek(&stream).await.map_err(broken)?) {
                 return Err(Status::unimplemented(why));
             }
-            let heard = frames.next::<pb::Heard>(&stream).await;
-            let release = heard.as_ref().map_or(0, |heard| heard.as_ref().map_or(0, |heard| heard.release));
-            read_answer(heard)?;
+            let ack = frames.next::<pb::Heard>(&stream).await;
+            let release = ack.as_ref().map_or(0, |ack| ack.as_ref().map_or(0, |ack| ack.release));
+            parse_ack(ack)?;
             self.check_release(member, release)?;
             Ok((stream, frames))
         };
-        timeout(handshake_timeout, greeted).await.ok().transpose()
+        timeout(handshake_timeout, exchange).await.ok().transpose()
     }
 }
 
@@ -52,8 +52,8 @@ pub(super) fn broken(error: io::Error) -> Status {
 }
 
 /// Returns the `sent_at` of the batch that the other member has read. 0 is a mere sign of life.
-pub(super) fn read_answer(heard: io::Result<Option<pb::Heard>>) -> Result<u64, Status> {
-    match heard.map_err(broken)? {
+pub(super) fn parse_ack(ack: io::Result<Option<pb::Heard>>) -> Result<u64, Status> {
+    match ack.map_err(broken)? {
         None => Err(Status::unavailable("the member closed the connection")),
         Some(pb::Heard { refusal: Some(refusal), .. }) => {
             Err(Status::new(Code::from(refusal.code), refusal.text))

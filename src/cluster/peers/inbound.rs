@@ -42,7 +42,7 @@ impl PeerService {
         let caller = match self.identify(&hello).await {
             Ok(caller) if !self.peers.distrusts(caller.id) => caller,
             refused => {
-                self.peers.note_refused_caller(hello.urls);
+                self.peers.record_refused_caller(hello.urls);
                 return refuse(&stream, refused.err().unwrap_or_else(|| Status::unavailable(NOT_A_MEMBER)))
                     .await;
             }
@@ -59,26 +59,26 @@ impl PeerService {
         let was_checked = Arc::new(AtomicBool::new(true));
         let (service, checked) = (self.clone(), was_checked.clone());
         // Dropped, and so aborted, when this call ends.
-        let mut hearing = JoinSet::new();
+        let mut reader_task = JoinSet::new();
         let receive_messages = async move {
             let stream = stream.attach()?;
             service.receive_batches(caller, &stream, frames, &checked).await
         };
-        hearing.spawn_on(receive_messages, &self.consensus_runtime);
-        let mut alive = Vec::new();
-        put_frame(&pb::Heard::default(), &mut alive);
+        reader_task.spawn_on(receive_messages, &self.consensus_runtime);
+        let mut keepalive = Vec::new();
+        put_frame(&pb::Heard::default(), &mut keepalive);
         let (mut checks, mut missed) = (ticks::every(CHECK_INTERVAL), 0_u32);
         loop {
             tokio::select! {
                 biased;
-                ended = hearing.join_next() => return ended.expect("a task was spawned")?,
+                result = reader_task.join_next() => return result.expect("a task was spawned")?,
                 _ = checks.tick() => {}
             }
             missed = if was_checked.swap(false, Ordering::Relaxed) { 0 } else { missed.saturating_add(1) };
             // The reading thread is blocked, perhaps by a stalled disk. The sender must not give up on this member for
             // that.
             if missed >= MAX_MISSED_CHECKS {
-                second_handle.write_now(&alive)?;
+                second_handle.write_now(&keepalive)?;
             }
         }
     }

@@ -18,10 +18,10 @@ impl Lanes {
         if !self.in_order.is_slow() || !self.urgent.is_connected() {
             return self.in_order.push(messages);
         }
-        let (urgent, others) = messages.into_iter().partition(may_overtake);
+        let (urgent, ordered) = messages.into_iter().partition(may_overtake);
         // Both queues get their messages, even if one of them has no room.
         let urgent = self.urgent.push(urgent);
-        self.in_order.push(others).and(urgent)
+        self.in_order.push(ordered).and(urgent)
     }
 }
 
@@ -45,10 +45,10 @@ mod tests {
 
     /// Connects a queue. Returns both ends of the connection.
     async fn connect(writer: &mut LinkWriter) -> (Arc<SharedStream>, SharedStream) {
-        let (ours, theirs) = shared().await;
-        let ours = Arc::new(ours);
-        writer.open(ours.clone(), IntCounter::new("sent", "bytes").expect("a name"));
-        (ours, theirs)
+        let (local, remote) = shared().await;
+        let local = Arc::new(local);
+        writer.open(local.clone(), IntCounter::new("sent", "bytes").expect("a name"));
+        (local, remote)
     }
 
     fn message(kind: MessageType, bytes: usize) -> pb::RaftMessage {
@@ -65,31 +65,31 @@ mod tests {
     async fn heartbeats_overtake_large_values_and_entries_do_not() {
         let ((in_order, mut first), (urgent, mut second)) = (queue(), queue());
         let lanes = Lanes { in_order, urgent };
-        let (ours, theirs) = connect(&mut first).await;
-        let turn = || vec![message(MessageType::MsgHeartbeat, 0), message(MessageType::MsgAppend, 1)];
-        let kinds = turn().iter().map(|message| message.kind).collect::<Vec<_>>();
+        let (local, remote) = connect(&mut first).await;
+        let batch = || vec![message(MessageType::MsgHeartbeat, 0), message(MessageType::MsgAppend, 1)];
+        let kinds = batch().iter().map(|message| message.kind).collect::<Vec<_>>();
         assert!(lanes.push(vec![message(MessageType::MsgAppend, 20 << 20)]).is_ok());
         while !lanes.in_order.is_slow() {
             tokio::task::yield_now().await;
         }
         // There is no second connection yet.
-        assert!(lanes.push(turn()).is_ok());
-        let (_ours, urgent_stream) = connect(&mut second).await;
-        assert!(lanes.push(turn()).is_ok());
+        assert!(lanes.push(batch()).is_ok());
+        let (_local, urgent_stream) = connect(&mut second).await;
+        assert!(lanes.push(batch()).is_ok());
         assert_eq!(next(&urgent_stream, &mut FrameReader::new(1000)).await, (vec![kinds[0]], 0));
         let mut frames = FrameReader::new(usize::MAX);
         let reading = async {
-            let (_, asked_at) = next(&theirs, &mut frames).await;
-            (asked_at, next(&theirs, &mut frames).await.0, next(&theirs, &mut frames).await.0)
+            let (_, sent_at) = next(&remote, &mut frames).await;
+            (sent_at, next(&remote, &mut frames).await.0, next(&remote, &mut frames).await.0)
         };
-        let (asked_at, before, after) = tokio::select! {
+        let (sent_at, before, after) = tokio::select! {
             read = reading => read,
-            ended = first.write(&ours) => panic!("the connection ended: {ended:?}"),
+            result = first.write(&local) => panic!("the connection ended: {result:?}"),
         };
         assert_eq!((before, after), (kinds.clone(), vec![kinds[1]]));
         // The other member has read all of these messages.
-        assert!(!first.acknowledge(asked_at + 1) && first.acknowledge(asked_at) && !lanes.in_order.is_slow());
-        assert!(lanes.push(turn()).is_ok());
-        assert_eq!(next(&theirs, &mut frames).await.0, kinds);
+        assert!(!first.acknowledge(sent_at + 1) && first.acknowledge(sent_at) && !lanes.in_order.is_slow());
+        assert!(lanes.push(batch()).is_ok());
+        assert_eq!(next(&remote, &mut frames).await.0, kinds);
     }
 }

@@ -14,9 +14,9 @@ use tonic::transport::Channel;
 
 use super::failure_log::FailureLog;
 use super::frames::FrameReader;
-use super::handshake::{broken, read_answer};
+use super::handshake::{broken, parse_ack};
 use super::lanes::Lanes;
-use super::queue::{LinkWriter, microseconds, queue};
+use super::queue::{LinkWriter, now_micros, queue};
 use super::{Peers, endpoint, etcd, says_removed};
 use crate::base::ids::MemberId;
 use crate::base::ticks;
@@ -47,7 +47,7 @@ pub(super) struct Link {
 
 impl Link {
     /// Starts a link to a member, or to an unknown peer with the number of its stream. `None` if no URL is valid.
-    pub fn begin(
+    pub fn start(
         peers: &Peers,
         consensus: &Handle,
         (member, unknown_peer_stream): (MemberId, Option<u64>),
@@ -69,7 +69,7 @@ impl Link {
             addresses,
             in_order: first,
             urgent: second,
-            current: channel.clone(),
+            current_channel: channel.clone(),
             retry_now: retry_now.clone(),
             handshake_timeout: MIN_HANDSHAKE_TIMEOUT,
             connected: None,
@@ -123,16 +123,16 @@ impl Drop for Link {
 
 /// Counts a connection for as long as it exists, even if its link ends first. Holds the gauge itself: the series of
 /// an unknown peer is dropped with its link, and must not come back.
-pub(super) struct Active(IntGauge);
+pub(super) struct GaugeGuard(IntGauge);
 
-impl Active {
-    pub(super) fn begin(gauge: IntGauge) -> Self {
+impl GaugeGuard {
+    pub(super) fn start(gauge: IntGauge) -> Self {
         gauge.inc();
         Self(gauge)
     }
 }
 
-impl Drop for Active {
+impl Drop for GaugeGuard {
     fn drop(&mut self) {
         self.0.dec();
     }
@@ -146,32 +146,32 @@ struct LinkTask {
     addresses: Vec<(String, Target, Channel)>,
     in_order: LinkWriter,
     urgent: LinkWriter,
-    current: Arc<Mutex<Channel>>,
+    current_channel: Arc<Mutex<Channel>>,
     retry_now: Arc<Notify>,
     /// The time limit of the next handshake.
     handshake_timeout: Duration,
-    connected: Option<(ConnectionGuard, Active)>,
+    connected: Option<(ConnectionGuard, GaugeGuard)>,
 }
 
 impl LinkTask {
     async fn run(mut self) {
         let mut back_off = FIRST_BACK_OFF;
         let mut failures = FailureLog::default();
-        for turn in 0.. {
-            let (url, address, channel) = self.addresses[turn % self.addresses.len()].clone();
-            *self.current.lock() = channel;
-            let mut began = Instant::now();
-            let status = match self.stream(&address).await {
+        for attempt in 0.. {
+            let (url, address, channel) = self.addresses[attempt % self.addresses.len()].clone();
+            *self.current_channel.lock() = channel;
+            let mut started_at = Instant::now();
+            let status = match self.run_connection(&address).await {
                 Ok(ended) => match ended {},
                 Err(status) => status,
             };
             if self.connected.take().is_some() {
                 // Only a connection that has lasted resets the back-off. Otherwise one that always breaks would be
                 // retried without a pause.
-                if began.elapsed() > MAX_BACK_OFF {
+                if started_at.elapsed() > MAX_BACK_OFF {
                     (failures, back_off) = (FailureLog::default(), FIRST_BACK_OFF);
                 }
-                began = Instant::now();
+                started_at = Instant::now();
                 let metrics = &self.peers.0.metrics;
                 metrics.disconnected_peers.with_label_values(&self.labels()).inc();
             }
@@ -180,52 +180,52 @@ impl LinkTask {
             self.count_lost(lost);
             self.peers.handle_refusal(self.member, &status, &self.consensus.progress().connections);
             // A removal is logged only when it is believed: Bitnami's scripts delete the data after that line.
-            if !says_removed(&status) && failures.admits(&url, status.message()) {
+            if !says_removed(&status) && failures.should_log(&url, status.message()) {
                 let (peer, name) = (format!("{:x}", self.member.0), self.peers.name(self.member));
                 tracing::warn!(peer, name, url, error = status.message(), "a member cannot be reached");
             }
             // A member that connects to this one is called back at once. Otherwise a leader that fails just then
             // could not be replaced.
-            drop(tokio::time::timeout_at(began + back_off, self.retry_now.notified()).await);
+            drop(tokio::time::timeout_at(started_at + back_off, self.retry_now.notified()).await);
             back_off = (back_off * 2).min(MAX_BACK_OFF);
         }
     }
 
     /// Sends queued messages until the connection breaks.
-    async fn stream(&mut self, address: &Target) -> Result<Infallible, Status> {
-        if self.peers.may_meet_etcd()
+    async fn run_connection(&mut self, address: &Target) -> Result<Infallible, Status> {
+        if self.peers.may_have_etcd_peers()
             && let Some(version) = etcd::version_at(address, &self.peers.0.tls).await.map_err(broken)?
         {
             let (peers, consensus, member) = (self.peers.clone(), self.consensus.clone(), self.member);
             return peers
-                .run_etcd_session(&consensus, (member, address, version), || self.note_connection())
+                .run_etcd_session(&consensus, (member, address, version), || self.mark_connected())
                 .await;
         }
         let (stream, frames) = self.open(address).await?;
-        self.note_connection();
+        self.mark_connected();
         let (to, metrics) = (format!("{:x}", self.member.0), &self.peers.0.metrics);
-        let (sent, took) = (
+        let (sent, round_trip) = (
             metrics.peer_sent_bytes.with_label_values(&[&to]),
             metrics.peer_round_trip_seconds.with_label_values(&[&to]),
         );
         let stream = Arc::new(stream);
         let lost = self.in_order.open(stream.clone(), sent.clone());
         self.count_lost(lost);
-        let second = keep_second_connection(&self.peers, (self.member, address), &mut self.urgent, &sent);
+        let second = run_urgent_connection(&self.peers, (self.member, address), &mut self.urgent, &sent);
         tokio::select! {
-            broken = exchange(&mut self.in_order, &stream, frames, |time| took.observe(time.as_secs_f64())) => broken,
+            broken = exchange(&mut self.in_order, &stream, frames, |time| round_trip.observe(time.as_secs_f64())) => broken,
             never = second => match never {},
         }
     }
 
-    fn note_connection(&mut self) {
+    fn mark_connected(&mut self) {
         // Bitnami's scripts wait for etcd's words.
         tracing::info!(
             peer = %format!("{:x}", self.member.0),
             "connected to a member: established TCP streaming connection with remote peer"
         );
         self.peers.withdraw_removal(self.member);
-        let active = Active::begin(self.peers.0.metrics.active_peers.with_label_values(&self.labels()));
+        let active = GaugeGuard::start(self.peers.0.metrics.active_peers.with_label_values(&self.labels()));
         self.connected = Some((self.consensus.progress().connections.begin(self.member), active));
         self.consensus.reachable(self.member);
     }
@@ -235,24 +235,24 @@ impl LinkTask {
     /// could interrupt each other forever.
     async fn open(&mut self, address: &Target) -> Result<(SharedStream, FrameReader), Status> {
         let handshake = || self.peers.handshake(self.member, address, self.handshake_timeout);
-        let greeted = tokio::select! {
+        let connection = tokio::select! {
             biased;
-            greeted = handshake() => greeted?,
+            connection = handshake() => connection?,
             () = self.retry_now.notified() => handshake().await?,
         };
-        self.handshake_timeout = if greeted.is_some() {
+        self.handshake_timeout = if connection.is_some() {
             MIN_HANDSHAKE_TIMEOUT
         } else {
             MAX_HANDSHAKE_TIMEOUT.min(2 * self.handshake_timeout)
         };
-        greeted.ok_or_else(|| Status::unavailable("it does not respond"))
+        connection.ok_or_else(|| Status::unavailable("it does not respond"))
     }
 
     /// Counts dropped pieces. Queued messages are outdated by the time there is a connection.
-    fn count_lost(&self, pieces: u64) {
-        if pieces > 0 {
+    fn count_lost(&self, batches: u64) {
+        if batches > 0 {
             let to = format!("{:x}", self.member.0);
-            self.peers.0.metrics.peer_sent_failures.with_label_values(&[&to]).inc_by(pieces);
+            self.peers.0.metrics.peer_sent_failures.with_label_values(&[&to]).inc_by(batches);
         }
     }
 
@@ -264,7 +264,7 @@ impl LinkTask {
 
 /// Keeps the second connection for as long as the first one lasts, see `lanes`. Consensus does not learn of its
 /// failures.
-async fn keep_second_connection(
+async fn run_urgent_connection(
     peers: &Peers,
     (member, address): (MemberId, &Target),
     urgent: &mut LinkWriter,
@@ -287,29 +287,29 @@ async fn exchange(
     writer: &mut LinkWriter,
     stream: &SharedStream,
     mut frames: FrameReader,
-    took: impl Fn(Duration),
+    on_round_trip: impl Fn(Duration),
 ) -> Result<Infallible, Status> {
     let mut pings = ticks::every(ECHO_INTERVAL);
     // The time of the first unanswered request for an echo.
-    let mut waits_since = None;
+    let mut ping_pending_since = None;
     loop {
         tokio::select! {
             // Data first: if this process was suspended, the timer is due, too, but data may have arrived.
             biased;
-            heard = frames.next(stream) => {
-                waits_since = None;
-                let sent_at = read_answer(heard)?;
+            ack = frames.next(stream) => {
+                ping_pending_since = None;
+                let sent_at = parse_ack(ack)?;
                 // Without `sent_at` it is a sign of life.
                 if sent_at != 0 && !writer.acknowledge(sent_at) {
-                    took(Duration::from_micros(microseconds().saturating_sub(sent_at)));
+                    on_round_trip(Duration::from_micros(now_micros().saturating_sub(sent_at)));
                 }
             }
             ended = writer.write(stream) => match ended.map_err(broken)? {},
             _ = pings.tick() => {
-                if waits_since.get_or_insert_with(Instant::now).elapsed() > ECHO_TIMEOUT {
+                if ping_pending_since.get_or_insert_with(Instant::now).elapsed() > ECHO_TIMEOUT {
                     return Err(Status::unavailable("it does not respond"));
                 }
-                writer.ping(microseconds());
+                writer.ping(now_micros());
             }
         }
     }

@@ -24,7 +24,7 @@ pub struct Outbound {
     /// The queues of links to members. Links to unknown peers come and go, so theirs are looked up.
     queues: HashMap<u64, Lanes>,
     members: Membership,
-    may_meet_etcd: bool,
+    may_have_etcd_peers: bool,
     pending: Vec<(u64, Vec<pb::RaftMessage>)>,
     last_standby_response: Option<Instant>,
 }
@@ -37,7 +37,7 @@ impl Outbound {
             initial_peers,
             queues: HashMap::new(),
             members: Membership::default(),
-            may_meet_etcd: false,
+            may_have_etcd_peers: false,
             pending: Vec::new(),
             last_standby_response: None,
         }
@@ -45,7 +45,7 @@ impl Outbound {
 
     /// For each heartbeat response, a leader repeats up to 1 MB of entries to a member that takes none, and each read
     /// causes a heartbeat. That would flood the link of a full standby, whose responses count for no quorum anyway.
-    fn withholds(&mut self, message: &Message) -> bool {
+    fn should_throttle(&mut self, message: &Message) -> bool {
         let is_response = message.get_msg_type() == MessageType::MsgHeartbeatResponse && !message.reject;
         if !is_response || !self.consensus.progress().is_standby() {
             return false;
@@ -63,7 +63,7 @@ impl Network for Outbound {
         if message.get_msg_type() == MessageType::MsgSnapshot {
             return self.peers.send_snapshot(&self.consensus, message);
         }
-        if self.withholds(&message) {
+        if self.should_throttle(&message) {
             return;
         }
         let to = message.to;
@@ -76,10 +76,12 @@ impl Network for Outbound {
 
     fn send_buffered(&mut self) {
         for (to, mut messages) in self.pending.drain(..) {
-            let heartbeats = messages.iter().any(|message| message.kind == MessageType::MsgHeartbeat as u32);
+            let has_heartbeat =
+                messages.iter().any(|message| message.kind == MessageType::MsgHeartbeat as u32);
             let queue = self.queues.get(&to).cloned().or_else(|| self.peers.lanes(MemberId(to)));
             let is_known = queue.is_some() || self.members.contains(MemberId(to));
-            let to_etcd = self.may_meet_etcd.then(|| self.peers.send_to_etcd(MemberId(to), &mut messages));
+            let to_etcd =
+                self.may_have_etcd_peers.then(|| self.peers.send_to_etcd(MemberId(to), &mut messages));
             let pushed = match (to_etcd.flatten(), queue) {
                 (Some(pushed), _) => pushed,
                 (None, Some(queue)) => queue.push(messages),
@@ -92,7 +94,7 @@ impl Network for Outbound {
                 let metrics = &self.peers.0.metrics;
                 metrics.peer_sent_failures.with_label_values(&[&format!("{to:x}")]).inc();
             }
-            if heartbeats {
+            if has_heartbeat {
                 self.consensus.progress().heartbeats_failed(1);
             }
             self.consensus.unreachable(MemberId(to));
@@ -103,13 +105,14 @@ impl Network for Outbound {
 impl Transport for Outbound {
     fn set_members(&mut self, members: &Membership) {
         self.members.clone_from(members);
-        let own = self.peers.0.member;
+        let local_id = self.peers.0.member;
         // A member that replays a log of etcd from its beginning first sees only some of the members.
-        let is_replaying = members.mixed().is_some() && !members.contains(own) && !members.is_removed(own);
+        let is_replaying =
+            members.mixed().is_some() && !members.contains(local_id) && !members.is_removed(local_id);
         let is_joining = members.voters().is_empty() || is_replaying;
-        self.may_meet_etcd = is_joining || members.mixed().is_some();
+        self.may_have_etcd_peers = is_joining || members.mixed().is_some();
         let members = if is_joining { &self.initial_peers } else { members };
-        if members.is_removed(own) {
+        if members.is_removed(local_id) {
             self.peers.0.has_applied_removal.send_replace(true);
             let removed = self.peers.0.removed.clone();
             self.peers.0.runtime.spawn(async move {
@@ -117,7 +120,7 @@ impl Transport for Outbound {
                 removed.send_replace(true);
             });
         }
-        self.peers.0.finished_snapshots.lock().retain(|member, _| members.contains(*member));
+        self.peers.0.offered_snapshots.lock().retain(|member, _| members.contains(*member));
         let mut links = self.peers.0.links.lock();
         // The link to an unknown peer that has become a member is replaced: refusals from a member count.
         links.retain(|id, link| match members.get(*id) {
@@ -131,13 +134,13 @@ impl Transport for Outbound {
                 stays
             }
         });
-        if let Some(member) = members.get(own) {
-            self.peers.0.own_urls.lock().clone_from(&member.peer_ur_ls);
+        if let Some(member) = members.get(local_id) {
+            self.peers.0.local_urls.lock().clone_from(&member.peer_ur_ls);
         }
         for member in members.list() {
             let id = MemberId(member.id);
-            if id != own && !links.contains_key(&id) && !self.peers.0.removed_in_log.contains(&id) {
-                match Link::begin(&self.peers, &self.consensus, (id, None), &member.peer_ur_ls) {
+            if id != local_id && !links.contains_key(&id) && !self.peers.0.removed_in_log.contains(&id) {
+                match Link::start(&self.peers, &self.consensus, (id, None), &member.peer_ur_ls) {
                     Some(link) => drop(links.insert(id, link)),
                     None => {
                         tracing::warn!(member = %format!("{:x}", id.0), "a member has no valid peer URL")
@@ -147,7 +150,7 @@ impl Transport for Outbound {
         }
         let to_members = || links.iter().filter(|(_, link)| !link.is_unknown());
         self.queues = to_members().map(|(id, link)| (id.0, link.lanes())).collect();
-        let (local, metrics) = (format!("{:x}", own.0), &self.peers.0.metrics);
+        let (local, metrics) = (format!("{:x}", local_id.0), &self.peers.0.metrics);
         metrics.known_peers.reset();
         for (id, _) in to_members() {
             metrics.known_peers.with_label_values(&[&local, &format!("{:x}", id.0)]).set(1);
@@ -155,7 +158,7 @@ impl Transport for Outbound {
     }
 
     fn stopped_leading(&mut self) {
-        self.peers.0.finished_snapshots.lock().clear();
+        self.peers.0.offered_snapshots.lock().clear();
         self.peers.0.lost_leadership.send_replace(());
     }
 }

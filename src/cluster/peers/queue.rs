@@ -21,7 +21,7 @@ use crate::net::SharedStream;
 use crate::wire::peer as pb;
 
 /// The most pieces in the queue, and their bytes. Raft sends a member less than this before it waits for an answer.
-const MAX_QUEUED_PIECES: usize = 1024;
+const MAX_QUEUED_BATCHES: usize = 1024;
 const MAX_QUEUED_BYTES: usize = 96 << 20;
 /// The largest batch of several messages, far below the receiver's limit. A single message may be larger.
 const MAX_BATCH_BYTES: usize = 1 << 20;
@@ -39,13 +39,13 @@ pub(super) type PushResult = Result<(), Vec<pb::RaftMessage>>;
 
 /// Messages that are sent together.
 #[derive(Default)]
-struct Piece {
+struct QueuedBatch {
     batch: pb::MessageBatch,
     bytes: usize,
 }
 
-impl Piece {
-    fn has_room_for(&self, bytes: usize) -> bool {
+impl QueuedBatch {
+    fn can_fit(&self, bytes: usize) -> bool {
         self.batch.messages.len() < MAX_BATCH_MESSAGES && self.bytes + bytes <= MAX_BATCH_BYTES
     }
 
@@ -63,23 +63,23 @@ pub(super) struct LinkQueue(Arc<Shared>);
 pub(super) struct LinkWriter {
     shared: Arc<Shared>,
     /// Encoded messages that were taken from the queue and are not fully written.
-    rest: Bytes,
+    unwritten: Bytes,
 }
 
 struct Shared {
     /// Held for short writes that do not wait, and for access to the queue.
     state: Mutex<State>,
-    more: Notify,
+    wake_writer: Notify,
 }
 
 #[derive(Default)]
 struct State {
     connection: Option<Connection>,
-    pieces: VecDeque<Piece>,
+    batches: VecDeque<QueuedBatch>,
     /// The bytes of `pieces`.
     bytes: usize,
     /// The part of a frame that the connection has not accepted. It must be sent before all pieces.
-    rest: Bytes,
+    unwritten: Bytes,
     /// The link's task is writing and will look at the queue again. Until then every message is queued, so that none
     /// overtakes another.
     is_writer_busy: bool,
@@ -96,23 +96,23 @@ struct Connection {
 }
 
 pub(super) fn queue() -> (LinkQueue, LinkWriter) {
-    let shared = Arc::new(Shared { state: Mutex::default(), more: Notify::new() });
-    (LinkQueue(shared.clone()), LinkWriter { shared, rest: Bytes::new() })
+    let shared = Arc::new(Shared { state: Mutex::default(), wake_writer: Notify::new() });
+    (LinkQueue(shared.clone()), LinkWriter { shared, unwritten: Bytes::new() })
 }
 
 impl LinkQueue {
     /// The first message without room and all after it are lost.
     pub fn push(&self, messages: Vec<pb::RaftMessage>) -> PushResult {
-        let (mut piece, mut messages) = (Piece::default(), messages.into_iter());
+        let (mut queued, mut messages) = (QueuedBatch::default(), messages.into_iter());
         while let Some(message) = messages.next() {
             let bytes = message.encoded_len() + MESSAGE_COST;
-            let is_full = !piece.batch.messages.is_empty() && !piece.has_room_for(bytes);
-            if is_full && let Err(unsent) = self.push_piece(std::mem::take(&mut piece)) {
+            let is_full = !queued.batch.messages.is_empty() && !queued.can_fit(bytes);
+            if is_full && let Err(unsent) = self.push_batch(std::mem::take(&mut queued)) {
                 return Err(unsent.into_iter().chain([message]).chain(messages).collect());
             }
-            piece.push(message, bytes);
+            queued.push(message, bytes);
         }
-        if piece.batch.messages.is_empty() { Ok(()) } else { self.push_piece(piece) }
+        if queued.batch.messages.is_empty() { Ok(()) } else { self.push_batch(queued) }
     }
 
     /// Whether an acknowledgement is overdue. New messages would wait behind the earlier ones.
@@ -124,26 +124,26 @@ impl LinkQueue {
         self.0.state.lock().connection.is_some()
     }
 
-    fn push_piece(&self, mut piece: Piece) -> PushResult {
+    fn push_batch(&self, mut queued: QueuedBatch) -> PushResult {
         let mut state = self.0.state.lock();
         // An empty queue takes a piece of any size.
-        let has_room = state.pieces.is_empty()
-            || state.pieces.len() < MAX_QUEUED_PIECES
-                && state.bytes + piece.bytes <= memory::part(16, MAX_QUEUED_BYTES);
-        if state.is_closed || !has_room {
-            return Err(piece.batch.messages);
+        let has_capacity = state.batches.is_empty()
+            || state.batches.len() < MAX_QUEUED_BATCHES
+                && state.bytes + queued.bytes <= memory::part(16, MAX_QUEUED_BYTES);
+        if state.is_closed || !has_capacity {
+            return Err(queued.batch.messages);
         }
-        state.bytes_since_ack += piece.bytes;
+        state.bytes_since_ack += queued.bytes;
         if state.pending_ack.is_none() && state.bytes_since_ack > ACK_BYTES {
-            piece.batch.sent_at = microseconds();
-            (state.pending_ack, state.bytes_since_ack) = (Some((piece.batch.sent_at, Instant::now())), 0);
+            queued.batch.sent_at = now_micros();
+            (state.pending_ack, state.bytes_since_ack) = (Some((queued.batch.sent_at, Instant::now())), 0);
         }
         if !state.is_writer_busy
-            && piece.bytes <= MAX_DIRECT_WRITE_BYTES
+            && queued.bytes <= MAX_DIRECT_WRITE_BYTES
             && let Some(connection) = &state.connection
         {
             let mut frame = Vec::new();
-            put_frame(&piece.batch, &mut frame);
+            put_frame(&queued.batch, &mut frame);
             let mut frame = Bytes::from(frame);
             connection.sent_bytes.inc_by(frame.len() as u64);
             match connection.stream.try_write(&frame) {
@@ -155,15 +155,15 @@ impl LinkQueue {
             if frame.is_empty() && !connection.stream.needs_flush() {
                 return Ok(());
             }
-            state.rest = frame;
+            state.unwritten = frame;
         } else {
-            state.bytes += piece.bytes;
-            state.pieces.push_back(piece);
+            state.bytes += queued.bytes;
+            state.batches.push_back(queued);
         }
-        let wakes = !std::mem::replace(&mut state.is_writer_busy, true);
+        let must_wake = !std::mem::replace(&mut state.is_writer_busy, true);
         drop(state);
-        if wakes {
-            self.0.more.notify_one();
+        if must_wake {
+            self.0.wake_writer.notify_one();
         }
         Ok(())
     }
@@ -181,12 +181,12 @@ impl LinkWriter {
     /// The connection is gone. Drops everything that is queued, and returns the number of dropped pieces.
     pub fn close(&mut self) -> u64 {
         let mut state = self.shared.state.lock();
-        let begun = !self.rest.is_empty() || !state.rest.is_empty();
-        self.rest.clear();
+        let has_partial_frame = !self.unwritten.is_empty() || !state.unwritten.is_empty();
+        self.unwritten.clear();
         let is_closed = state.is_closed;
         let old = std::mem::replace(&mut *state, State { is_closed, ..State::default() });
         drop(state);
-        old.pieces.len() as u64 + u64::from(begun)
+        old.batches.len() as u64 + u64::from(has_partial_frame)
     }
 
     /// The other member has read the batch with this `sent_at`. Returns whether the queue needed to know that.
@@ -198,7 +198,7 @@ impl LinkWriter {
     pub fn ping(&self, sent_at: u64) {
         let batch = pb::MessageBatch { messages: Vec::new(), sent_at };
         let mut state = self.shared.state.lock();
-        state.pieces.push_front(Piece { batch, bytes: 0 });
+        state.batches.push_front(QueuedBatch { batch, bytes: 0 });
         // The link's task calls this, and looks at the queue again when it continues to write.
         state.is_writer_busy = true;
     }
@@ -209,13 +209,13 @@ impl LinkWriter {
     /// I/O errors of the connection.
     pub async fn write(&mut self, stream: &SharedStream) -> io::Result<Infallible> {
         loop {
-            while !self.rest.is_empty() {
-                write_some(stream, &mut self.rest).await?;
+            while !self.unwritten.is_empty() {
+                write_some(stream, &mut self.unwritten).await?;
             }
             stream.flush().await?;
-            self.rest = self.next();
-            if self.rest.is_empty() {
-                self.shared.more.notified().await;
+            self.unwritten = self.next();
+            if self.unwritten.is_empty() {
+                self.shared.wake_writer.notified().await;
             }
         }
     }
@@ -223,23 +223,23 @@ impl LinkWriter {
     /// The next bytes to write. Empty if nothing is queued.
     fn next(&self) -> Bytes {
         let mut state = self.shared.state.lock();
-        if !state.rest.is_empty() {
-            return std::mem::take(&mut state.rest);
+        if !state.unwritten.is_empty() {
+            return std::mem::take(&mut state.unwritten);
         }
         let mut bytes = 0;
-        let fits = |piece: &&Piece| {
-            bytes += piece.bytes;
+        let fits = |queued: &&QueuedBatch| {
+            bytes += queued.bytes;
             bytes <= MAX_BATCH_BYTES
         };
         // A piece above the limit is sent alone.
-        let count = state.pieces.iter().take_while(fits).count().max(1).min(state.pieces.len());
-        let taken: Vec<_> = state.pieces.drain(..count).collect();
-        state.bytes -= taken.iter().map(|piece| piece.bytes).sum::<usize>();
+        let count = state.batches.iter().take_while(fits).count().max(1).min(state.batches.len());
+        let taken: Vec<_> = state.batches.drain(..count).collect();
+        state.bytes -= taken.iter().map(|queued| queued.bytes).sum::<usize>();
         state.is_writer_busy = !taken.is_empty();
         let sent_bytes = state.connection.as_ref().map(|connection| connection.sent_bytes.clone());
         drop(state);
         let mut frames = Vec::new();
-        taken.iter().for_each(|piece| put_frame(&piece.batch, &mut frames));
+        taken.iter().for_each(|queued| put_frame(&queued.batch, &mut frames));
         if let Some(sent_bytes) = sent_bytes {
             sent_bytes.inc_by(frames.len() as u64);
         }
@@ -247,7 +247,7 @@ impl LinkWriter {
     }
 }
 
-pub(super) fn microseconds() -> u64 {
+pub(super) fn now_micros() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(now.as_micros()).unwrap_or(u64::MAX)
 }
@@ -274,8 +274,8 @@ mod tests {
 
     /// Both ends of a connection.
     async fn connection() -> (Arc<SharedStream>, SharedStream) {
-        let (ours, theirs) = shared().await;
-        (Arc::new(ours), theirs)
+        let (local, remote) = shared().await;
+        (Arc::new(local), remote)
     }
 
     fn counter() -> IntCounter {
@@ -302,15 +302,15 @@ mod tests {
         fill: impl FnOnce(&LinkQueue),
         count: usize,
     ) -> Vec<Vec<u64>> {
-        let (ours, theirs) = connection().await;
-        assert_eq!(writer.open(ours.clone(), counter()), 0);
+        let (local, remote) = connection().await;
+        assert_eq!(writer.open(local.clone(), counter()), 0);
         fill(&queue);
         let batches = tokio::select! {
-            batches = receive(&theirs, count) => batches,
-            ended = writer.write(&ours) => panic!("the connection ended: {ended:?}"),
+            batches = receive(&remote, count) => batches,
+            result = writer.write(&local) => panic!("the connection ended: {result:?}"),
         };
         let state = writer.shared.state.lock();
-        assert!(state.pieces.is_empty() && state.bytes == 0);
+        assert!(state.batches.is_empty() && state.bytes == 0);
         batches
     }
 
@@ -339,24 +339,24 @@ mod tests {
 
     #[tokio::test]
     async fn batches_respect_the_receivers_message_limit() {
-        let most = MAX_BATCH_MESSAGES as u64;
+        let limit = MAX_BATCH_MESSAGES as u64;
         let fill = |queue: &LinkQueue| {
-            assert!(queue.push((0..=most).map(|index| message(index, 0)).collect()).is_ok())
+            assert!(queue.push((0..=limit).map(|index| message(index, 0)).collect()).is_ok())
         };
         let batches = written(queue(), fill, MAX_BATCH_MESSAGES + 1).await;
-        assert_eq!(batches.concat(), (0..=most).collect::<Vec<_>>());
+        assert_eq!(batches.concat(), (0..=limit).collect::<Vec<_>>());
     }
 
     #[tokio::test]
     async fn small_messages_are_written_without_the_links_task() {
-        let (ours, theirs) = connection().await;
+        let (local, remote) = connection().await;
         let (queue, mut writer) = queue();
         let sent_bytes = counter();
-        writer.open(ours, sent_bytes.clone());
+        writer.open(local, sent_bytes.clone());
         assert!(queue.push(vec![message(0, 1), message(1, 1)]).is_ok());
-        assert_eq!(receive(&theirs, 2).await, [[0, 1]]);
+        assert_eq!(receive(&remote, 2).await, [[0, 1]]);
         assert!(sent_bytes.get() > 0);
-        drop(theirs);
+        drop(remote);
         drop(writer);
         assert!(queue.push(vec![message(2, 1)]).is_err(), "the link is gone");
     }
@@ -364,11 +364,11 @@ mod tests {
     /// The rest of a partly written message goes before all others. Any thread may write it.
     #[tokio::test]
     async fn nothing_overtakes_a_partly_written_message() {
-        let (ours, theirs) = connection().await;
+        let (local, remote) = connection().await;
         let (queue, mut writer) = queue();
-        writer.open(ours.clone(), counter());
+        writer.open(local.clone(), counter());
         let mut sent = 0;
-        while writer.shared.state.lock().rest.is_empty() {
+        while writer.shared.state.lock().unwritten.is_empty() {
             assert!(queue.push(vec![message(sent, 50_000)]).is_ok());
             sent += 1;
         }
@@ -377,8 +377,8 @@ mod tests {
             sent += 1;
         }
         let batches = tokio::select! {
-            batches = receive(&theirs, usize::try_from(sent).expect("a few")) => batches,
-            ended = writer.write(&ours) => panic!("the connection ended: {ended:?}"),
+            batches = receive(&remote, usize::try_from(sent).expect("a few")) => batches,
+            result = writer.write(&local) => panic!("the connection ended: {result:?}"),
         };
         assert_eq!(batches.concat(), (0..sent).collect::<Vec<_>>());
     }

@@ -31,7 +31,7 @@ impl Peers {
     /// # Errors
     /// `FailedPrecondition`, `Unavailable`: which member prevents it, and what to do.
     pub fn all_know_this_release(&self) -> Result<(), Status> {
-        self.all_know(RELEASE)
+        self.check_all_support(RELEASE)
     }
 
     /// Checks that all members except standbys are connected and run a Decklog that can mix with etcd.
@@ -49,24 +49,28 @@ impl Peers {
             };
             return Err(Status::failed_precondition(format!("decklog: member {:x} ({name}) {why}", id.0)));
         }
-        self.all_know(RELEASE_OF_MIXING)
+        self.check_all_support(RELEASE_OF_MIXING)
     }
 
     /// The same as `all_know_this_release`, for the data of any release.
-    pub(crate) fn all_know(&self, needed: u32) -> Result<(), Status> {
-        self.all_staying_know(needed, |_name| true)
+    pub(crate) fn check_all_support(&self, needed: u32) -> Result<(), Status> {
+        self.check_remaining_support(needed, |_name| true)
     }
 
     /// Like `all_know`, but members that are to be removed need not have connected. They may have an older release, and
     /// would then be refused. So the others must be a quorum. A standby never needs to have connected.
-    pub(crate) fn all_staying_know(&self, needed: u32, stays: impl Fn(&str) -> bool) -> Result<(), Status> {
+    pub(crate) fn check_remaining_support(
+        &self,
+        needed: u32,
+        stays: impl Fn(&str) -> bool,
+    ) -> Result<(), Status> {
         if self.0.tables.needed_release() >= needed {
             return Ok(());
         }
         let releases = self.0.releases.lock();
         let voters = self.0.tables.members.now().voters();
         let is_known = |id: &&u64| **id == self.0.member.0 || releases.contains_key(&MemberId(**id));
-        let knows_quorum = voters.iter().filter(is_known).count() > voters.len() / 2;
+        let has_contacted_quorum = voters.iter().filter(is_known).count() > voters.len() / 2;
         for member in self.0.tables.members.list().iter().filter(|member| member.id != self.0.member.0) {
             let (id, name) = (member.id, &member.name);
             match releases.get(&MemberId(id)) {
@@ -77,7 +81,7 @@ impl Peers {
                     );
                     return Err(Status::failed_precondition(text));
                 }
-                None if knows_quorum && (!stays(name) || member.is_standby()) => {}
+                None if has_contacted_quorum && (!stays(name) || member.is_standby()) => {}
                 None => {
                     let text = format!(
                         "decklog: member {id:x} ({name}) has not connected yet, and may not support this request: \

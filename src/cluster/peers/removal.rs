@@ -10,12 +10,12 @@ use crate::base::ids::MemberId;
 use crate::pipeline::consensus::Connections;
 
 /// How long the other voters have to confirm a removal, or to connect.
-pub(super) const SECOND_OPINION_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const REMOVAL_CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The state of one member's report.
 #[derive(Clone, Copy)]
 pub(super) enum RemovalReport {
-    OpenSince(Instant),
+    PendingSince(Instant),
     /// A majority has accepted this member nevertheless. That still counts when one of them restarts.
     Overruled,
 }
@@ -23,20 +23,22 @@ pub(super) enum RemovalReport {
 impl Peers {
     /// Notes the report of a member, which repeats it at each attempt to connect. Returns whether this member must
     /// stop: the reports leave no majority, or no majority has accepted this member in time.
-    pub(super) fn believes_removal(&self, from: MemberId, connections: &Connections) -> bool {
+    pub(super) fn confirm_removal(&self, from: MemberId, connections: &Connections) -> bool {
         let voters: Vec<_> = self.0.tables.members.now().voters().into_iter().map(MemberId).collect();
         let is_majority = |count: usize| count > voters.len() / 2;
         let mut reports = self.0.removal_reports.lock();
-        let report = *reports.entry(from).or_insert(RemovalReport::OpenSince(Instant::now()));
-        let rest: Vec<_> = voters.iter().copied().filter(|voter| !reports.contains_key(voter)).collect();
-        if !is_majority(rest.len()) {
+        let report = *reports.entry(from).or_insert(RemovalReport::PendingSince(Instant::now()));
+        let unreported: Vec<_> =
+            voters.iter().copied().filter(|voter| !reports.contains_key(voter)).collect();
+        if !is_majority(unreported.len()) {
             return true;
         }
-        if !matches!(report, RemovalReport::OpenSince(since) if since.elapsed() >= SECOND_OPINION_TIMEOUT) {
+        if !matches!(report, RemovalReport::PendingSince(since) if since.elapsed() >= REMOVAL_CONFIRM_TIMEOUT)
+        {
             return false;
         }
         let accepts = |voter: &MemberId| *voter == self.0.member || connections.since(*voter).is_some();
-        if !is_majority(rest.into_iter().filter(accepts).count()) {
+        if !is_majority(unreported.into_iter().filter(accepts).count()) {
             return true;
         }
         reports.insert(from, RemovalReport::Overruled);
@@ -50,7 +52,7 @@ impl Peers {
     }
 
     /// Stops this member, because the decision of the start has found that it must not serve.
-    pub(crate) fn note_removal(&self) {
+    pub(crate) fn signal_removal(&self) {
         self.0.removed.send_replace(true);
     }
 

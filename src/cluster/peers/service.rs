@@ -34,7 +34,7 @@ use crate::wire::peer as pb;
 use crate::wire::peer::peer_server::{Peer, PeerServer};
 
 /// How long this member waits to learn the latest membership before it answers. Shorter than the asking member waits.
-const CATCH_UP: Duration = Duration::from_secs(1);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) const NOT_A_MEMBER: &str = "the caller is not a known member";
 const OTHER_CLUSTER: &str = "cluster ID mismatch";
 const OTHER_MEMBER: &str = "member ID mismatch";
@@ -75,7 +75,7 @@ impl PeerService {
 
     /// Identifies the caller by its headers, and checks it.
     async fn caller(&self, metadata: &MetadataMap) -> Result<PeerIdentity, Status> {
-        self.identify(&hello_of(metadata)?).await
+        self.identify(&parse_hello(metadata)?).await
     }
 
     /// Checks that the caller is another member. Only these may forward the requests of their clients.
@@ -83,7 +83,7 @@ impl PeerService {
         let id = self.caller(metadata).await?.id;
         if !self.members.now().contains(id) {
             // A new leader may not have applied the addition of the caller yet.
-            drop(tokio::time::timeout(CATCH_UP, self.consensus.read_barrier()).await);
+            drop(tokio::time::timeout(CATCH_UP_TIMEOUT, self.consensus.read_barrier()).await);
         }
         if self.members.now().contains(id) { Ok(()) } else { Err(Status::unavailable(NOT_A_MEMBER)) }
     }
@@ -105,7 +105,7 @@ impl PeerService {
 
     /// Identifies a peer and checks that it means this member and may talk to it.
     pub(super) async fn identify(&self, hello: &pb::Hello) -> Result<PeerIdentity, Status> {
-        let caller = self.check_addressee(hello)?;
+        let caller = self.check_recipient(hello)?;
         self.peers.check_release(caller.id, hello.release)?;
         self.admit(caller).await?;
         Ok(caller)
@@ -121,7 +121,7 @@ impl PeerService {
             // A removed member stops when it is told so. The others need it until one of the voters knows of the
             // removal. A learner does not tell it: the voters may not know yet, and could not learn it without that
             // member.
-            let is_learner = members.get(self.peers.0.member).is_some_and(|own| own.is_learner);
+            let is_learner = members.get(self.peers.0.member).is_some_and(|local| local.is_learner);
             return Err(if is_learner {
                 Status::unavailable(REFUSED_BY_LEARNER)
             } else {
@@ -133,15 +133,16 @@ impl PeerService {
             // A member that has run etcd in between kept its votes, but has a new number.
             Some(false) if members.mixed().is_some() => {
                 let known = known.clone();
-                let met = tokio::task::spawn_blocking(move || known.meet_anew(id, incarnation)).await;
-                let met = met.map_err(|error| Status::internal(error.to_string()))?;
-                met.map(|()| true).map_err(|error| Status::unavailable(error.to_string()))?
+                let recorded =
+                    tokio::task::spawn_blocking(move || known.replace_incarnation(id, incarnation)).await;
+                let recorded = recorded.map_err(|error| Status::internal(error.to_string()))?;
+                recorded.map(|()| true).map_err(|error| Status::unavailable(error.to_string()))?
             }
             None if members.contains(id) => {
                 let known = known.clone();
-                let met = tokio::task::spawn_blocking(move || known.meet(id, incarnation)).await;
-                let met = met.map_err(|error| Status::internal(error.to_string()))?;
-                met.map_err(|error| Status::unavailable(error.to_string()))?
+                let recorded = tokio::task::spawn_blocking(move || known.meet(id, incarnation)).await;
+                let recorded = recorded.map_err(|error| Status::internal(error.to_string()))?;
+                recorded.map_err(|error| Status::unavailable(error.to_string()))?
             }
             known => known != Some(false),
         };
@@ -155,28 +156,28 @@ impl PeerService {
     }
 
     /// Checks that a peer means this cluster and this member.
-    fn check_addressee(&self, hello: &pb::Hello) -> Result<PeerIdentity, Status> {
+    fn check_recipient(&self, hello: &pb::Hello) -> Result<PeerIdentity, Status> {
         let from = MemberId(hello.from);
         if hello.cluster != self.peers.0.cluster.0 {
-            let own = self.peers.0.cluster.0;
+            let local = self.peers.0.cluster.0;
             if REFUSALS.admit((from, OTHER_CLUSTER)) {
                 tracing::warn!(
                     from = %format!("{:x}", from.0),
                     theirs = %format!("{:x}", hello.cluster),
-                    ours = %format!("{own:x}"),
+                    ours = %format!("{local:x}"),
                     "refused a member of another cluster: cluster ID mismatch"
                 );
             }
             return Err(Status::failed_precondition(OTHER_CLUSTER));
         }
         if hello.to != self.peers.0.member.0 {
-            let own = self.peers.0.member.0;
+            let local = self.peers.0.member.0;
             if REFUSALS.admit((from, OTHER_MEMBER)) {
                 // Bitnami's scripts look for etcd's words.
                 tracing::warn!(
                     from = %format!("{:x}", from.0),
                     wanted = %format!("{:x}", hello.to),
-                    ours = %format!("{own:x}"),
+                    ours = %format!("{local:x}"),
                     "refused a member that expected another one here: ignored streaming request; ID mismatch"
                 );
             }
@@ -191,7 +192,7 @@ impl PeerService {
 
     /// Whether this is a member, or an unknown peer with a link. Others can choose any id, so nothing is counted
     /// under theirs.
-    pub(super) fn knows(&self, id: MemberId) -> bool {
+    pub(super) fn is_known_peer(&self, id: MemberId) -> bool {
         self.members.now().contains(id) || self.peers.has_link(id)
     }
 }
@@ -214,15 +215,15 @@ impl Peers {
         }
         if !messages.is_empty() {
             // Small messages need more memory here than bytes on the wire.
-            let room = bytes + messages.len() * size_of::<Message>();
-            consensus.receive(messages, room);
+            let memory_bytes = bytes + messages.len() * size_of::<Message>();
+            consensus.receive(messages, memory_bytes);
         }
     }
 }
 
 /// A membership change, for the log.
 fn describe(change: &MemberChange) -> Option<String> {
-    if let Some(size) = size::set_by(change.kind.as_ref()?) {
+    if let Some(size) = size::size_in_change(change.kind.as_ref()?) {
         return Some(format!("set the size to {size}"));
     }
     Some(match change.kind.as_ref()? {
@@ -235,7 +236,7 @@ fn describe(change: &MemberChange) -> Option<String> {
 }
 
 /// Reads the headers of a call: the caller, and the member that it calls.
-fn hello_of(metadata: &MetadataMap) -> Result<pb::Hello, Status> {
+fn parse_hello(metadata: &MetadataMap) -> Result<pb::Hello, Status> {
     let id = |key: &str| {
         let text = metadata.get(key).and_then(|value| value.to_str().ok());
         text.and_then(|text| u64::from_str_radix(text, 16).ok())
@@ -272,8 +273,8 @@ impl Peer for PeerService {
         if self.consensus.progress().standby.has_diverged() {
             return Err(standby_diverged());
         }
-        let pieces = self.provide_snapshot(to, request.into_inner()).await?;
-        Ok(Response::new(Box::pin(ReceiverStream::new(pieces))))
+        let chunks = self.provide_snapshot(to, request.into_inner()).await?;
+        Ok(Response::new(Box::pin(ReceiverStream::new(chunks))))
     }
 
     async fn members(
@@ -286,7 +287,7 @@ impl Peer for PeerService {
         // The asking member may have been added a moment ago, and this member may not have applied that yet. Without
         // a leader, the local list is the best there is.
         if self.consensus.status().leader != MemberId(0) {
-            let barrier = tokio::time::timeout(CATCH_UP, self.consensus.read_barrier()).await;
+            let barrier = tokio::time::timeout(CATCH_UP_TIMEOUT, self.consensus.read_barrier()).await;
             if self.consensus.progress().is_standby() && !matches!(barrier, Ok(Ok(_))) {
                 return Err(Status::unavailable(STANDBY_IS_BEHIND));
             }
@@ -304,7 +305,7 @@ impl Peer for PeerService {
         &self,
         request: Request<MemberChange>,
     ) -> Result<Response<pb::ChangeMembersReply>, Status> {
-        let from = hello_of(request.metadata())?.from;
+        let from = parse_hello(request.metadata())?.from;
         if let Some(audited) = AuditedCall::of(request.extensions()) {
             audited.set_subject(CallSubject::of_member_change(request.get_ref()).with_id("via", from));
         }

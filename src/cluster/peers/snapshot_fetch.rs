@@ -6,9 +6,9 @@ use prost::Message as _;
 use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 
-use super::ask::root_cause;
+use super::requests::root_cause;
 use super::service::PeerService;
-use super::snapshot_transfer::{PIECE_TIMEOUT, forward_pieces, write_pieces};
+use super::snapshot_transfer::{CHUNK_TIMEOUT, forward_chunks, write_chunks};
 use super::{endpoint, metadata, says_removed};
 use crate::base::ids::{ClusterId, LogIndex, LogPosition, MemberId};
 use crate::net::Tls;
@@ -18,10 +18,10 @@ use crate::wire::peer as pb;
 use crate::wire::peer::peer_client::PeerClient;
 
 /// The most pieces between reading and sending, and between receiving and writing.
-const MAX_QUEUED_PIECES: usize = 4;
+const MAX_QUEUED_CHUNKS: usize = 4;
 
 /// A piece for the asking member, or the error that ends the transfer.
-type Piece = Result<pb::SnapshotPiece, Status>;
+type ChunkResult = Result<pb::SnapshotPiece, Status>;
 
 /// The snapshot that a member needs after it has lost its store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,14 +61,14 @@ impl SnapshotFetch {
         url: &str,
         (importer, tls): (&Importer, &Tls),
     ) -> Result<ReceivedSnapshot, FetchError> {
-        let mut pieces = self.ask(from, url, tls).await?;
+        let mut chunks = self.open_stream(from, url, tls).await?;
         let mut incoming = importer.begin()?;
-        let (queue, waiting) = mpsc::channel(MAX_QUEUED_PIECES);
+        let (queue, queued) = mpsc::channel(MAX_QUEUED_CHUNKS);
         let writing =
-            tokio::task::spawn_blocking(move || write_pieces(&mut incoming, waiting).map(|()| incoming));
-        let taken = take_pieces(&mut pieces, queue).await;
+            tokio::task::spawn_blocking(move || write_chunks(&mut incoming, queued).map(|()| incoming));
+        let streamed = receive_chunks(&mut chunks, queue).await;
         let written = writing.await.map_err(|error| FetchError::NotNow(error.to_string()))?;
-        taken?;
+        streamed?;
         let incoming = written?;
         let received = tokio::task::spawn_blocking(move || incoming.finish()).await;
         let received = received.map_err(|error| FetchError::NotNow(error.to_string()))??;
@@ -78,10 +78,10 @@ impl SnapshotFetch {
 
     /// Succeeds if the member begins to send this snapshot, and then hangs up.
     pub(crate) async fn try_source(&self, from: MemberId, url: &str, tls: &Tls) -> Result<(), FetchError> {
-        self.ask(from, url, tls).await.map(drop)
+        self.open_stream(from, url, tls).await.map(drop)
     }
 
-    async fn ask(
+    async fn open_stream(
         &self,
         from: MemberId,
         url: &str,
@@ -95,8 +95,8 @@ impl SnapshotFetch {
         let mut request = tonic::Request::new(wanted);
         *request.metadata_mut() = metadata(self.cluster, (self.member, self.incarnation), from);
         let mut client = PeerClient::new(channel).max_decoding_message_size(super::MAX_CALL_BYTES);
-        match tokio::time::timeout(PIECE_TIMEOUT, client.state(request)).await {
-            Ok(Ok(answer)) => Ok(answer.into_inner()),
+        match tokio::time::timeout(CHUNK_TIMEOUT, client.state(request)).await {
+            Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) if says_removed(&status) => Err(FetchError::Removed),
             Ok(Err(status)) => Err(not_now(&status.message())),
             Err(elapsed) => Err(not_now(&elapsed)),
@@ -117,18 +117,18 @@ impl SnapshotFetch {
     }
 }
 
-async fn take_pieces(
-    pieces: &mut Streaming<pb::SnapshotPiece>,
+async fn receive_chunks(
+    chunks: &mut Streaming<pb::SnapshotPiece>,
     queue: mpsc::Sender<bytes::Bytes>,
 ) -> Result<(), FetchError> {
     let not_now = |error: &dyn std::fmt::Display| FetchError::NotNow(error.to_string());
     loop {
-        let piece = tokio::time::timeout(PIECE_TIMEOUT, pieces.message()).await;
-        let piece = piece.map_err(|elapsed| not_now(&elapsed))?;
-        let Some(piece) = piece.map_err(|status| not_now(&status.message()))? else {
+        let chunk = tokio::time::timeout(CHUNK_TIMEOUT, chunks.message()).await;
+        let chunk = chunk.map_err(|elapsed| not_now(&elapsed))?;
+        let Some(chunk) = chunk.map_err(|status| not_now(&status.message()))? else {
             return Ok(());
         };
-        if queue.send(piece.data).await.is_err() {
+        if queue.send(chunk.data).await.is_err() {
             // The writing thread returns the error.
             return Ok(());
         }
@@ -142,7 +142,7 @@ impl PeerService {
         &self,
         to: MemberId,
         wanted: pb::StateRequest,
-    ) -> Result<mpsc::Receiver<Piece>, Status> {
+    ) -> Result<mpsc::Receiver<ChunkResult>, Status> {
         if !self.members.now().contains(to) {
             return Err(Status::permission_denied("the requesting member is not known here"));
         }
@@ -153,8 +153,8 @@ impl PeerService {
         if wanted.confirmed {
             self.consensus.read_barrier().await.map_err(unavailable)?;
         }
-        let capture = self.consensus.provide_snapshot().await.map_err(unavailable)?;
-        let position = capture.position();
+        let source = self.consensus.provide_snapshot().await.map_err(unavailable)?;
+        let position = source.position();
         if position.index.0 < wanted.at_least.max(1) {
             return Err(Status::failed_precondition(format!(
                 "its snapshot ends at entry {}, but entry {} is needed",
@@ -167,12 +167,12 @@ impl PeerService {
             index = position.index.0,
             "sending a snapshot to a member that has lost its store"
         );
-        let (read, pieces) = mpsc::channel(MAX_QUEUED_PIECES);
-        let (taken, receiver) = mpsc::channel(1);
-        tokio::spawn(forward_until_stalled(pieces, taken));
+        let (read, chunks) = mpsc::channel(MAX_QUEUED_CHUNKS);
+        let (outgoing, receiver) = mpsc::channel(1);
+        tokio::spawn(forward_until_stalled(chunks, outgoing));
         let metrics = self.peers.0.metrics.clone();
         tokio::task::spawn_blocking(move || {
-            read_pieces(capture, &read, |bytes| {
+            read_chunks(source, &read, |bytes| {
                 metrics.peer_sent_bytes.with_label_values(&[&member]).inc_by(bytes as u64);
             });
             drop(permit);
@@ -183,19 +183,19 @@ impl PeerService {
 
 /// Passes on the pieces. Ends, and ends the reading, when the asking member takes nothing for too long. That member
 /// then notices that its snapshot is incomplete.
-async fn forward_until_stalled(pieces: mpsc::Receiver<Piece>, taken: mpsc::Sender<Piece>) {
-    if let Err(error) = forward_pieces(pieces, taken).await {
+async fn forward_until_stalled(chunks: mpsc::Receiver<ChunkResult>, outgoing: mpsc::Sender<ChunkResult>) {
+    if let Err(error) = forward_chunks(chunks, outgoing).await {
         tracing::warn!(%error, "aborted a snapshot: the receiver is not reading it");
     }
 }
 
 /// Runs on a thread that may block. Ends when the receiver is gone.
-fn read_pieces(capture: SnapshotSource, pieces: &mpsc::Sender<Piece>, count: impl Fn(usize)) {
-    for piece in capture.pieces() {
-        let piece = piece.map(|data| pb::SnapshotPiece { message: None, data });
-        let piece = piece.map_err(|error| Status::internal(error.to_string()));
-        count(piece.as_ref().map_or(0, pb::SnapshotPiece::encoded_len));
-        if pieces.blocking_send(piece).is_err() {
+fn read_chunks(source: SnapshotSource, chunks: &mpsc::Sender<ChunkResult>, count_bytes: impl Fn(usize)) {
+    for chunk in source.pieces() {
+        let chunk = chunk.map(|data| pb::SnapshotPiece { message: None, data });
+        let chunk = chunk.map_err(|error| Status::internal(error.to_string()));
+        count_bytes(chunk.as_ref().map_or(0, pb::SnapshotPiece::encoded_len));
+        if chunks.blocking_send(chunk).is_err() {
             return;
         }
     }
@@ -209,15 +209,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_unread_snapshot_is_aborted() {
-        let (read, pieces) = mpsc::channel(MAX_QUEUED_PIECES);
-        let (taken, mut receiver) = mpsc::channel(1);
-        let began = Instant::now();
-        let forwarding = tokio::spawn(forward_until_stalled(pieces, taken));
+        let (read, chunks) = mpsc::channel(MAX_QUEUED_CHUNKS);
+        let (outgoing, mut receiver) = mpsc::channel(1);
+        let start = Instant::now();
+        let forwarding = tokio::spawn(forward_until_stalled(chunks, outgoing));
         for _ in 0..3 {
             read.send(Ok(pb::SnapshotPiece::default())).await.expect("the piece is accepted");
         }
-        tokio::time::timeout(2 * PIECE_TIMEOUT, read.closed()).await.expect("the fetch is aborted");
-        assert_eq!(began.elapsed().as_secs(), PIECE_TIMEOUT.as_secs());
+        tokio::time::timeout(2 * CHUNK_TIMEOUT, read.closed()).await.expect("the fetch is aborted");
+        assert_eq!(start.elapsed().as_secs(), CHUNK_TIMEOUT.as_secs());
         forwarding.await.expect("no panic");
         assert!(receiver.recv().await.is_some(), "the piece that was sent");
         assert!(receiver.recv().await.is_none());

@@ -10,8 +10,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-use super::ask::root_cause;
-use super::link::Active;
+use super::link::GaugeGuard;
+use super::requests::root_cause;
 use super::service::PeerService;
 use super::{Peers, endpoint};
 use crate::base::ids::{LogIndex, LogPosition, MemberId, Term};
@@ -22,27 +22,27 @@ use crate::wire::peer as pb;
 use crate::wire::peer::peer_client::PeerClient;
 
 /// The most pieces between reading and sending, and between receiving and writing.
-pub(super) const MAX_QUEUED_PIECES: usize = 4;
+pub(super) const MAX_QUEUED_CHUNKS: usize = 4;
 /// A member that neither takes nor sends a snapshot piece for this long is gone. The whole transfer has no time limit,
 /// but compactions wait for it only as long as the [`SnapshotSource`] says.
-pub(super) const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a finished snapshot waits for raft to send it. While it exists, it holds up compactions. Raft sends no
 /// snapshot to an unreachable member.
 pub(super) const OFFER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time from the last piece to the answer. Meanwhile the receiver gets the pieces under way, makes the snapshot
 /// durable, and recovers from it.
-pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(600);
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl Peers {
     /// Keeps a finished snapshot for a member. It is sent if raft asks for it within `OFFER_TIMEOUT`.
-    pub fn offer_snapshot(&self, consensus: &Handle, to: MemberId, capture: SnapshotSource) {
-        let (position, members) = (capture.position(), capture.members().clone());
-        self.0.finished_snapshots.lock().insert(to, capture);
+    pub fn offer_snapshot(&self, consensus: &Handle, to: MemberId, source: SnapshotSource) {
+        let (position, members) = (source.position(), source.members().clone());
+        self.0.offered_snapshots.lock().insert(to, source);
         consensus.offer_snapshot(to, position, members);
         let peers = self.clone();
         self.0.runtime.spawn(async move {
             tokio::time::sleep(OFFER_TIMEOUT).await;
-            if let Some(unsent) = peers.take_finished(to, position) {
+            if let Some(unsent) = peers.take_offered(to, position) {
                 // Dropping a large snapshot takes a while.
                 tokio::task::spawn_blocking(|| drop(unsent));
             }
@@ -50,10 +50,10 @@ impl Peers {
     }
 
     /// Takes the snapshot of this position, if it is still there for this member.
-    fn take_finished(&self, to: MemberId, position: LogPosition) -> Option<SnapshotSource> {
-        let mut finished_snapshots = self.0.finished_snapshots.lock();
-        let is_same = finished_snapshots.get(&to).is_some_and(|capture| capture.position() == position);
-        if is_same { finished_snapshots.remove(&to) } else { None }
+    fn take_offered(&self, to: MemberId, position: LogPosition) -> Option<SnapshotSource> {
+        let mut offered = self.0.offered_snapshots.lock();
+        let is_same = offered.get(&to).is_some_and(|source| source.position() == position);
+        if is_same { offered.remove(&to) } else { None }
     }
 
     /// Sends the finished snapshot to a member, with raft's message for it. Then tells consensus the result.
@@ -61,7 +61,7 @@ impl Peers {
         let to = MemberId(message.to);
         let metadata = message.get_snapshot().get_metadata();
         let position = LogPosition { index: LogIndex(metadata.index), term: Term(metadata.term) };
-        let Some(capture) = self.take_finished(to, position) else {
+        let Some(source) = self.take_offered(to, position) else {
             return consensus.snapshot_sent(to, false);
         };
         let (peers, consensus) = (self.clone(), consensus.clone());
@@ -76,7 +76,7 @@ impl Peers {
             sending.inc();
             let timer = metrics.snapshot_send_seconds.with_label_values(&[&label]).start_timer();
             let sent = tokio::select! {
-                sent = peers.stream_snapshot(to, message, capture) => sent,
+                sent = peers.stream_snapshot(to, message, source) => sent,
                 // A member receives one snapshot at a time. This one is useless by now, and would block that of the
                 // new leader.
                 _ = lost_leadership.changed() => Err(Status::cancelled("this member is no longer the leader")),
@@ -100,7 +100,7 @@ impl Peers {
         for url in self.urls(to) {
             let Some((endpoint, dialer)) = endpoint(&url, &self.0.tls) else { continue };
             // A ping waits behind the pieces that are under way. On a slow link, the usual timeout would end the transfer.
-            match endpoint.keep_alive_timeout(PIECE_TIMEOUT).connect_with_connector(dialer).await {
+            match endpoint.keep_alive_timeout(CHUNK_TIMEOUT).connect_with_connector(dialer).await {
                 Ok(channel) => return Ok(channel),
                 Err(error) => why = format!("{url}: {}", root_cause(&error)),
             }
@@ -112,17 +112,17 @@ impl Peers {
         &self,
         to: MemberId,
         message: Message,
-        capture: SnapshotSource,
+        source: SnapshotSource,
     ) -> Result<(), Status> {
         if self.runs_etcd(to) {
-            return self.send_snapshot_to_etcd(message, capture).await;
+            return self.send_snapshot_to_etcd(message, source).await;
         }
         let channel = self.connect(to).await?;
-        let (taken, receiver) = mpsc::channel(1);
+        let (outgoing, receiver) = mpsc::channel(1);
         let request = self.request(to, ReceiverStream::new(receiver));
         let mut client = PeerClient::new(channel);
-        let answer = async { client.snapshot(request).await.map(drop) };
-        read_and_deliver(move |pieces| read_pieces(message, capture, pieces), taken, answer).await
+        let response = async { client.snapshot(request).await.map(drop) };
+        read_and_deliver(move |chunks| read_chunks(message, source, chunks), outgoing, response).await
     }
 }
 
@@ -132,10 +132,10 @@ impl Peers {
 /// The error of `read` comes first, because the member can only report that pieces are missing. Then those of `deliver`.
 pub(super) async fn read_and_deliver<T: Send + 'static>(
     read: impl FnOnce(&mpsc::Sender<T>) -> Result<(), snapshot::Error> + Send + 'static,
-    taken: mpsc::Sender<T>,
-    answer: impl Future<Output = Result<(), Status>>,
+    outgoing: mpsc::Sender<T>,
+    response: impl Future<Output = Result<(), Status>>,
 ) -> Result<(), Status> {
-    let ((queue, pieces), (report, mut failure)) = (mpsc::channel(MAX_QUEUED_PIECES), oneshot::channel());
+    let ((queue, chunks), (report, mut failure)) = (mpsc::channel(MAX_QUEUED_CHUNKS), oneshot::channel());
     // The error is reported before `queue` is dropped, and thus before the member sees the end of the pieces.
     tokio::task::spawn_blocking(move || {
         if let Err(error) = read(&queue)
@@ -144,7 +144,7 @@ pub(super) async fn read_and_deliver<T: Send + 'static>(
             drop(report.send(error));
         }
     });
-    let delivered = deliver(pieces, taken, answer).await;
+    let delivered = deliver(chunks, outgoing, response).await;
     failure.try_recv().map_or(delivered, |error| Err(Status::internal(error.to_string())))
 }
 
@@ -153,23 +153,23 @@ pub(super) async fn read_and_deliver<T: Send + 'static>(
 /// # Errors
 /// The member's refusal. `DeadlineExceeded` if it takes no piece, or gives no answer, for too long.
 async fn deliver<T>(
-    pieces: mpsc::Receiver<T>,
-    taken: mpsc::Sender<T>,
-    answer: impl Future<Output = Result<(), Status>>,
+    chunks: mpsc::Receiver<T>,
+    outgoing: mpsc::Sender<T>,
+    response: impl Future<Output = Result<(), Status>>,
 ) -> Result<(), Status> {
-    let given_up = async {
-        match forward_pieces(pieces, taken).await {
+    let timed_out = async {
+        match forward_chunks(chunks, outgoing).await {
             Err(SendTimeoutError::Timeout(_)) => Status::deadline_exceeded("the member has stopped reading"),
             // If the member wants no more pieces, its answer says why.
             Ok(()) | Err(SendTimeoutError::Closed(_)) => {
-                tokio::time::sleep(ANSWER_TIMEOUT).await;
+                tokio::time::sleep(RESPONSE_TIMEOUT).await;
                 Status::deadline_exceeded("the member took too long to respond")
             }
         }
     };
     tokio::select! {
-        answered = answer => answered,
-        status = given_up => Err(status),
+        result = response => result,
+        status = timed_out => Err(status),
     }
 }
 
@@ -177,26 +177,26 @@ async fn deliver<T>(
 ///
 /// # Errors
 /// When a piece is not taken for too long, or the receiver is gone.
-pub(super) async fn forward_pieces<T>(
-    mut pieces: mpsc::Receiver<T>,
-    taken: mpsc::Sender<T>,
+pub(super) async fn forward_chunks<T>(
+    mut chunks: mpsc::Receiver<T>,
+    outgoing: mpsc::Sender<T>,
 ) -> Result<(), SendTimeoutError<T>> {
-    while let Some(piece) = pieces.recv().await {
-        taken.send_timeout(piece, PIECE_TIMEOUT).await?;
+    while let Some(chunk) = chunks.recv().await {
+        outgoing.send_timeout(chunk, CHUNK_TIMEOUT).await?;
     }
     Ok(())
 }
 
 /// Runs on a thread that may block. Ends when the receiver is gone.
-fn read_pieces(
+fn read_chunks(
     message: Message,
-    capture: SnapshotSource,
-    pieces: &mpsc::Sender<pb::SnapshotPiece>,
+    source: SnapshotSource,
+    chunks: &mpsc::Sender<pb::SnapshotPiece>,
 ) -> Result<(), snapshot::Error> {
     let mut message = Some(to_wire(message));
-    for piece in capture.pieces() {
-        let piece = pb::SnapshotPiece { message: message.take(), data: piece? };
-        if pieces.blocking_send(piece).is_err() {
+    for chunk in source.pieces() {
+        let chunk = pb::SnapshotPiece { message: message.take(), data: chunk? };
+        if chunks.blocking_send(chunk).is_err() {
             break;
         }
     }
@@ -208,9 +208,9 @@ impl PeerService {
     pub(super) async fn receive_snapshot(
         &self,
         from: MemberId,
-        mut pieces: Streaming<pb::SnapshotPiece>,
+        mut chunks: Streaming<pb::SnapshotPiece>,
     ) -> Result<pb::SnapshotReply, Status> {
-        self.accept_snapshot(from, self.import_snapshot(from, &mut pieces))
+        self.accept_snapshot(from, self.import_snapshot(from, &mut chunks))
             .await
             .map(|()| pb::SnapshotReply {})
     }
@@ -222,18 +222,18 @@ impl PeerService {
         import: impl Future<Output = Result<LeaderSnapshot, Status>>,
     ) -> Result<(), Status> {
         // The leader has a link, even if it is not a known member yet.
-        if !self.knows(from) {
+        if !self.is_known_peer(from) {
             return Err(Status::permission_denied("the sender of the snapshot is not a known member"));
         }
         let label = format!("{:x}", from.0);
         let metrics = &self.peers.0.metrics;
         // This call is dropped if the leader hangs up.
-        let receiving = Active::begin(metrics.snapshots_receiving.with_label_values(&[&label]));
+        let receiving = GaugeGuard::start(metrics.snapshots_receiving.with_label_values(&[&label]));
         let timer = metrics.snapshot_receive_seconds.with_label_values(&[&label]).start_timer();
-        let taken = import.await;
+        let imported = import.await;
         timer.observe_duration();
         drop(receiving);
-        match taken {
+        match imported {
             Ok(received) => {
                 metrics.snapshots_received.with_label_values(&[&label]).inc();
                 self.consensus.receive_snapshot(received);
@@ -250,19 +250,19 @@ impl PeerService {
     async fn import_snapshot(
         &self,
         from: MemberId,
-        pieces: &mut Streaming<pb::SnapshotPiece>,
+        chunks: &mut Streaming<pb::SnapshotPiece>,
     ) -> Result<LeaderSnapshot, Status> {
-        let first = next_piece(pieces).await?.ok_or_else(|| Status::invalid_argument("it has no chunks"))?;
+        let first = next_chunk(chunks).await?.ok_or_else(|| Status::invalid_argument("it has no chunks"))?;
         let message = first.message.ok_or_else(|| Status::invalid_argument("it has no message"))?;
         if message.from != from.0 || message.to != self.peers.0.member.0 || message.term > i64::MAX as u64 {
             return Err(Status::invalid_argument("its message is not for this member"));
         }
         tracing::info!(from = %format!("{:x}", from.0), "receiving a snapshot from a member");
         let mut incoming =
-            self.importer.begin().map_err(|error| Status::unavailable(error.for_receiver()))?;
-        let (queue, waiting) = mpsc::channel(MAX_QUEUED_PIECES);
+            self.importer.begin().map_err(|error| Status::unavailable(error.receive_failure_message()))?;
+        let (queue, queued) = mpsc::channel(MAX_QUEUED_CHUNKS);
         let writing = tokio::task::spawn_blocking(move || {
-            write_pieces(&mut incoming, waiting)?;
+            write_chunks(&mut incoming, queued)?;
             incoming.finish()
         });
         let mut next = Some(first.data);
@@ -271,13 +271,13 @@ impl PeerService {
                 // The writing thread returns the error.
                 break;
             }
-            next = next_piece(pieces).await?.map(|piece| piece.data);
+            next = next_chunk(chunks).await?.map(|chunk| chunk.data);
         }
         // The writing thread sees the end of the pieces only after the end of the stream. A broken stream gives no
         // whole snapshot.
         drop(queue);
         let received = writing.await.map_err(|error| Status::internal(error.to_string()))?;
-        let received = received.map_err(|error| Status::unavailable(error.for_receiver()))?;
+        let received = received.map_err(|error| Status::unavailable(error.receive_failure_message()))?;
         let mut for_raft = Message::default();
         (for_raft.from, for_raft.to, for_raft.term) = (message.from, message.to, message.term);
         let (position, members) = (received.position(), Membership::clone(&received.members()));
@@ -285,18 +285,18 @@ impl PeerService {
     }
 }
 
-async fn next_piece(pieces: &mut Streaming<pb::SnapshotPiece>) -> Result<Option<pb::SnapshotPiece>, Status> {
-    let piece = tokio::time::timeout(PIECE_TIMEOUT, pieces.message()).await;
-    piece.map_err(|_elapsed| Status::deadline_exceeded("timed out waiting for the next chunk"))?
+async fn next_chunk(chunks: &mut Streaming<pb::SnapshotPiece>) -> Result<Option<pb::SnapshotPiece>, Status> {
+    let chunk = tokio::time::timeout(CHUNK_TIMEOUT, chunks.message()).await;
+    chunk.map_err(|_elapsed| Status::deadline_exceeded("timed out waiting for the next chunk"))?
 }
 
 /// Runs on a thread that may block. Returns when no more pieces come.
-pub(super) fn write_pieces(
+pub(super) fn write_chunks(
     incoming: &mut IncomingSnapshot,
-    mut waiting: mpsc::Receiver<Bytes>,
+    mut chunks: mpsc::Receiver<Bytes>,
 ) -> Result<(), snapshot::Error> {
-    while let Some(piece) = waiting.blocking_recv() {
-        incoming.write(&piece)?;
+    while let Some(chunk) = chunks.blocking_recv() {
+        incoming.write(&chunk)?;
     }
     Ok(())
 }
@@ -308,15 +308,15 @@ mod tests {
 
     use super::*;
 
-    type PieceReceiver = mpsc::Receiver<pb::SnapshotPiece>;
+    type ChunkReceiver = mpsc::Receiver<pb::SnapshotPiece>;
 
     /// Delivers `count` pieces to a simulated member. Returns the result and the time that it took.
     async fn delivered(
         count: usize,
-        member: impl AsyncFnOnce(PieceReceiver) -> Result<(), Status>,
+        member: impl AsyncFnOnce(ChunkReceiver) -> Result<(), Status>,
     ) -> (Result<(), Code>, Duration) {
-        let (read, pieces) = mpsc::channel(MAX_QUEUED_PIECES);
-        let (taken, receiver) = mpsc::channel(1);
+        let (read, chunks) = mpsc::channel(MAX_QUEUED_CHUNKS);
+        let (outgoing, receiver) = mpsc::channel(1);
         let reading = tokio::spawn(async move {
             for _ in 0..count {
                 if read.send(pb::SnapshotPiece::default()).await.is_err() {
@@ -324,14 +324,14 @@ mod tests {
                 }
             }
         });
-        let began = Instant::now();
-        let ended = deliver(pieces, taken, member(receiver)).await.map_err(|status| status.code());
-        let took = began.elapsed();
+        let start = Instant::now();
+        let result = deliver(chunks, outgoing, member(receiver)).await.map_err(|status| status.code());
+        let took = start.elapsed();
         reading.await.expect("it does not panic");
-        (ended, took)
+        (result, took)
     }
 
-    async fn take(receiver: &mut PieceReceiver, count: usize) {
+    async fn take(receiver: &mut ChunkReceiver, count: usize) {
         for _ in 0..count {
             receiver.recv().await.expect("there are more");
         }
@@ -339,9 +339,9 @@ mod tests {
 
     /// Prevents this bug: a large snapshot over a slow link was aborted after ten minutes.
     #[tokio::test(start_paused = true)]
-    async fn a_transfer_lasts_as_long_as_pieces_are_taken() {
-        let slow = PIECE_TIMEOUT - Duration::from_secs(1);
-        let (ended, took) = delivered(100, async |mut receiver| {
+    async fn a_transfer_continues_while_chunks_are_accepted() {
+        let slow = CHUNK_TIMEOUT - Duration::from_secs(1);
+        let (result, took) = delivered(100, async |mut receiver| {
             for _ in 0..100 {
                 tokio::time::advance(slow).await;
                 take(&mut receiver, 1).await;
@@ -350,7 +350,7 @@ mod tests {
             Ok(())
         })
         .await;
-        assert_eq!((ended, took), (Ok(()), 100 * slow));
+        assert_eq!((result, took), (Ok(()), 100 * slow));
     }
 
     #[tokio::test(start_paused = true)]
@@ -359,29 +359,29 @@ mod tests {
             take(&mut receiver, 10).await;
             std::future::pending().await
         });
-        assert_eq!(stalled.await, (Err(Code::DeadlineExceeded), PIECE_TIMEOUT));
+        assert_eq!(stalled.await, (Err(Code::DeadlineExceeded), CHUNK_TIMEOUT));
         let silent = delivered(10, async |mut receiver| {
             take(&mut receiver, 10).await;
             std::future::pending().await
         });
-        assert_eq!(silent.await, (Err(Code::DeadlineExceeded), ANSWER_TIMEOUT));
+        assert_eq!(silent.await, (Err(Code::DeadlineExceeded), RESPONSE_TIMEOUT));
     }
 
     /// Prevents this bug: every error of the sender was reported as a damaged snapshot.
     #[tokio::test]
-    async fn the_error_of_the_sender_comes_before_the_refusal_that_it_causes() {
-        let (taken, mut receiver) = mpsc::channel::<()>(1);
-        let answer = async {
+    async fn a_read_error_takes_precedence_over_the_receivers_error() {
+        let (outgoing, mut receiver) = mpsc::channel::<()>(1);
+        let response = async {
             while receiver.recv().await.is_some() {}
             Err(Status::unavailable("it is incomplete"))
         };
-        let ended = read_and_deliver(|_| Err(snapshot::Error::Expired), taken, answer).await;
-        assert!(ended.is_err_and(|status| status.message().contains("at least 1 MiB/s")));
+        let result = read_and_deliver(|_| Err(snapshot::Error::Expired), outgoing, response).await;
+        assert!(result.is_err_and(|status| status.message().contains("at least 1 MiB/s")));
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_refusal_of_a_member_is_returned() {
-        let late = 2 * PIECE_TIMEOUT;
+        let late = 2 * CHUNK_TIMEOUT;
         let refused = delivered(100, async |mut receiver| {
             take(&mut receiver, 10).await;
             drop(receiver);

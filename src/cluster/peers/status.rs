@@ -13,7 +13,7 @@ use tonic::body::Body;
 use tonic::metadata::MetadataMap;
 use tower_service::Service;
 
-use super::ask::root_cause;
+use super::requests::root_cause;
 use super::{PeerService, Peers};
 use crate::base::ids::MemberId;
 use crate::wire::console::MemberStatus;
@@ -33,10 +33,10 @@ impl Peers {
         let mut request = Request::new(Body::empty());
         *request.uri_mut() = Uri::from_static(STATUS_PATH);
         *request.headers_mut() = self.request(member, ()).into_parts().0.into_headers();
-        let failed = |error: tonic::transport::Error| root_cause(&error).to_string();
-        let ask = async {
-            poll_fn(|context| channel.poll_ready(context)).await.map_err(failed)?;
-            let (head, body) = channel.call(request).await.map_err(failed)?.into_parts();
+        let describe = |error: tonic::transport::Error| root_cause(&error).to_string();
+        let call = async {
+            poll_fn(|context| channel.poll_ready(context)).await.map_err(describe)?;
+            let (head, body) = channel.call(request).await.map_err(describe)?.into_parts();
             let body = Limited::new(body, MAX_STATUS_BYTES).collect().await;
             let body = body.map_err(|error| error.to_string())?.to_bytes();
             match head.status {
@@ -47,8 +47,8 @@ impl Peers {
                 other => Err(format!("it responded with {other}")),
             }
         };
-        let answer = tokio::time::timeout(STATUS_TIMEOUT, ask).await;
-        answer.unwrap_or_else(|_elapsed| Err("it has not responded".to_owned()))
+        let result = tokio::time::timeout(STATUS_TIMEOUT, call).await;
+        result.unwrap_or_else(|_elapsed| Err("it has not responded".to_owned()))
     }
 }
 

@@ -13,7 +13,7 @@ use tonic::Code;
 
 use super::frames::FrameReader;
 use super::service::PeerService;
-use super::snapshot_transfer::{OFFER_TIMEOUT, PIECE_TIMEOUT};
+use super::snapshot_transfer::{CHUNK_TIMEOUT, OFFER_TIMEOUT};
 use super::*;
 use crate::cluster::leader::Leader;
 use crate::config::{self, Invocation};
@@ -35,9 +35,9 @@ use crate::wire::log::member_change::Kind as Change;
 use crate::wire::peer as pb;
 use crate::wire::peer::peer_client::PeerClient;
 
-const OWN: MemberId = MemberId(1);
+const LOCAL: MemberId = MemberId(1);
 const OTHER: MemberId = MemberId(2);
-const STRANGER: MemberId = MemberId(0xabc);
+const UNKNOWN: MemberId = MemberId(0xabc);
 const CLUSTER: ClusterId = ClusterId(9);
 /// Nothing listens at this address.
 const NOWHERE: &str = "http://127.0.0.1:9";
@@ -47,7 +47,7 @@ struct Rig {
     service: PeerService,
     outbound: Outbound,
     _consensus: (Loop, LoopParts),
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
 impl Rig {
@@ -57,10 +57,10 @@ impl Rig {
 
     /// The log of this member has removed `ids`, but its store does not know that yet.
     fn with_removed(ids: &[MemberId]) -> Self {
-        let folder = tempfile::tempdir().expect("a folder");
-        let (metrics, members) = (Metrics::new(false), membership(&[OWN, OTHER]));
+        let dir = tempfile::tempdir().expect("a folder");
+        let (metrics, members) = (Metrics::new(false), membership(&[LOCAL, OTHER]));
         let peers = Peers::new(
-            &data_dir(folder.path()),
+            &data_dir(dir.path()),
             ids.iter().copied().collect::<BTreeSet<_>>(),
             tokio::runtime::Handle::current(),
             Tables::new(members.clone()),
@@ -71,7 +71,7 @@ impl Rig {
         let mut outbound = peers.outbound(&parts.handle, Membership::default());
         outbound.set_members(&members);
         let leader = Leader {
-            own: OWN,
+            own: LOCAL,
             consensus: parts.handle.clone(),
             leases: Leases::default(),
             members: Members::new(members.clone()),
@@ -88,7 +88,7 @@ impl Rig {
             importer: Importer::new(|| Ok(Arc::new(MemoryStore::new()) as Arc<dyn Store>)),
             leader,
         };
-        Self { service, outbound, _consensus: (consensus, parts), _folder: folder }
+        Self { service, outbound, _consensus: (consensus, parts), _dir: dir }
     }
 
     fn link_back(&self, unknown: MemberId) -> Option<unknown_peers::LinkGuard> {
@@ -100,23 +100,23 @@ impl Rig {
     }
 
     /// Sends these pieces as a snapshot from `from`. Returns the refusal.
-    async fn send_snapshot(&self, from: MemberId, pieces: Vec<pb::SnapshotPiece>) -> Status {
-        self.stream_snapshot(from, tokio_stream::iter(pieces)).await
+    async fn send_snapshot(&self, from: MemberId, chunks: Vec<pb::SnapshotPiece>) -> Status {
+        self.stream_snapshot(from, tokio_stream::iter(chunks)).await
     }
 
     async fn stream_snapshot(
         &self,
         from: MemberId,
-        pieces: impl Stream<Item = pb::SnapshotPiece> + Send + 'static,
+        chunks: impl Stream<Item = pb::SnapshotPiece> + Send + 'static,
     ) -> Status {
-        let mut request = tonic::Request::new(pieces);
-        *request.metadata_mut() = metadata(CLUSTER, (from, Incarnation(7)), OWN);
+        let mut request = tonic::Request::new(chunks);
+        *request.metadata_mut() = metadata(CLUSTER, (from, Incarnation(7)), LOCAL);
         let mut client = PeerClient::new(self.service.clone().server());
         client.snapshot(request).await.expect_err("an incomplete snapshot is refused")
     }
 
     /// Whether a metric has this id as a label.
-    fn is_counted(&self, member: MemberId) -> bool {
+    fn has_metrics(&self, member: MemberId) -> bool {
         self.service.peers.0.metrics.text(|_| ()).contains(&format!("\"{:x}\"", member.0))
     }
 }
@@ -127,14 +127,14 @@ fn membership(ids: &[MemberId]) -> Membership {
     Membership::new(ids.iter().map(member).collect())
 }
 
-fn data_dir(folder: &std::path::Path) -> DataDir {
-    let args: Vec<OsString> = vec!["--data-dir".into(), folder.join("data").into()];
+fn data_dir(dir: &std::path::Path) -> DataDir {
+    let args: Vec<OsString> = vec!["--data-dir".into(), dir.join("data").into()];
     let Ok(Invocation::Serve(config)) = config::load(args, &[], &|_| false) else {
         panic!("the arguments are a configuration");
     };
     let (joins, has_log, incarnation) = (false, false, Incarnation(5));
     let first =
-        MemberIdentity { member: OWN, cluster: CLUSTER, members: Vec::new(), joins, has_log, incarnation };
+        MemberIdentity { member: LOCAL, cluster: CLUSTER, members: Vec::new(), joins, has_log, incarnation };
     DataDir::open(&config, Some(first)).expect("opened")
 }
 
@@ -144,22 +144,22 @@ async fn unknown_ids_get_no_metrics() {
     let heartbeat = |from: MemberId| pb::RaftMessage {
         kind: MessageType::MsgHeartbeat as u32,
         from: from.0,
-        to: OWN.0,
+        to: LOCAL.0,
         ..Default::default()
     };
     let batch =
         |from| pb::MessageBatch { messages: vec![heartbeat(from), heartbeat(MemberId(77))], sent_at: 0 };
-    rig.service.peers.deliver(&rig.service.consensus, STRANGER, batch(STRANGER));
+    rig.service.peers.deliver(&rig.service.consensus, UNKNOWN, batch(UNKNOWN));
     // Raft answers the heartbeat.
-    rig.outbound.send(Message { to: STRANGER.0, ..Message::default() });
+    rig.outbound.send(Message { to: UNKNOWN.0, ..Message::default() });
     rig.outbound.send_buffered();
-    assert!(!rig.is_counted(STRANGER));
-    assert!(!rig.is_counted(MemberId(77)));
-    let guard = rig.link_back(STRANGER);
-    rig.service.peers.deliver(&rig.service.consensus, STRANGER, batch(STRANGER));
-    assert!(rig.is_counted(STRANGER));
+    assert!(!rig.has_metrics(UNKNOWN));
+    assert!(!rig.has_metrics(MemberId(77)));
+    let guard = rig.link_back(UNKNOWN);
+    rig.service.peers.deliver(&rig.service.consensus, UNKNOWN, batch(UNKNOWN));
+    assert!(rig.has_metrics(UNKNOWN));
     drop(guard);
-    assert!(!rig.is_counted(STRANGER), "the peer is gone");
+    assert!(!rig.has_metrics(UNKNOWN), "the peer is gone");
     rig.service.peers.deliver(&rig.service.consensus, OTHER, batch(OTHER));
     let metrics = &rig.service.peers.0.metrics;
     assert_eq!(metrics.peer_received_failures.with_label_values(&["2"]).get(), 1);
@@ -170,57 +170,57 @@ async fn only_members_get_a_snapshot() {
     let rig = Rig::new();
     let wanted = pb::StateRequest { at_least: 1, confirmed: false };
     // The request of a member goes to the apply stage, which does not run here.
-    let asked = rig.service.provide_snapshot(OTHER, wanted);
-    let waits = tokio::time::timeout(Duration::from_secs(1), asked).await;
+    let request = rig.service.provide_snapshot(OTHER, wanted);
+    let waits = tokio::time::timeout(Duration::from_secs(1), request).await;
     assert!(waits.is_err(), "it waits");
-    let asked =
-        tokio::time::timeout(Duration::from_secs(1), rig.service.provide_snapshot(STRANGER, wanted)).await;
-    let refused = asked.expect("it is answered at once").map_err(|status| status.code());
+    let request =
+        tokio::time::timeout(Duration::from_secs(1), rig.service.provide_snapshot(UNKNOWN, wanted)).await;
+    let refused = request.expect("it is answered at once").map_err(|status| status.code());
     assert_eq!(refused.err(), Some(Code::PermissionDenied));
 }
 
 #[tokio::test]
 async fn a_snapshot_from_an_unknown_sender_is_refused() {
     let rig = Rig::new();
-    let refused = rig.send_snapshot(STRANGER, vec![first_piece(STRANGER)]).await;
+    let refused = rig.send_snapshot(UNKNOWN, vec![first_chunk(UNKNOWN)]).await;
     assert_eq!(
         (refused.code(), refused.message()),
         (Code::PermissionDenied, "the sender of the snapshot is not a known member")
     );
-    assert!(!rig.is_counted(STRANGER));
+    assert!(!rig.has_metrics(UNKNOWN));
     // A leader that is not a known member yet has opened a stream before.
-    let _guard = rig.link_back(STRANGER).expect("there is room");
-    let refused = rig.send_snapshot(STRANGER, Vec::new()).await;
+    let _guard = rig.link_back(UNKNOWN).expect("there is room");
+    let refused = rig.send_snapshot(UNKNOWN, Vec::new()).await;
     assert_eq!((refused.code(), refused.message()), (Code::InvalidArgument, "it has no chunks"));
 }
 
 /// The first piece of a snapshot.
-fn first_piece(from: MemberId) -> pb::SnapshotPiece {
-    let message = pb::RaftMessage { from: from.0, to: OWN.0, term: 2, ..Default::default() };
+fn first_chunk(from: MemberId) -> pb::SnapshotPiece {
+    let message = pb::RaftMessage { from: from.0, to: LOCAL.0, term: 2, ..Default::default() };
     pb::SnapshotPiece { message: Some(message), ..Default::default() }
 }
 
 #[tokio::test]
-async fn a_snapshot_with_an_invalid_first_piece_is_refused() {
+async fn a_snapshot_with_an_invalid_first_chunk_is_refused() {
     let rig = Rig::new();
     let with = |change: fn(&mut pb::RaftMessage)| {
-        let mut piece = first_piece(OTHER);
-        piece.message.as_mut().map(change).expect("it has a message");
-        vec![piece]
+        let mut chunk = first_chunk(OTHER);
+        chunk.message.as_mut().map(change).expect("it has a message");
+        vec![chunk]
     };
     let wrong = [
         (Vec::new(), "it has no chunks"),
         (vec![pb::SnapshotPiece::default()], "it has no message"),
-        (with(|message| message.from = STRANGER.0), "its message is not for this member"),
+        (with(|message| message.from = UNKNOWN.0), "its message is not for this member"),
         (with(|message| message.to = OTHER.0), "its message is not for this member"),
         (with(|message| message.term = 1 << 63), "its message is not for this member"),
     ];
     let count = wrong.len() as u64;
-    for (pieces, why) in wrong {
-        let refused = rig.send_snapshot(OTHER, pieces).await;
+    for (chunks, why) in wrong {
+        let refused = rig.send_snapshot(OTHER, chunks).await;
         assert_eq!((refused.code(), refused.message()), (Code::InvalidArgument, why));
     }
-    let mut large = first_piece(OTHER);
+    let mut large = first_chunk(OTHER);
     large.data = vec![0; MAX_CALL_BYTES].into();
     let refused = rig.send_snapshot(OTHER, vec![large]).await;
     assert_eq!(refused.code(), Code::OutOfRange, "{refused}");
@@ -230,12 +230,12 @@ async fn a_snapshot_with_an_invalid_first_piece_is_refused() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_snapshot_without_a_first_piece_times_out() {
+async fn a_snapshot_without_a_first_chunk_times_out() {
     let rig = Rig::new();
-    let began = tokio::time::Instant::now();
+    let start = tokio::time::Instant::now();
     let refused = rig.stream_snapshot(OTHER, tokio_stream::pending()).await;
     assert_eq!(refused.code(), Code::DeadlineExceeded, "{refused}");
-    assert_eq!(began.elapsed().as_secs(), PIECE_TIMEOUT.as_secs());
+    assert_eq!(start.elapsed().as_secs(), CHUNK_TIMEOUT.as_secs());
 }
 
 /// Simulated clusters, seed 15912: a removed leader stopped when a learner reported the removal. The only remaining
@@ -244,13 +244,13 @@ async fn a_snapshot_without_a_first_piece_times_out() {
 async fn a_learner_reports_no_removal() {
     for is_learner in [false, true] {
         let rig = Rig::new();
-        let own = Member { id: OWN.0, is_learner, ..Member::default() };
-        let others = membership(&[OTHER, STRANGER]).list();
-        let mut members = Membership::new(others.into_iter().chain([own]).collect());
+        let local = Member { id: LOCAL.0, is_learner, ..Member::default() };
+        let others = membership(&[OTHER, UNKNOWN]).list();
+        let mut members = Membership::new(others.into_iter().chain([local]).collect());
         let removal = MemberChange { kind: Some(Change::Remove(OTHER.0)), ..MemberChange::default() };
         members.apply(&removal).expect("allowed");
         rig.service.members.replace(members);
-        let refused = rig.send_snapshot(OTHER, vec![first_piece(OTHER)]).await;
+        let refused = rig.send_snapshot(OTHER, vec![first_chunk(OTHER)]).await;
         assert_eq!(says_removed(&refused), !is_learner, "{refused}");
     }
 }
@@ -259,16 +259,16 @@ async fn a_learner_reports_no_removal() {
 async fn members_removed_by_the_log_get_no_contact() {
     let rig = Rig::with_removed(&[OTHER]);
     assert!(rig.service.members.now().contains(OTHER), "the store does not know it yet");
-    let refused = rig.send_snapshot(OTHER, vec![first_piece(OTHER)]).await;
+    let refused = rig.send_snapshot(OTHER, vec![first_chunk(OTHER)]).await;
     assert!(says_removed(&refused), "{refused}");
     assert!(!rig.service.peers.has_link(OTHER));
 }
 
 /// The snapshot of an empty member.
-fn capture() -> SnapshotSource {
+fn empty_snapshot() -> SnapshotSource {
     let store: Arc<dyn Store> = Arc::new(MemoryStore::new());
     let keyspace = Keyspace::recover(store).expect("recovered").keyspace;
-    let tables = Tables::new(membership(&[OWN, OTHER]));
+    let tables = Tables::new(membership(&[LOCAL, OTHER]));
     let applier = Applier::new(ReplicatedState { keyspace, tables }, BEGINNING);
     applier.capture(std::time::Instant::now())
 }
@@ -278,8 +278,8 @@ fn capture() -> SnapshotSource {
 async fn a_snapshot_that_raft_does_not_send_is_dropped() {
     let rig = Rig::new();
     let peers = &rig.service.peers;
-    let has_one = || peers.0.finished_snapshots.lock().contains_key(&OTHER);
-    peers.offer_snapshot(&rig.service.consensus, OTHER, capture());
+    let has_one = || peers.0.offered_snapshots.lock().contains_key(&OTHER);
+    peers.offer_snapshot(&rig.service.consensus, OTHER, empty_snapshot());
     tokio::time::sleep(OFFER_TIMEOUT / 2).await;
     assert!(has_one());
     tokio::time::sleep(OFFER_TIMEOUT).await;
@@ -288,7 +288,7 @@ async fn a_snapshot_that_raft_does_not_send_is_dropped() {
 
 /// Prevents this bug: the snapshot was sent to its end. The receiver then discarded it, while the new leader had to wait.
 #[tokio::test]
-async fn a_snapshot_transfer_ends_with_the_leadership() {
+async fn losing_leadership_aborts_a_snapshot_transfer() {
     let mut rig = Rig::new();
     // Accepts connections, and sends nothing.
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
@@ -296,7 +296,7 @@ async fn a_snapshot_transfer_ends_with_the_leadership() {
     let other = Member { id: OTHER.0, peer_ur_ls: vec![url], ..Member::default() };
     rig.outbound.set_members(&Membership::new(vec![other]));
     let peers = rig.service.peers.clone();
-    peers.offer_snapshot(&rig.service.consensus, OTHER, capture());
+    peers.offer_snapshot(&rig.service.consensus, OTHER, empty_snapshot());
     let mut message = Message { to: OTHER.0, ..Message::default() };
     message.set_msg_type(MessageType::MsgSnapshot);
     let metadata = message.mut_snapshot().mut_metadata();
@@ -316,9 +316,9 @@ async fn a_snapshot_transfer_ends_with_the_leadership() {
 
 /// A connection that the rig's member serves, and the task that serves it.
 async fn served_connection(rig: &Rig) -> (SharedStream, tokio::task::JoinHandle<std::io::Result<()>>) {
-    let (theirs, ours) = shared().await;
+    let (remote, local) = shared().await;
     let service = rig.service.clone();
-    (theirs, tokio::spawn(async move { service.receive_messages(ours).await }))
+    (remote, tokio::spawn(async move { service.receive_messages(local).await }))
 }
 
 fn hello(cluster: ClusterId, from: MemberId, to: MemberId) -> pb::Hello {
@@ -336,7 +336,7 @@ fn hello(cluster: ClusterId, from: MemberId, to: MemberId) -> pb::Hello {
 #[tokio::test]
 async fn a_member_with_a_too_old_release_is_refused() {
     let rig = Rig::new();
-    let older = pb::Hello { release: 0, ..hello(CLUSTER, OTHER, OWN) };
+    let older = pb::Hello { release: 0, ..hello(CLUSTER, OTHER, LOCAL) };
     let peers = &rig.service.peers;
     let refused = peers.all_know_this_release().expect_err("the other member was not met yet");
     assert!(refused.message().contains("member 2 () has not connected yet"), "{refused}");
@@ -346,50 +346,50 @@ async fn a_member_with_a_too_old_release_is_refused() {
     peers.0.tables.members.set_downgrade(Some("3.6.0".to_owned()));
     let refused = rig.service.identify(&older).await.expect_err("its release is too old");
     assert_eq!(refused.code(), Code::FailedPrecondition);
-    rig.service.identify(&hello(CLUSTER, OTHER, OWN)).await.expect("its release is new enough");
+    rig.service.identify(&hello(CLUSTER, OTHER, LOCAL)).await.expect("its release is new enough");
 }
 
 #[tokio::test]
 async fn members_are_accepted_and_others_get_a_reason() {
     let rig = Rig::with_removed(&[MemberId(3)]);
     for (hello, expected) in [
-        (hello(ClusterId(8), OTHER, OWN), Some("cluster ID mismatch")),
+        (hello(ClusterId(8), OTHER, LOCAL), Some("cluster ID mismatch")),
         (hello(CLUSTER, OTHER, OTHER), Some("member ID mismatch")),
-        (hello(CLUSTER, MemberId(3), OWN), Some(REMOVED)),
-        (hello(CLUSTER, OTHER, OWN), None),
+        (hello(CLUSTER, MemberId(3), LOCAL), Some(REMOVED)),
+        (hello(CLUSTER, OTHER, LOCAL), None),
     ] {
         let (stream, serving) = served_connection(&rig).await;
-        let mut answers = FrameReader::new(1000);
+        let mut responses = FrameReader::new(1000);
         frames::write(&stream, &hello).await.expect("written");
-        let answer: pb::Heard = answers.next(&stream).await.expect("read").expect("an answer");
-        assert_eq!(answer.refusal.as_ref().map(|refusal| refusal.text.as_str()), expected);
+        let response: pb::Heard = responses.next(&stream).await.expect("read").expect("an answer");
+        assert_eq!(response.refusal.as_ref().map(|refusal| refusal.text.as_str()), expected);
         if expected.is_none() {
             let batch = pb::MessageBatch { messages: Vec::new(), sent_at: 5 };
             frames::write(&stream, &batch).await.expect("written");
-            let answer: pb::Heard = answers.next(&stream).await.expect("read").expect("an answer");
-            assert_eq!(answer, pb::Heard { sent_at: 5, ..pb::Heard::default() });
+            let response: pb::Heard = responses.next(&stream).await.expect("read").expect("an answer");
+            assert_eq!(response, pb::Heard { sent_at: 5, ..pb::Heard::default() });
             drop(stream);
         }
         serving.await.expect("it does not panic").expect("the stream ended without an error");
     }
-    assert!(rig.is_counted(OTHER));
+    assert!(rig.has_metrics(OTHER));
 }
 
 /// A long flush blocks the thread that reads members' messages. The members must not give up on this one for that.
 #[tokio::test(start_paused = true)]
-async fn a_stalled_member_sends_signs_of_life() {
+async fn a_stalled_member_sends_keepalives() {
     let mut rig = Rig::new();
     // No thread runs this runtime.
     let stalled = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     let stalled = Box::leak(Box::new(stalled));
     rig.service.consensus_runtime = stalled.handle().clone();
     let (stream, serving) = served_connection(&rig).await;
-    frames::write(&stream, &hello(CLUSTER, OTHER, OWN)).await.expect("written");
-    let mut answers = FrameReader::new(1000);
+    frames::write(&stream, &hello(CLUSTER, OTHER, LOCAL)).await.expect("written");
+    let mut responses = FrameReader::new(1000);
     for _ in 0..5 {
-        let answer = tokio::time::timeout(Duration::from_secs(4), answers.next(&stream)).await;
-        let answer: pb::Heard = answer.expect("in time").expect("read").expect("an answer");
-        assert_eq!((answer.sent_at, answer.refusal), (0, None));
+        let response = tokio::time::timeout(Duration::from_secs(4), responses.next(&stream)).await;
+        let response: pb::Heard = response.expect("in time").expect("read").expect("an answer");
+        assert_eq!((response.sent_at, response.refusal), (0, None));
     }
     serving.abort();
 }

@@ -28,7 +28,7 @@ impl Peers {
         if from == MemberId(0) || from == self.0.member {
             return None;
         }
-        let stream = self.0.streams.fetch_add(1, Ordering::Relaxed);
+        let stream = self.0.next_stream_id.fetch_add(1, Ordering::Relaxed);
         let mut links = self.0.links.lock();
         let unknown_peers = links.values().filter(|link| link.is_unknown()).count();
         match links.get_mut(&from) {
@@ -36,7 +36,7 @@ impl Peers {
             Some(link) if link.urls() == urls => link.add_stream(stream),
             None if unknown_peers >= MAX_UNKNOWN_PEERS => return None,
             Some(_) | None => {
-                let link = Link::begin(self, consensus, (from, Some(stream)), urls)?;
+                let link = Link::start(self, consensus, (from, Some(stream)), urls)?;
                 tracing::info!(member = %format!("{:x}", from.0), "a peer connected that is not a known member yet");
                 links.insert(from, link);
             }

@@ -1,10 +1,13 @@
 //! Pins the JSON of the persisted startup state in `member/auto.json`, and of the report that a member sends to peers.
 
-use super::history::{Force, Lineage};
-use super::notes::{
-    Damage, DamagedPart, LastWrite, MemberRecord, Offer, QuietBackup, Rival, StartNotes, UnfinishedStep,
+use super::history::{ForcedRecovery, Lineage};
+use super::persisted::{
+    BackupActivity, CodeOffer, ConflictingCluster, Damage, DamagedPart, LastWrite, MemberRecord,
+    PersistedState, UnfinishedStep,
 };
-use super::report::{ClusterView, FoundingPlan, Holding, Leadership, ListedMember, MemberReport, Standing};
+use super::report::{
+    BootstrapPlan, ClusterView, DirContents, Leadership, ListedMember, MemberReport, UnopenedReason,
+};
 use crate::tests::golden::assert_round_trip;
 
 const MEMBER: &str = r#"{"id":1,"name":"m","urls":["u"],"is_learner":true,"is_standby":true}"#;
@@ -35,31 +38,36 @@ fn member() -> ListedMember {
     ListedMember { id: 1, name: "m".into(), urls: vec!["u".into()], is_learner: true, is_standby: true }
 }
 
-fn plan() -> FoundingPlan {
-    FoundingPlan { founders: vec![member()], token: "t".into(), point: Some("p".into()) }
+fn plan() -> BootstrapPlan {
+    BootstrapPlan { initial_members: vec![member()], token: "t".into(), restore_point: Some("p".into()) }
 }
 
 fn lineage() -> Lineage {
-    let recovery = Force {
+    let recovery = ForcedRecovery {
         id: 2,
         survivor: 3,
-        kept: (4, 5),
+        last_entry: (4, 5),
         dropped: vec![6],
         revision: 7,
-        shown_at: Some(8),
+        code_shown_at: Some(8),
         has_moved: true,
         is_drill: true,
         urls: vec!["u".into()],
     };
-    Lineage { token: Some("t".into()), began: 1, founders: vec![member()], forces: vec![recovery] }
+    Lineage {
+        token: Some("t".into()),
+        bootstrapped_at: 1,
+        initial_members: vec![member()],
+        recoveries: vec![recovery],
+    }
 }
 
-fn conflict() -> Rival {
-    Rival {
-        tag: 1,
+fn conflict() -> ConflictingCluster {
+    ConflictingCluster {
+        resume_code: 1,
         members: vec![member()],
-        is_chosen: true,
-        own_written_at: Some(2),
+        is_by_code: true,
+        local_written_at: Some(2),
         revision: 3,
         is_foreign: true,
     }
@@ -68,26 +76,26 @@ fn conflict() -> Rival {
 fn view() -> ClusterView {
     ClusterView {
         cluster: 1,
-        own: 2,
+        member_id: 2,
         members: vec![member()],
         removed: vec![3],
-        begun: vec![4],
+        started_peers: vec![4],
         leader: Leadership::Confirmed(5),
-        size: Some(6),
-        takes_learner: true,
+        target_size: Some(6),
+        accepts_learner: true,
         last_entry: (7, 8),
-        founded: Some(plan()),
+        bootstrap_plan: Some(plan()),
         lineage: Some(lineage()),
         incarnation: 9,
-        met: vec![(10, 11)],
+        peer_incarnations: vec![(10, 11)],
         votes: vec![(12, 13)],
-        is_alone: true,
+        is_sole_voter: true,
         revision: 14,
         keys: Some(15),
         written_at: Some(16),
         written_before: Some(17),
-        resumed: [18].into(),
-        bytes: 19,
+        resume_codes: [18].into(),
+        data_bytes: 19,
         code_salt: 20,
     }
 }
@@ -97,13 +105,13 @@ fn report() -> MemberReport {
         name: "n".into(),
         urls: vec!["u".into()],
         service: Some("s".into()),
-        holds: Holding::Removed,
-        process: 1,
+        contents: DirContents::Removed,
+        run_id: 1,
         clock: 2,
         token: Some("t".into()),
-        stored: Some(view()),
-        standing: Standing::WithoutData,
-        founders: vec![member()],
+        stored_view: Some(view()),
+        unopened_reason: UnopenedReason::WithoutData,
+        initial_members: vec![member()],
         moved_to: Some(vec!["v".into()]),
         may_force: true,
         is_misplaced: true,
@@ -114,33 +122,33 @@ fn report() -> MemberReport {
 #[test]
 fn persisted_state() {
     let record = MemberRecord {
-        member: 4,
+        id: 4,
         lineage: Some(lineage()),
         last_write: Some(LastWrite { entry: (5, 6), time: 7 }),
-        yielded_to: Some(conflict()),
-        resumed: [8].into(),
-        quiet_backup: QuietBackup { segments: 9, since: 10, process: 11, has_other_writer: true },
-        offer: Offer { entry: (12, 13), since: Some(14), withdrawals: 15 },
+        fenced_by: Some(conflict()),
+        resume_codes: [8].into(),
+        backup_activity: BackupActivity { segments: 9, since: 10, run_id: 11, has_other_writer: true },
+        code_offer: CodeOffer { entry: (12, 13), shown_at: Some(14), revocations: 15 },
         spent_code: Some("c".into()),
-        was_refused: true,
-        unfinished: Some(UnfinishedStep::Force),
+        was_force_refused: true,
+        unfinished: Some(UnfinishedStep::Recover),
         damage: Some(Damage {
-            part: DamagedPart::Log,
+            part: DamagedPart::Wal,
             cause: "d".into(),
-            may_have_passed: true,
+            may_be_transient: true,
             needed_entry: 16,
         }),
-        has_resigned: true,
+        requested_removal: true,
     };
-    let state = StartNotes {
-        id: 1,
-        urls: vec!["u".into()],
-        removed: Some(2),
-        cluster: Some(3),
-        seen: ["s".to_owned()].into(),
-        founded: Some(plan()),
-        own: record,
-        repairs: vec![17],
+    let state = PersistedState {
+        chosen_id: 1,
+        chosen_for_urls: vec!["u".into()],
+        removed_id: Some(2),
+        last_cluster: Some(3),
+        last_peer_urls: ["s".to_owned()].into(),
+        bootstrap_plan: Some(plan()),
+        member: record,
+        repair_times: vec![17],
     };
     let expected = r#"{"id":1,"urls":["u"],"removed":2,"cluster":3,"seen":["s"],"founded":$PLAN,
         "own":{"member":4,"lineage":$LINEAGE,"last_write":{"entry":[5,6],"time":7},"yielded_to":$CONFLICT,
@@ -155,11 +163,11 @@ fn persisted_state() {
 #[test]
 fn persisted_state_variants() {
     assert_round_trip(
-        &[DamagedPart::Store, DamagedPart::Notes, DamagedPart::Log],
+        &[DamagedPart::Store, DamagedPart::PersistedState, DamagedPart::Wal],
         r#"["Store","Notes","Log"]"#,
     );
     assert_round_trip(
-        &[UnfinishedStep::Force, UnfinishedStep::SetAside { covered_by: Some(1) }],
+        &[UnfinishedStep::Recover, UnfinishedStep::SetAside { covered_by: Some(1) }],
         r#"["Force",{"SetAside":{"covered_by":1}}]"#,
     );
 }
@@ -183,12 +191,17 @@ fn member_report_variants() {
         r#"["Absent","Unknown",{"Confirmed":1}]"#,
     );
     assert_round_trip(
-        &[Standing::Starting, Standing::WithoutData, Standing::Misplaced, Standing::Yielded(conflict())],
+        &[
+            UnopenedReason::Starting,
+            UnopenedReason::WithoutData,
+            UnopenedReason::Misplaced,
+            UnopenedReason::Fenced(conflict()),
+        ],
         &expand(r#"["Starting","WithoutData","Misplaced",{"Yielded":$CONFLICT}]"#),
     );
-    let empty = Holding::Nothing { id: 1, founders: vec!["u".into()], plan: Some(plan()) };
+    let empty = DirContents::Empty { id: 1, initial_urls: vec!["u".into()], plan: Some(plan()) };
     assert_round_trip(
-        &[empty, Holding::Unopened, Holding::Removed, Holding::Member(Box::new(view()))],
+        &[empty, DirContents::Unopened, DirContents::Removed, DirContents::Running(Box::new(view()))],
         &expand(
             r#"[{"Nothing":{"id":1,"founders":["u"],"plan":$PLAN}},"Unopened","Removed",{"Member":$VIEW}]"#,
         ),

@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::notes::LastWrite;
+use super::persisted::LastWrite;
 use super::report::{ClusterView, ListedMember};
 use crate::backup::{MAX_KNOWN_REVISION, REVISION_STEP};
 
@@ -20,25 +20,31 @@ pub(crate) struct Lineage {
     /// The `--initial-cluster-token` of the founders. `None` if a command has made their directories.
     pub token: Option<String>,
     /// When the cluster was founded, and by whom. Only 0.4.0 reads them. It would yield to a cluster of unknown age.
-    pub began: u64,
-    pub founders: Vec<ListedMember>,
-    pub forces: Vec<Force>,
+    #[serde(rename = "began")]
+    pub bootstrapped_at: u64,
+    #[serde(rename = "founders")]
+    pub initial_members: Vec<ListedMember>,
+    #[serde(rename = "forces")]
+    pub recoveries: Vec<ForcedRecovery>,
 }
 
 /// One member has continued without the others.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Force {
+#[serde(expecting = "struct Force")]
+pub(crate) struct ForcedRecovery {
     /// Random.
     pub id: u64,
     pub survivor: u64,
     /// The term and the index of the last entry that it had.
-    pub kept: (u64, u64),
+    #[serde(rename = "kept")]
+    pub last_entry: (u64, u64),
     /// The other members that it knew.
     pub dropped: Vec<u64>,
     /// The first revision of the generation. 0 without `auto`, where revisions continue as in etcd.
     pub revision: i64,
     /// Set for a code, and `None` for `--force-new-cluster`. 0.4.0 reads a time here, and gives up all earlier writes.
-    pub shown_at: Option<u64>,
+    #[serde(rename = "shown_at")]
+    pub code_shown_at: Option<u64>,
     /// The survivor was not at its stored URLs.
     pub has_moved: bool,
     /// The operator has said that the survivor is only a copy. No member can tell that from a move.
@@ -52,20 +58,20 @@ pub(crate) struct Force {
 pub(super) enum Relation<'a> {
     Same,
     /// A member of our history was forced to continue alone. The other member descends from it, and we do not.
-    ForcedFromOurs(&'a Force),
+    RecoveredFromLocal(&'a ForcedRecovery),
     /// Both began as one cluster, and have parted in another way: our side was forced, or both were, or one is a copy.
     Forked,
-    Foreign,
+    Unrelated,
 }
 
-impl Force {
+impl ForcedRecovery {
     pub fn is_by_code(&self) -> bool {
-        self.shown_at.is_some()
+        self.code_shown_at.is_some()
     }
 
     /// Whether the survivor had this write of its old history, provided that the write was acknowledged.
-    pub fn has_kept(&self, write: Option<LastWrite>) -> bool {
-        write.is_some_and(|write| write.entry.0 <= self.kept.0 && write.entry.1 <= self.kept.1)
+    pub fn contains_write(&self, write: Option<LastWrite>) -> bool {
+        write.is_some_and(|write| write.entry.0 <= self.last_entry.0 && write.entry.1 <= self.last_entry.1)
     }
 }
 
@@ -78,45 +84,49 @@ pub(crate) fn raised_above(known: i64, clock: u64) -> i64 {
 }
 
 /// Compares two members. Each must have existed before the view of the other was taken.
-pub(super) fn relation<'a>(own: &ClusterView, other: &'a ClusterView) -> Relation<'a> {
-    if own.cluster != other.cluster || know_other_directories(own, other) {
-        return Relation::Foreign;
+pub(super) fn relation<'a>(local: &ClusterView, other: &'a ClusterView) -> Relation<'a> {
+    if local.cluster != other.cluster || incarnations_differ(local, other) {
+        return Relation::Unrelated;
     }
-    match (missed_force(own, other), missed_force(other, own)) {
-        (Some(force), None) => Relation::ForcedFromOurs(force),
-        (None, None) if !contradicts(own, other) && !contradicts(other, own) => Relation::Same,
+    match (missed_recovery(local, other), missed_recovery(other, local)) {
+        (Some(recovery), None) => Relation::RecoveredFromLocal(recovery),
+        (None, None) if !contradicts(local, other) && !contradicts(other, local) => Relation::Same,
         _ => Relation::Forked,
     }
 }
 
 /// Without `auto`, all ids follow from the flags, so unrelated clusters can share them. But each data directory draws a
 /// random incarnation. Views are of two clusters if they disagree about one of their own, or about all that both know.
-fn know_other_directories(own: &ClusterView, other: &ClusterView) -> bool {
-    let [ours, theirs] = [own, other].map(|it| it.met.iter().copied().chain([(it.own, it.incarnation)]));
-    let compare = |(id, number)| Some((id, theirs.clone().find(|it| it.0 == id)?.1 == number));
-    let (equal, different): (Vec<_>, Vec<_>) = ours.filter_map(compare).partition(|(_, is_equal)| *is_equal);
-    let counts = |id| equal.is_empty() || id == own.own || id == other.own;
-    own.incarnation != 0 && other.incarnation != 0 && different.iter().any(|(id, _)| counts(*id))
+fn incarnations_differ(local: &ClusterView, other: &ClusterView) -> bool {
+    let [local_known, remote_known] =
+        [local, other].map(|it| it.peer_incarnations.iter().copied().chain([(it.member_id, it.incarnation)]));
+    let compare = |(id, number)| Some((id, remote_known.clone().find(|it| it.0 == id)?.1 == number));
+    let (equal, different): (Vec<_>, Vec<_>) =
+        local_known.filter_map(compare).partition(|(_, is_equal)| *is_equal);
+    let is_decisive = |id| equal.is_empty() || id == local.member_id || id == other.member_id;
+    local.incarnation != 0 && other.incarnation != 0 && different.iter().any(|(id, _)| is_decisive(*id))
 }
 
 /// Finds copies and forces that have no record. Within one history, a current view has a trace of each member. And a
 /// removed member can neither have a leader, nor see a later removal before its own.
 fn contradicts(view: &ClusterView, other: &ClusterView) -> bool {
-    let has_missed_removal = view.removed.contains(&other.own) && !other.removed.contains(&other.own);
-    let has_removed_us = other.removed.contains(&view.own) && !view.removed.contains(&view.own);
-    (other.own != 0 && view.has_forgotten(other.own))
-        || (has_missed_removal && (other.is_confirmed() || has_removed_us))
+    let has_missed_removal =
+        view.removed.contains(&other.member_id) && !other.removed.contains(&other.member_id);
+    let has_removed_view = other.removed.contains(&view.member_id) && !view.removed.contains(&view.member_id);
+    (other.member_id != 0 && view.has_no_record_of(other.member_id))
+        || (has_missed_removal && (other.is_confirmed() || has_removed_view))
 }
 
 /// The first force in the history of `forced` that is not in that of `view`.
-fn missed_force<'a>(view: &ClusterView, forced: &'a ClusterView) -> Option<&'a Force> {
-    let mut forces = forced.forces().iter();
+fn missed_recovery<'a>(view: &ClusterView, recovered: &'a ClusterView) -> Option<&'a ForcedRecovery> {
+    let mut recoveries = recovered.recoveries().iter();
     if view.lineage.is_some() {
-        return forces.find(|force| view.forces().iter().all(|known| known.id != force.id));
+        return recoveries.find(|recovery| view.recoveries().iter().all(|known| known.id != recovery.id));
     }
     // Unknown is not different. But no member of a generation lists one that its survivor has dropped.
-    let was_left = view.own == forced.own || (view.own != 0 && forced.has_forgotten(view.own));
-    forces
-        .find(|force| force.dropped.iter().any(|id| view.member(*id).is_some()))
-        .or(forced.forces().first().filter(|_| was_left))
+    let was_left_behind = view.member_id == recovered.member_id
+        || (view.member_id != 0 && recovered.has_no_record_of(view.member_id));
+    recoveries
+        .find(|recovery| recovery.dropped.iter().any(|id| view.member(*id).is_some()))
+        .or(recovered.recoveries().first().filter(|_| was_left_behind))
 }

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use super::notes::{Damage, StartNotes};
-use super::report::{ClusterView, ListedMember, PeerAnswer};
+use super::persisted::{Damage, PersistedState};
+use super::report::{ClusterView, ListedMember, PeerResponse};
 use super::waits::Wait;
 
 /// The flags that the decision depends on.
@@ -12,11 +12,11 @@ pub(crate) struct StartFlags {
     pub name: String,
     pub urls: Vec<String>,
     /// The names and URLs of `--initial-cluster`, ordered by name.
-    pub founders: Vec<ListedMember>,
+    pub initial_members: Vec<ListedMember>,
     pub token: String,
     pub service: Option<String>,
     /// `None` with `--initial-cluster-state=auto`.
-    pub fixed: Option<FirstStart>,
+    pub fixed_state: Option<FixedClusterState>,
     pub takes_over: bool,
     /// `--standby`.
     pub is_standby: bool,
@@ -25,22 +25,22 @@ pub(crate) struct StartFlags {
     /// `--accept-restore`.
     pub accepts_restore: bool,
     /// `--force-new-cluster`.
-    pub forces: bool,
+    pub force_new_cluster: bool,
     /// `--continue-alone`.
-    pub code: Option<String>,
+    pub recovery_code: Option<String>,
     /// The `Rival::tag` in `--resume`.
-    pub resume: Option<u64>,
+    pub resume_code: Option<u64>,
     /// Set if `--initial-cluster` has other URLs for this member than it advertises.
-    pub contradiction: Option<String>,
+    pub url_mismatch: Option<String>,
     /// No peer listener takes plain text.
     pub needs_tls: bool,
     /// How long a silent learner may keep this member from joining.
-    pub patience: Duration,
+    pub grace_period: Duration,
 }
 
 /// The meaning of an empty directory without `auto`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum FirstStart {
+pub(crate) enum FixedClusterState {
     New,
     Existing,
     Rejoin,
@@ -60,11 +60,11 @@ pub(crate) enum Directory {
     Importing,
     /// Opening it fails, and names the cause.
     Unreadable,
-    Member(Box<OwnMember>),
+    Member(Box<LocalMember>),
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct OwnMember {
+pub(crate) struct LocalMember {
     pub view: ClusterView,
     pub state: DataState,
 }
@@ -73,26 +73,26 @@ pub(crate) struct OwnMember {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DataState {
     /// Only the small files were read. They have the ids, and a list of members that may be a second old.
-    Closed,
+    MetadataOnly,
     /// The same, and the raft log is missing.
-    WithoutLog,
+    WalMissing,
     /// The log and the store were read, as far as they can be.
-    Examined,
+    Inspected,
     Running,
 }
 
 /// The space on the volume of the data directory.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct DiskRoom {
+pub(crate) struct DiskSpace {
     /// The free bytes, and those of the present store. `None` if the file system does not tell.
     pub bytes: Option<u64>,
     /// From the oldest.
-    pub aside: Vec<AsideFolder>,
+    pub set_aside: Vec<SetAsideDir>,
 }
 
 /// A folder with the data of an earlier member.
 #[derive(Clone, Debug)]
-pub(crate) struct AsideFolder {
+pub(crate) struct SetAsideDir {
     pub member: u64,
     /// The history that is known to have all its writes.
     pub covered_by: Option<u64>,
@@ -102,11 +102,11 @@ pub(crate) struct AsideFolder {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum BackupContent {
     /// There is no such flag, or the backup has no timeline.
-    Nothing,
+    Empty,
     /// The point that the founders restore.
-    Point(String),
+    Restorable(String),
     /// It has data or may have some, and the text says why that is not restored.
-    Obstacle(String),
+    Blocked(String),
 }
 
 /// What `--backup-to` has of this cluster. The numbers are 0 if there is no backup, or it cannot be read.
@@ -120,14 +120,14 @@ pub(crate) struct BackupEnd {
 }
 
 /// The input of one decision. The directory and its notes are read after the answers have arrived.
-pub(crate) struct StartRound<'a> {
+pub(crate) struct RoundInput<'a> {
     pub directory: &'a Directory,
-    pub notes: Option<&'a StartNotes>,
-    pub room: &'a DiskRoom,
+    pub persisted: Option<&'a PersistedState>,
+    pub space: &'a DiskSpace,
     /// Why the last step `Serve` could not open the member.
     pub damage: Option<&'a Damage>,
     /// Only after the step `Ask`.
-    pub answers: Option<&'a [PeerAnswer]>,
+    pub responses: Option<&'a [PeerResponse]>,
     /// `None` if it has not been read lately.
     pub backup: Option<&'a BackupContent>,
     /// `None` if it has not been read lately.
@@ -142,29 +142,29 @@ pub(crate) struct StartRound<'a> {
 
 impl StartFlags {
     /// This member's name and URLs, without an id.
-    pub fn own(&self) -> ListedMember {
+    pub fn as_member(&self) -> ListedMember {
         ListedMember { name: self.name.clone(), urls: self.urls.clone(), ..ListedMember::default() }
     }
 
-    pub fn is_founder(&self) -> bool {
-        self.founders.iter().any(|founder| founder.name == self.name)
+    pub fn is_initial_member(&self) -> bool {
+        self.initial_members.iter().any(|member| member.name == self.name)
     }
 
     /// The refusal for a standby whose other flags would bootstrap a cluster. It applies to a directory without a member.
-    pub fn founding_standby(&self) -> Option<Wait> {
-        match self.fixed {
-            Some(FirstStart::New) if self.is_standby => Some(Wait::StandbyIsNew),
-            None if self.is_standby && self.is_founder() => Some(Wait::StandbyIsFounder),
+    pub fn standby_bootstrap_error(&self) -> Option<Wait> {
+        match self.fixed_state {
+            Some(FixedClusterState::New) if self.is_standby => Some(Wait::StandbyIsNew),
+            None if self.is_standby && self.is_initial_member() => Some(Wait::StandbyIsInitialMember),
             _ => None,
         }
     }
 
-    pub fn founder_urls(&self) -> impl Iterator<Item = &String> {
-        self.founders.iter().flat_map(|founder| &founder.urls)
+    pub fn initial_urls(&self) -> impl Iterator<Item = &String> {
+        self.initial_members.iter().flat_map(|member| &member.urls)
     }
 
     /// Whether a member asks this URL. A report can stop it, so it needs a certificate wherever raft's messages do.
-    pub fn may_ask(&self, url: &String) -> bool {
+    pub fn may_poll(&self, url: &String) -> bool {
         !(self.urls.contains(url) || (self.needs_tls && url.starts_with("http://")))
     }
 }

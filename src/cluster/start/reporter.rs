@@ -30,11 +30,11 @@ pub(crate) struct Reporter {
 impl Reporter {
     /// Answers a request with this query.
     pub async fn report(&self, query: Option<&str>) -> MemberReport {
-        let view = self.own_view().await;
+        let view = self.local_view().await;
         self.status.report(query).running(view)
     }
 
-    pub async fn own_view(&self) -> ClusterView {
+    pub async fn local_view(&self) -> ClusterView {
         let (leader, own) = (self.consensus.status().leader, self.identity.member);
         let is_confirmed = leader != MemberId(0)
             && self.members.get(own).is_some()
@@ -48,13 +48,13 @@ impl Reporter {
         }
         ClusterView {
             leader: if is_confirmed { Leadership::Confirmed(leader.0) } else { Leadership::Absent },
-            takes_learner: members.learners().len() < members.learner_limit(self.max_learners),
+            accepts_learner: members.learners().len() < members.learner_limit(self.max_learners),
             last_entry: self.consensus.progress().last_entry(),
             votes: self.consensus.progress().witnessed_votes(),
             revision: self.reader.revision().0,
             keys: Some(self.reader.client_keys()),
-            written_at: self.status.note_revision(self.reader.revision().0),
-            bytes: self.reader.sizes().in_use,
+            written_at: self.status.record_revision(self.reader.revision().0),
+            data_bytes: self.reader.sizes().in_use,
             ..stored.with_members(&members)
         }
     }
@@ -80,10 +80,10 @@ impl Reporter {
     /// The number of members, if this one has its data, a leader, and a link to every other one.
     pub fn settled(&self) -> Option<usize> {
         let (members, own) = (self.members.now(), self.identity.member);
-        let is_linked =
+        let is_connected =
             |id| MemberId(id) == own || self.consensus.progress().connections.since(MemberId(id)).is_some();
         let ids = [members.voters(), members.learners()].concat();
-        (self.has_leader() && members.contains(own) && ids.iter().copied().all(is_linked))
+        (self.has_leader() && members.contains(own) && ids.iter().copied().all(is_connected))
             .then_some(ids.len())
     }
 }
@@ -91,14 +91,14 @@ impl Reporter {
 /// The view in the small files of a data directory.
 pub(crate) fn stored_view(identity: &MemberIdentity, known: &KnownMembers) -> ClusterView {
     let members = known.members().unwrap_or_else(|| identity.members.clone());
-    let met = known.incarnations();
+    let peer_incarnations = known.incarnations();
     ClusterView {
         cluster: identity.cluster.0,
-        own: identity.member.0,
+        member_id: identity.member.0,
         members: members.into_iter().map(ListedMember::from).collect(),
         incarnation: identity.incarnation.0,
-        begun: met.iter().map(|(id, _)| *id).collect(),
-        met,
+        started_peers: peer_incarnations.iter().map(|(id, _)| *id).collect(),
+        peer_incarnations,
         ..ClusterView::default()
     }
 }
@@ -108,7 +108,7 @@ impl ClusterView {
         Self {
             members: members.list().into_iter().map(ListedMember::from).collect(),
             removed: members.removed().map(|id| id.0).collect(),
-            size: members.wanted_size(),
+            target_size: members.wanted_size(),
             incarnation: if members.mixed().is_some() { 0 } else { self.incarnation },
             ..self
         }

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use parking_lot::Mutex;
 
 use super::inputs::StartFlags;
+use super::poll::callback_url_in;
 use super::report::MemberReport;
-use super::survey::caller_in;
 use crate::base::systemd;
-use crate::cluster::peers::keep_callers;
+use crate::cluster::peers::add_caller_urls;
 
 const STARTING: &str = "this member is opening its data, or waiting to sync with a leader";
 /// An unchanged reason is logged again after this time.
@@ -71,9 +71,9 @@ pub(crate) struct WaitLog {
 impl StartStatus {
     /// Until the directory has been read, the member counts as one that opens its data.
     pub fn new(flags: &StartFlags) -> Self {
-        let StartFlags { name, urls, service, fixed, .. } = flags.clone();
+        let StartFlags { name, urls, service, fixed_state, .. } = flags.clone();
         let report = MemberReport { name, urls, service, ..MemberReport::default() };
-        Self(Arc::new(Mutex::new(Shared { is_auto: fixed.is_none(), report, ..Shared::default() })))
+        Self(Arc::new(Mutex::new(Shared { is_auto: fixed_state.is_none(), report, ..Shared::default() })))
     }
 
     /// From now on, `systemctl status` shows why the member is not ready. `socket` is the value of `NOTIFY_SOCKET`.
@@ -89,7 +89,7 @@ impl StartStatus {
 
     /// Answers a request with this query.
     pub fn report(&self, query: Option<&str>) -> MemberReport {
-        self.note_caller(query.and_then(caller_in).into_iter().collect());
+        self.record_caller(query.and_then(callback_url_in).into_iter().collect());
         self.0.lock().report.clone()
     }
 
@@ -122,14 +122,14 @@ impl StartStatus {
         self.0.lock().set_reason(None);
     }
 
-    pub fn begin_to_serve(&self, revision: i64) {
+    pub fn mark_serving(&self, revision: i64) {
         let mut shared = self.0.lock();
         (shared.serves_clients, shared.reason, shared.revision) = (true, None, revision);
         shared.show_in_systemd();
     }
 
     /// Takes the present revision, and returns when it last rose. The replay of the log at the start does not count.
-    pub fn note_revision(&self, revision: i64) -> Option<u64> {
+    pub fn record_revision(&self, revision: i64) -> Option<u64> {
         let mut shared = self.0.lock();
         if shared.serves_clients && shared.revision < revision {
             (shared.revision, shared.written_at) = (revision, Some(unix_millis()));
@@ -138,8 +138,8 @@ impl StartStatus {
     }
 
     /// Notes the peer URLs of a member that has tried to reach a member at this address.
-    pub fn note_caller(&self, urls: Vec<String>) {
-        keep_callers(&mut self.0.lock().callers, urls);
+    pub fn record_caller(&self, urls: Vec<String>) {
+        add_caller_urls(&mut self.0.lock().callers, urls);
     }
 
     pub fn take_callers(&self) -> BTreeSet<String> {
@@ -149,7 +149,7 @@ impl StartStatus {
 
 impl WaitLog {
     /// Returns how long the reason has been the same.
-    pub fn note(&mut self, reason: &str) -> Duration {
+    pub fn log(&mut self, reason: &str) -> Duration {
         let now = Instant::now();
         let since = match self.times.filter(|_| self.reason == reason) {
             Some((since, logged)) if now < logged + REPEAT_AFTER => return now - since,

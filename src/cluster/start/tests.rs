@@ -4,9 +4,9 @@
 //!
 //! A single run, as with `DECKLOG_SCALE=0`, prints its events.
 
+mod address_conflicts;
 mod backup;
 mod faults;
-mod intruders;
 mod operator;
 mod process;
 mod promises;
@@ -22,8 +22,8 @@ use std::io::Write;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use super::inputs::AsideFolder;
-use super::notes::StartNotes;
+use super::inputs::SetAsideDir;
+use super::persisted::PersistedState;
 use crate::tests::seeds::{cases, seed};
 use process::SimulatedProcess;
 use replica::Replica;
@@ -57,35 +57,35 @@ const TIME_WITH_FAULTS: u64 = 60 * SECOND;
 
 /// The faults of a run.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Day {
+enum Scenario {
     /// Restarts, cuts, a lost minority, and changes of the size.
     Ordinary,
     /// Mistakes on one host of a healthy cluster.
-    Strangers,
+    OneHostMistakes,
     /// All of these on all hosts, lost majorities, forces and restores.
     Disasters,
     /// Another cluster or an old copy answers at addresses that production knows: see `intruders`.
-    Intruders,
+    AddressConflicts,
 }
 
 #[derive(Clone, Default)]
 struct Volume {
-    notes: Option<StartNotes>,
+    persisted: Option<PersistedState>,
     data: Option<Replica>,
-    aside: Vec<(AsideFolder, Replica)>,
+    set_aside: Vec<(SetAsideDir, Replica)>,
 }
 
 /// A second cluster, which has taken the address of a host.
 #[derive(Clone, Copy)]
-struct Guest {
+struct ForeignCluster {
     has_same_name: bool,
     has_same_token: bool,
     uses_backup: bool,
 }
 
 /// Flags that were written for one host, and that do not follow the size of production.
-struct Setup {
-    founders: Vec<usize>,
+struct FixedFlags {
+    initial_hosts: Vec<usize>,
     token: &'static str,
 }
 
@@ -95,21 +95,21 @@ struct SimulatedHost {
     volume: Volume,
     mounted_at: u64,
     /// Its own volume, while it has another one.
-    shelved: Option<Volume>,
+    original: Option<Volume>,
     /// When the shelved volume is mounted under the waiting process.
-    late_until: Option<u64>,
+    mounts_late_at: Option<u64>,
     down_until: u64,
     address: usize,
     clock_offset: u64,
-    guest: Option<Guest>,
-    setup: Option<Setup>,
+    foreign: Option<ForeignCluster>,
+    fixed_flags: Option<FixedFlags>,
     /// Its `--resume`, which stays set.
     resume: Option<u64>,
 }
 
 struct World {
     random: SmallRng,
-    day: Day,
+    scenario: Scenario,
     now: u64,
     hosts: [SimulatedHost; HOSTS],
     /// The hosts of production that exist. The others keep their volumes.
@@ -118,14 +118,14 @@ struct World {
     target: usize,
     has_service: bool,
     /// `--initial-cluster` always names only the first host.
-    has_lone_founder: bool,
+    lists_one_member: bool,
     has_faults: bool,
     /// The spare host has `--standby`, until there is a code.
     has_standby: bool,
-    intruder: Option<intruders::Intruder>,
+    conflict: Option<address_conflicts::AddressConflict>,
     /// The hosts that no intruder may stop.
     production: Vec<usize>,
-    cuts: BTreeSet<(usize, usize)>,
+    partitions: BTreeSet<(usize, usize)>,
     /// `--continue-alone` of all hosts.
     code: Option<String>,
     /// A host, and an earlier copy of its volume.
@@ -159,11 +159,17 @@ fn one_cluster_keeps_its_promises() {
 impl World {
     fn new(seed: u64) -> Self {
         let mut random = SmallRng::seed_from_u64(seed);
-        let day = *[Day::Ordinary, Day::Strangers, Day::Intruders, Day::Intruders]
-            .get(random.random_range(0..8))
-            .unwrap_or(&Day::Disasters);
-        let replicas = [1, 3, 3, 3, 5][random.random_range(usize::from(day == Day::Strangers)..5)];
-        let has_lone_founder = random.random_ratio(1, 4) && day != Day::Intruders;
+        let scenario = *[
+            Scenario::Ordinary,
+            Scenario::OneHostMistakes,
+            Scenario::AddressConflicts,
+            Scenario::AddressConflicts,
+        ]
+        .get(random.random_range(0..8))
+        .unwrap_or(&Scenario::Disasters);
+        let replicas =
+            [1, 3, 3, 3, 5][random.random_range(usize::from(scenario == Scenario::OneHostMistakes)..5)];
+        let lists_one_member = random.random_ratio(1, 4) && scenario != Scenario::AddressConflicts;
         // The clocks are up to a day apart.
         let host = |address| {
             let clock_offset = 1_800_000_000_000 + random.random_range(0..86_400_000);
@@ -171,20 +177,20 @@ impl World {
         };
         Self {
             hosts: std::array::from_fn(host),
-            has_service: (has_lone_founder && day != Day::Disasters)
-                || (day != Day::Intruders && random.random()),
-            backup: (day == Day::Disasters && random.random()).then(Default::default),
+            has_service: (lists_one_member && scenario != Scenario::Disasters)
+                || (scenario != Scenario::AddressConflicts && random.random()),
+            backup: (scenario == Scenario::Disasters && random.random()).then(Default::default),
             random,
-            day,
+            scenario,
             now: 0,
             replicas,
             target: replicas,
-            has_lone_founder,
+            lists_one_member,
             has_faults: true,
             has_standby: false,
-            intruder: None,
+            conflict: None,
             production: Vec::new(),
-            cuts: BTreeSet::new(),
+            partitions: BTreeSet::new(),
             code: None,
             old_copy: None,
             facts: promises::Facts::default(),
@@ -194,15 +200,17 @@ impl World {
     }
 
     fn run(mut self) -> BTreeMap<&'static str, u64> {
-        if matches!(self.day, Day::Strangers | Day::Intruders) || self.random.random_ratio(3, 4) {
+        if matches!(self.scenario, Scenario::OneHostMistakes | Scenario::AddressConflicts)
+            || self.random.random_ratio(3, 4)
+        {
             assert!(self.becomes_complete(120 * SECOND), "promise 10: no founding: {}", self.describe());
-            if self.day != Day::Ordinary && self.random.random_ratio(1, 3) {
+            if self.scenario != Scenario::Ordinary && self.random.random_ratio(1, 3) {
                 self.drop_lineages();
                 assert!(self.becomes_complete(120 * SECOND), "promise 10: no restart: {}", self.describe());
             }
         }
-        if self.day == Day::Intruders {
-            self.meet_an_intruder();
+        if self.scenario == Scenario::AddressConflicts {
+            self.run_address_conflict();
             return self.coverage;
         }
         let (ticks_per_fault, end) = (self.random.random_range(10..90), self.now + TIME_WITH_FAULTS);
@@ -213,7 +221,7 @@ impl World {
             self.tick();
         }
         self.end_faults();
-        if self.day == Day::Ordinary && self.majority_survives(None) {
+        if self.scenario == Scenario::Ordinary && self.majority_survives(None) {
             assert!(
                 self.becomes_complete(180 * SECOND),
                 "promise 10: an operator is needed: {}",
@@ -274,7 +282,7 @@ impl World {
     }
 
     fn reaches(&self, one: usize, other: usize) -> bool {
-        one == other || !self.cuts.contains(&(one.min(other), one.max(other)))
+        one == other || !self.partitions.contains(&(one.min(other), one.max(other)))
     }
 
     fn describe(&self) -> String {
@@ -283,7 +291,7 @@ impl World {
             format!("\n{number}: {:?} {state:?}", host.volume.data.as_ref().map(Replica::describe))
         };
         let hosts: String = self.hosts.iter().enumerate().map(line).collect();
-        let flags = (self.day, self.intruder, self.has_lone_founder, self.has_service);
+        let flags = (self.scenario, self.conflict, self.lists_one_member, self.has_service);
         format!("at {}, {flags:?}, {} of {} hosts exist:{hosts}", self.now, self.replicas, self.target)
     }
 }

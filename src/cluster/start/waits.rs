@@ -2,40 +2,40 @@
 //! what was found, and then a step that works if it is followed literally. The operator of the simulation does just that.
 
 use super::report::{ClusterView, ListedMember, MemberReport};
-use crate::backup::shown_time;
-use crate::config::{DRILL, MOVED, RESUME_PREFIX};
+use crate::backup::format_time;
+use crate::config::{DRILL_SUFFIX, MOVED_SUFFIX, RESUME_PREFIX};
 
-const EMPTY_IT: &str = "stop this member, move its data aside, and start it with an empty data directory";
+const HOW_TO_WIPE: &str = "stop this member, move its data aside, and start it with an empty data directory";
 const LAST_RESORT: &str = "If no member has intact data, see docs/disasters.md";
 const WRONG_VOLUME: &str = "docs/lost-member.md#wrong-volume-or-address";
 const HOLDS: &str = "the data directory holds the member";
 const NO_MAJORITY: &str = "the cluster has no majority";
 const NO_PROMOTION: &str = "etcdctl member promote cannot work without a quorum";
 pub(super) const CONTINUED_ALONE: &str = "was recovered without it using --continue-alone";
-pub(super) const HAD_ITS_PLACE: &str = "was serving different data in its place";
+pub(super) const SERVED_OTHER_DATA: &str = "was serving different data in its place";
 
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub(crate) enum Wait {
     // Split brain
     #[error(
-        "split brain: this member has stopped serving, because the cluster of {others} {deed}. Its own data is \
-        untouched: {own}. It may have writes that the other side lacks. To keep the other side (the usual choice), \
+        "split brain: this member has stopped serving, because the cluster of {others} {cause}. Its own data is \
+        untouched: {side}. It may have writes that the other side lacks. To keep the other side (the usual choice), \
         see docs/split-brain.md#keep-a-running-side. To keep this side, which requires a majority of its members \
         with their data, stop all members of the other side (of {others}, and any that have joined it), and \
         restart this member with --resume={RESUME_PREFIX}{code:016x}"
     )]
-    Yielded { others: String, deed: &'static str, own: String, code: u64 },
+    Fenced { others: String, cause: &'static str, side: String, code: u64 },
     #[error(
         "split brain: this member has no leader, and another cluster serves different data in its place. Compare \
         both sides in the log. To keep this side, start its missing members, and stop the members of the other \
         side (of {0}) or block their peer URLs. To keep the other side, see \
         docs/split-brain.md#keep-a-running-side"
     )]
-    RivalLeads(String),
+    ConflictHasLeader(String),
     #[error(
         "the cluster of {0} reports that it has removed this member, but too few of the previous members confirm \
         it. It could be a copy that was started with --force-new-cluster, so this member keeps its data. If it is \
-        a copy, stop it, and start the real members. If the removal was intended, {EMPTY_IT}"
+        a copy, stop it, and start the real members. If the removal was intended, {HOW_TO_WIPE}"
     )]
     UnprovenRemoval(String),
 
@@ -55,12 +55,12 @@ pub(crate) enum Wait {
     )]
     OutOfSync { listed: String, id: u64, urls: String },
     #[error("{NO_MAJORITY}: {missing}. Wait until {name} has opened its data. If it cannot, stop {name}")]
-    MateOpens { missing: String, name: String },
+    PeerOpening { missing: String, name: String },
     #[error("{NO_MAJORITY}: {missing}. Resolve the split brain first, as described in the log of {name}")]
-    MateYielded { missing: String, name: String },
+    PeerFenced { missing: String, name: String },
     #[error(
         "{NO_MAJORITY}: {0}. No reachable member has the cluster's data. Bring back one that does. If all are \
-        permanently lost, {EMPTY_IT}"
+        permanently lost, {HOW_TO_WIPE}"
     )]
     NoSurvivor(String),
     #[error(
@@ -77,16 +77,16 @@ pub(crate) enum Wait {
         "the other members are unreachable, but still write the backup. Repair the network or the certificates. If \
         a copy of this cluster writes there, stop that copy"
     )]
-    BackupGrows,
+    BackupStillWritten,
     #[error(
         "with --initial-cluster-state=auto, --force-new-cluster is only for a lost WAL: if left set, it would \
         remove the other members at every start. Remove the flag. To recover from quorum loss, use the \
         --continue-alone code from the log"
     )]
-    ForceWithLog,
+    ForceWithWal,
     #[error(
         "--force-new-cluster is refused, because another member has responded with the cluster's data. Remove the \
-        flag, {EMPTY_IT}. If all others have been lost since, start it once with --initial-cluster-state=new \
+        flag, {HOW_TO_WIPE}. If all others have been lost since, start it once with --initial-cluster-state=new \
         instead"
     )]
     ForceRefused,
@@ -110,39 +110,39 @@ pub(crate) enum Wait {
     WrongVolume { found: String, id: u64, urls: String },
     #[error(
         "{HOLDS} that began a --continue-alone recovery at {0}. Start it once with that value in \
-        --initial-advertise-peer-urls. If this is only a copy, {EMPTY_IT}"
+        --initial-advertise-peer-urls. If this is only a copy, {HOW_TO_WIPE}"
     )]
-    ForcedElsewhere(String),
+    RecoveryStartedElsewhere(String),
     #[error(
         "{place}. Before you use this data here instead, note that {loss}",
         place = without_quorum(.0),
         loss = .1
     )]
-    Both(Box<Wait>, Box<Wait>),
+    MisplacedWithoutQuorum(Box<Wait>, Box<Wait>),
     #[error(
         "another process has answered at this member's peer URL, so this one may be a copy of a member that is \
         running. If so, stop it. If it should replace that member, stop the other process, and restart this one"
     )]
-    Twin,
+    DuplicateProcess,
 
     // Damage. Each text begins with its cause.
     #[error("{0}: wipe its data directory and start it with --rejoin")]
-    OutdatedLog(String),
+    OutdatedWal(String),
     #[error(
         "{0}. The fault may be transient. This member will reread its data unless its peers elect a leader soon"
     )]
-    PassingFault(String),
+    TransientFault(String),
     #[error(
         "{0}, so this member cannot tell whether a split brain had stopped it. It will serve once its peers have a \
         leader. If no other cluster has replaced this one, start it once with --initial-cluster-state=existing \
         instead"
     )]
-    LostNotes(String),
+    LostPersistedState(String),
     #[error(
         "{0}. This member may have lost votes, so it keeps its data until its peers have a leader and can replace \
-        it. Start them, and check their logs. If they run etcd or Decklog 0.2.0, {EMPTY_IT}. {LAST_RESORT}"
+        it. Start them, and check their logs. If they run etcd or Decklog 0.2.0, {HOW_TO_WIPE}. {LAST_RESORT}"
     )]
-    DamagedLog(String),
+    DamagedWal(String),
     #[error(
         "{0}. This member keeps its data until a peer can provide a snapshot. Start the other members. \
          {LAST_RESORT}"
@@ -155,23 +155,23 @@ pub(crate) enum Wait {
     DamagedCopy(String),
     #[error(
         "{cause}. The disk keeps failing: after {repairs} repairs in a day, the next one is delayed by {minutes} \
-        minutes. Replace the disk. To rejoin immediately while the cluster has a leader, {EMPTY_IT}"
+        minutes. Replace the disk. To rejoin immediately while the cluster has a leader, {HOW_TO_WIPE}"
     )]
     FailingDisk { cause: String, repairs: usize, minutes: u64 },
 
     // Founding
     #[error("{0}")]
-    Contradiction(String),
+    UrlMismatch(String),
     #[error(
         "this member was removed, and keeps its data until it can rejoin; no cluster responds: {0}. Start the \
-        members that are down. If their data is permanently lost, {EMPTY_IT}"
+        members that are down. If their data is permanently lost, {HOW_TO_WIPE}"
     )]
     Removed(String),
     #[error(
         "--initial-cluster does not list this member, so it can only join; no cluster responds: {0}. Start the \
         members that are down"
     )]
-    NoFounder(String),
+    NotInitialMember(String),
     #[error(
         "no cluster responds, and bootstrap requires all members to confirm that they are empty: {0}. Start the \
         members that are down. If a member's data is lost, start it with an empty data directory"
@@ -185,11 +185,11 @@ pub(crate) enum Wait {
     ExpectsData,
     #[error(
         "a restore into this data directory was interrupted, and now there is nothing to restore. Start all \
-        initial members with the flags and backup used for that restore. To start empty instead, {EMPTY_IT}"
+        initial members with the flags and backup used for that restore. To start empty instead, {HOW_TO_WIPE}"
     )]
     InterruptedRestore,
     #[error("all initial members are empty, but {0}")]
-    CannotFound(String),
+    CannotBootstrap(String),
 
     // Joining
     #[error(
@@ -207,7 +207,7 @@ pub(crate) enum Wait {
         "the cluster size is {size}, which excludes {name}. This member stays idle: stop it, or increase the size \
         with decklog resize"
     )]
-    Unwanted { name: String, size: u32 },
+    ExcludedBySize { name: String, size: u32 },
     #[error(
         "the cluster lists {other} at the URL of this member, whose name is {name}. Correct --name or the URL. To \
         replace that member, run etcdctl member remove {id:x}"
@@ -225,9 +225,9 @@ pub(crate) enum Wait {
     )]
     TooManyLearners { names: String, id: u64 },
     #[error(
-        "the data directory has no room for the cluster's {mebibytes} MiB and a WAL. Expand its volume{folders}"
+        "the data directory has no room for the cluster's {mebibytes} MiB and a WAL. Expand its volume{remedies}"
     )]
-    NoRoom { mebibytes: u64, folders: String },
+    NoSpace { mebibytes: u64, remedies: String },
 
     // Standbys
     #[error(
@@ -239,7 +239,7 @@ pub(crate) enum Wait {
         "--standby cannot bootstrap a cluster, but --initial-cluster lists this member. With \
         --initial-cluster-state=auto, list only the voters there, on all members"
     )]
-    StandbyIsFounder,
+    StandbyIsInitialMember,
     #[error(
         "--standby is set, but the cluster lists a voter at this member's peer URL. To make it a standby, run \
         etcdctl member remove {0:x}, and add it again with --learner. To keep it a voter, remove --standby"
@@ -249,7 +249,7 @@ pub(crate) enum Wait {
         "the standby {name} occupies the only learner slot of a cluster with etcd members. Stop it, run etcdctl \
         member remove {id:x}, and add it again once this member is a voter"
     )]
-    StandbyHasPlace { name: String, id: u64 },
+    StandbyHoldsLearnerSlot { name: String, id: u64 },
     #[error(
         "this standby has no leader, and {NO_PROMOTION}. Bring the voters back, or repair the network. Only if \
         they are permanently lost, make sure that they stay down, and {}; writes that only they had are then lost",
@@ -303,17 +303,17 @@ fn without_quorum(misplacement: &Wait) -> String {
 
 /// The last resort of `Wait::NoMajority`. `revision` is that of the survivor, and `saved` that of the backup.
 pub(super) fn remedy_for_loss(survivor: &MemberReport, code: &str, revision: i64, saved: i64) -> String {
-    let (name, ending) = (&survivor.name, if survivor.is_misplaced { MOVED } else { "" });
-    let flag = format!("with --continue-alone={code}{ending}; writes that only they had are then lost");
+    let (name, suffix) = (&survivor.name, if survivor.is_misplaced { MOVED_SUFFIX } else { "" });
+    let flag = format!("with --continue-alone={code}{suffix}; writes that only they had are then lost");
     let force = match survivor.has_standby_flag {
         true => format!("start {name} without --standby and {flag} ({NO_PROMOTION})"),
         false => format!("start {name} {flag}"),
     };
     let drill = match survivor.is_misplaced {
         true => format!(
-            "If {name} is a copy for a drill, use --continue-alone={code}{DRILL} so that no other member stops"
+            "If {name} is a copy for a drill, use --continue-alone={code}{DRILL_SUFFIX} so that no other member stops"
         ),
-        false => format!("For a drill on a copy, append {DRILL} to the code"),
+        false => format!("For a drill on a copy, append {DRILL_SUFFIX} to the code"),
     };
     if saved <= revision {
         return format!("{force}. {drill}");
@@ -325,20 +325,23 @@ pub(super) fn remedy_for_loss(survivor: &MemberReport, code: &str, revision: i64
 }
 
 /// The log line about a rival. It is no wait, because a side with a majority keeps serving.
-pub(super) fn split_brain(rival: &MemberReport, own: &str, other: &str) -> String {
+pub(super) fn split_brain(remote: &MemberReport, local: &str, other: &str) -> String {
     format!(
-        "split brain: {} has different data from this member. This side: {own}. The other side: {other}. Decklog \
+        "split brain: {} has different data from this member. This side: {local}. The other side: {other}. Decklog \
          cannot merge them. Unless the clusters are unrelated, choose one and stop the members of the other; see \
          docs/split-brain.md",
-        rival.advertised().join(",")
+        remote.advertised_urls().join(",")
     )
 }
 
 /// The facts by which an operator chooses a side. A member that was down has missed writes, so its mates count, too.
-pub(super) fn side<'a>(view: &'a ClusterView, mates: impl IntoIterator<Item = &'a ClusterView>) -> String {
-    let all: Vec<_> = mates.into_iter().chain([view]).collect();
+pub(super) fn describe_side<'a>(
+    view: &'a ClusterView,
+    peers: impl IntoIterator<Item = &'a ClusterView>,
+) -> String {
+    let all: Vec<_> = peers.into_iter().chain([view]).collect();
     let latest = |time: fn(&ClusterView) -> Option<u64>| {
-        all.iter().filter_map(|it| i64::try_from(time(it)?).ok()?.checked_mul(1000)).max().map(shown_time)
+        all.iter().filter_map(|it| i64::try_from(time(it)?).ok()?.checked_mul(1000)).max().map(format_time)
     };
     let bound = latest(|it| it.written_before).map(|time| format!(" before {time}")).unwrap_or_default();
     let time = latest(|it| it.written_at).unwrap_or(format!("an unknown time{bound}"));

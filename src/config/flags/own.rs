@@ -3,7 +3,7 @@
 use super::Kind::{Bool, Text};
 use super::{Flag, honoured};
 
-pub(super) const HEALING: &[Flag] = &[
+pub(super) const RECOVERY: &[Flag] = &[
     honoured(
         "promote-when-ready",
         Bool,
@@ -113,7 +113,7 @@ pub(super) const MEMORY: &[Flag] = &[honoured(
     "Memory limit, such as 512MiB; defaults to the container's limit or the machine's memory",
 )];
 
-pub(super) const INSIGHT: &[Flag] = &[
+pub(super) const CONSOLE_AND_USAGE: &[Flag] = &[
     honoured("enable-ui", Bool, "false", "Serve the web console at /ui on the client URLs"),
     honoured(
         "metrics-prefix",
@@ -146,7 +146,7 @@ pub(super) const QUOTAS: &[Flag] = &[
     ),
 ];
 
-pub(super) const MOVING: &[Flag] = &[
+pub(super) const MIGRATION: &[Flag] = &[
     honoured("mix-with-untested-etcd", Bool, "false", "Allow untested etcd versions in a mixed cluster"),
     honoured(
         "take-over",

@@ -10,7 +10,7 @@ use std::time::Duration;
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Args};
 
-use super::typed_flags::TypedFlags;
+use super::explicit_flags::ExplicitFlags;
 use super::{ChannelOptions, ClientIdentity, Error};
 use crate::config::{parse_command_time, read_password_file};
 use crate::net::login::UserArguments;
@@ -23,7 +23,7 @@ const FOREVER: Duration = Duration::from_secs(1 << 30);
 #[derive(Args, Clone)]
 pub(crate) struct AccessArguments {
     #[command(flatten)]
-    typed: TypedFlags,
+    typed: ExplicitFlags,
     /// Comma-separated endpoints. The first one that responds and has a leader is used.
     #[arg(long, env = TlsArguments::variable("ETCDCTL_ENDPOINTS"), value_name = "URLS")]
     #[arg(value_delimiter = ',', default_value = "127.0.0.1:2379")]
@@ -105,16 +105,16 @@ impl AccessArguments {
 
     /// Options for connections without a proxy and without pings.
     pub(crate) fn channel(&self) -> Result<ChannelOptions, Error> {
-        let mut channel = ChannelOptions::of_flags(&self.tls)?;
+        let mut channel = ChannelOptions::from_flags(&self.tls)?;
         channel.server_name = self.server_name();
-        channel.asks_for_tls = self.asks_for_tls();
-        channel.dial_timeout = self.dial_limit();
+        channel.requests_tls = self.requests_tls();
+        channel.dial_timeout = self.effective_dial_timeout();
         Ok(channel)
     }
 
     /// Whether an endpoint without a scheme uses TLS.
-    pub(crate) fn asks_for_tls(&self) -> bool {
-        self.tls.asks_for_tls() || !self.insecure_transport || self.server_name().is_some()
+    pub(crate) fn requests_tls(&self) -> bool {
+        self.tls.requests_tls() || !self.insecure_transport || self.server_name().is_some()
     }
 
     /// The name that certificates must have instead of the endpoint's host.
@@ -122,16 +122,16 @@ impl AccessArguments {
         self.domain().filter(|_| !self.insecure_discovery).map(str::to_owned)
     }
 
-    pub(crate) fn dial_limit(&self) -> Duration {
+    pub(crate) fn effective_dial_timeout(&self) -> Duration {
         or_forever(self.dial_timeout)
     }
 
     /// `ask` gets a prompt, if the user has no password.
     pub(crate) fn identity(
         &self,
-        ask: impl FnOnce(&str) -> io::Result<String>,
+        prompt: impl FnOnce(&str) -> io::Result<String>,
     ) -> Result<ClientIdentity, Error> {
-        if let Some(identity) = self.identity_by_file()? {
+        if let Some(identity) = self.identity_from_file()? {
             return Ok(identity);
         }
         if let Some(token) = self.auth_jwt_token.as_ref().filter(|token| !token.is_empty()) {
@@ -141,7 +141,7 @@ impl AccessArguments {
         let Some((name, password)) = user.split() else { return Ok(ClientIdentity::Anonymous) };
         let is_missing = password.is_empty() && self.user.user.as_deref() == Some(name);
         let password =
-            if is_missing { ask("Password: ").map_err(Error::Password)? } else { password.to_owned() };
+            if is_missing { prompt("Password: ").map_err(Error::Password)? } else { password.to_owned() };
         if name.is_empty() || password.is_empty() {
             return Ok(ClientIdentity::Anonymous);
         }
@@ -149,7 +149,7 @@ impl AccessArguments {
     }
 
     /// `None` without a password file, and if a flag overrides its variable.
-    fn identity_by_file(&self) -> Result<Option<ClientIdentity>, Error> {
+    fn identity_from_file(&self) -> Result<Option<ClientIdentity>, Error> {
         let Some(path) = &self.password_file else { return Ok(None) };
         let user = self.user.user.as_deref().filter(|user| !user.is_empty()).unwrap_or("root");
         let (name, appended) = user.split_once(':').unwrap_or((user, ""));
@@ -159,8 +159,8 @@ impl AccessArguments {
             ("auth_jwt_token", self.auth_jwt_token.as_deref()),
         ];
         let others = others.into_iter().filter(|(_, secret)| secret.is_some_and(|secret| !secret.is_empty()));
-        let other_is_typed = others.map(|(field, _)| self.typed.has(field)).max();
-        match (self.typed.has("password_file"), other_is_typed) {
+        let other_is_explicit = others.map(|(field, _)| self.typed.has(field)).max();
+        match (self.typed.has("password_file"), other_is_explicit) {
             (true, Some(true)) | (false, Some(false)) => Err(Error::TwoPasswords),
             (false, Some(true)) => Ok(None),
             (true, Some(false)) | (_, None) => match read_password_file(path) {

@@ -43,11 +43,11 @@ impl ConnectionArguments {
     /// A client whose calls have the command timeout. `ask` gets a prompt, if the user has no password.
     pub(crate) async fn client(
         &self,
-        ask: impl FnOnce(&str) -> io::Result<String>,
+        prompt: impl FnOnce(&str) -> io::Result<String>,
     ) -> Result<EtcdClient, Error> {
         let mut channel = self.access.channel()?;
         let endpoints = self.access.servers().await?;
-        channel.proxy = Proxy::of_environment();
+        channel.proxy = Proxy::from_env();
         let keepalive = (self.keepalive_time.max(MIN_KEEPALIVE_TIME), or_forever(self.keepalive_timeout));
         channel.keepalive = (!self.keepalive_time.is_zero()).then_some(keepalive);
         let given = |bytes: i64| usize::try_from(bytes).ok().filter(|bytes| *bytes > 0);
@@ -57,15 +57,15 @@ impl ConnectionArguments {
         {
             return Err(Error::Limits { response, request });
         }
-        let mut settings = ClientSettings::new(channel, self.access.identity(ask)?);
+        let mut settings = ClientSettings::new(channel, self.access.identity(prompt)?);
         settings.max_request_bytes = request.unwrap_or(settings.max_request_bytes);
         settings.max_response_bytes = response.unwrap_or(settings.max_response_bytes);
         let limit = self.access.command_timeout.unwrap_or(COMMAND_TIMEOUT);
-        Ok(EtcdClient::new(settings, &endpoints)?.with_limit(Some(limit)))
+        Ok(EtcdClient::new(settings, &endpoints)?.with_timeout(Some(limit)))
     }
 
     /// Makes a flag for a time as strict as in etcdctl, which wants one of Go's units.
-    pub(crate) fn with_go_time(flag: Arg) -> Arg {
+    pub(crate) fn require_go_duration(flag: Arg) -> Arg {
         let is_time = flag.get_value_names().is_some_and(|names| names.iter().any(|name| name == "TIME"));
         if is_time { flag.value_parser(go_duration) } else { flag }
     }

@@ -22,14 +22,14 @@ use super::readiness::{NotReady, NotReadyError};
 use super::tls_failure;
 use crate::net::proxy::Proxy;
 use crate::net::tls::TlsArguments;
-use crate::net::{Stream, Target, Tls, WireProtocol, innermost};
+use crate::net::{Stream, Target, Tls, WireProtocol, root_cause};
 
 /// Flow control: bytes that a server may send before the client has read them. A large range must not wait for the
 /// client.
 const WINDOW_BYTES: u32 = 8 << 20;
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The first byte of a TLS alert.
-const ALERT: u8 = 0x15;
+const TLS_ALERT: u8 = 0x15;
 const USE_TLS: &str = "use https:// or --cacert";
 /// Docker's proxy accepts a connection to a published port, and closes it if the container does not listen there.
 const CHECK_LISTENER: &str =
@@ -40,7 +40,7 @@ pub(crate) struct ChannelOptions {
     /// `None` without TLS flags.
     tls: Option<Tls>,
     /// For endpoints whose scheme does not decide.
-    pub(crate) asks_for_tls: bool,
+    pub(crate) requests_tls: bool,
     /// The name that certificates must have instead of the endpoint's host.
     pub(crate) server_name: Option<String>,
     pub(super) proxy: Option<Proxy>,
@@ -54,12 +54,12 @@ pub(crate) struct ChannelOptions {
 impl ChannelOptions {
     pub(crate) const CONNECTION_WINDOW_BYTES: u32 = WINDOW_BYTES;
 
-    pub(crate) fn of_flags(flags: &TlsArguments) -> Result<Self, Error> {
-        let asks_for_tls = flags.asks_for_tls();
-        let tls = asks_for_tls.then(|| flags.load()).transpose()?;
+    pub(crate) fn from_flags(flags: &TlsArguments) -> Result<Self, Error> {
+        let requests_tls = flags.requests_tls();
+        let tls = requests_tls.then(|| flags.load()).transpose()?;
         Ok(Self {
             tls,
-            asks_for_tls,
+            requests_tls,
             server_name: None,
             proxy: None,
             dial_timeout: DIAL_TIMEOUT,
@@ -90,7 +90,7 @@ impl ChannelOptions {
     }
 
     pub(crate) fn target(&self, endpoint: &str) -> Result<Target, Error> {
-        let target = Target::of_endpoint(endpoint, self.asks_for_tls);
+        let target = Target::from_endpoint(endpoint, self.requests_tls);
         let target = target.ok_or_else(|| Error::Endpoint(endpoint.to_owned()))?;
         Ok(target.with_server_name(self.server_name.clone()).with_proxy(self.proxy.as_ref()))
     }
@@ -100,15 +100,17 @@ impl ChannelOptions {
     /// # Errors
     /// The server's own reason, or else the cause, with a remedy where one is known.
     pub(crate) async fn connect(&self, target: &Target) -> io::Result<Channel> {
-        let error = match timeout(self.dial_timeout, self.greeted_channel(target)).await {
+        let error = match timeout(self.dial_timeout, self.connect_and_await_preface(target)).await {
             Ok(Ok(channel)) => {
-                tls_failure::note_connection();
+                tls_failure::record_connection();
                 return Ok(channel);
             }
-            Ok(Err(error)) if is_turned_away(&error) => match NotReady::ask(target, self.tls()).await {
-                Some(reason) => return Err(io::Error::other(NotReadyError(reason))),
-                None => explain(error, target),
-            },
+            Ok(Err(error)) if is_closed_before_preface(&error) => {
+                match NotReady::query(target, self.tls()).await {
+                    Some(reason) => return Err(io::Error::other(NotReadyError(reason))),
+                    None => explain(error, target),
+                }
+            }
             Ok(Err(error)) => explain(error, target),
             Err(_elapsed) => {
                 io::Error::new(ErrorKind::TimedOut, format!("no response within {:?}", self.dial_timeout))
@@ -122,20 +124,20 @@ impl ChannelOptions {
         })
     }
 
-    async fn greeted_channel(&self, target: &Target) -> io::Result<Channel> {
+    async fn connect_and_await_preface(&self, target: &Target) -> io::Result<Channel> {
         let mut endpoint = target
             .grpc_endpoint()
             .map_err(io::Error::other)?
             .initial_stream_window_size(self.stream_window_bytes)
             .initial_connection_window_size(Self::CONNECTION_WINDOW_BYTES);
-        if let Some((silence, limit)) = self.keepalive {
-            endpoint = endpoint.http2_keep_alive_interval(silence).keep_alive_timeout(limit);
+        if let Some((idle_time, ping_timeout)) = self.keepalive {
+            endpoint = endpoint.http2_keep_alive_interval(idle_time).keep_alive_timeout(ping_timeout);
         }
-        let (report, greeting) = oneshot::channel();
-        let connection = Observed { stream: self.open(target).await?, report: Some(report) };
+        let (report, preface) = oneshot::channel();
+        let connection = PrefaceWatcher { stream: self.open(target).await?, report: Some(report) };
         let channel = endpoint.connect_with_connector(OneConnection(Some(connection))).await;
-        greeting.await.unwrap_or_else(|_dropped| Err(ErrorKind::UnexpectedEof.into()))?;
-        channel.map_err(|error| io::Error::other(innermost(&error)))
+        preface.await.unwrap_or_else(|_dropped| Err(ErrorKind::UnexpectedEof.into()))?;
+        channel.map_err(|error| io::Error::other(root_cause(&error)))
     }
 }
 
@@ -144,14 +146,14 @@ fn is_closed(error: &io::Error) -> bool {
 }
 
 /// Whether a server has taken the connection, and has then ended it without HTTP/2.
-fn is_turned_away(error: &io::Error) -> bool {
-    let of_tls = error.get_ref().and_then(|inner| inner.downcast_ref());
+fn is_closed_before_preface(error: &io::Error) -> bool {
+    let tls_error = error.get_ref().and_then(|inner| inner.downcast_ref());
     is_closed(error)
-        || matches!(of_tls, Some(TlsError::AlertReceived(AlertDescription::NoApplicationProtocol)))
+        || matches!(tls_error, Some(TlsError::AlertReceived(AlertDescription::NoApplicationProtocol)))
 }
 
 fn explain(error: io::Error, target: &Target) -> io::Error {
-    tls_failure::note(&error);
+    tls_failure::record_error(&error);
     let is_closed = is_closed(&error);
     io::Error::other(match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(TlsError::InvalidMessage(_)) => "the server does not speak TLS: use http://".to_owned(),
@@ -176,10 +178,10 @@ fn explain(error: io::Error, target: &Target) -> io::Error {
 
 /// Gives tonic no second connection. It would send a write there without waiting for the greeting. If the member has
 /// become sick meanwhile, the fate of that write would be unknown, and no other member could get it.
-struct OneConnection(Option<Observed>);
+struct OneConnection(Option<PrefaceWatcher>);
 
 impl Service<Uri> for OneConnection {
-    type Response = TokioIo<Observed>;
+    type Response = TokioIo<PrefaceWatcher>;
     type Error = io::Error;
     type Future = Ready<io::Result<Self::Response>>;
 
@@ -195,12 +197,12 @@ impl Service<Uri> for OneConnection {
 }
 
 /// A connection that reports the result of its first read.
-struct Observed {
+struct PrefaceWatcher {
     stream: Stream,
     report: Option<oneshot::Sender<io::Result<()>>>,
 }
 
-impl AsyncRead for Observed {
+impl AsyncRead for PrefaceWatcher {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -209,23 +211,23 @@ impl AsyncRead for Observed {
         let before = buffer.filled().len();
         let read = ready!(Pin::new(&mut self.stream).poll_read(context, buffer));
         let Some(report) = self.report.take() else { return Poll::Ready(read) };
-        let greeting = read.and_then(|()| match buffer.filled().get(before) {
+        let preface = read.and_then(|()| match buffer.filled().get(before) {
             // The first frame has the settings. It is short, and begins with its length.
             Some(0) => Ok(()),
-            Some(&ALERT) => {
+            Some(&TLS_ALERT) => {
                 Err(io::Error::new(ErrorKind::InvalidData, format!("the server expects TLS: {USE_TLS}")))
             }
             Some(_) => Err(io::Error::other("the server does not speak gRPC: check the port")),
             None => Err(ErrorKind::UnexpectedEof.into()),
         });
-        let read = greeting.as_ref().copied().map_err(|error| error.kind().into());
+        let read = preface.as_ref().copied().map_err(|error| error.kind().into());
         // The attempt may have ended already.
-        drop(report.send(greeting));
+        drop(report.send(preface));
         Poll::Ready(read)
     }
 }
 
-impl AsyncWrite for Observed {
+impl AsyncWrite for PrefaceWatcher {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -237,9 +239,9 @@ impl AsyncWrite for Observed {
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-        pieces: &[IoSlice<'_>],
+        buffers: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(context, pieces)
+        Pin::new(&mut self.stream).poll_write_vectored(context, buffers)
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -6,11 +6,11 @@ use std::path::PathBuf;
 
 use tonic::{Code, ConnectError, Status};
 
-use crate::net::{innermost, tls};
+use crate::net::{root_cause, tls};
 
 /// Scripts look for this text of etcd's client.
 pub(crate) const DEADLINE_EXCEEDED: &str = "context deadline exceeded";
-pub(super) const UNKNOWN_FATE: &str = "the write may or may not have taken effect, so it was not retried";
+pub(super) const UNKNOWN_OUTCOME: &str = "the write may or may not have taken effect, so it was not retried";
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
@@ -36,8 +36,8 @@ pub(crate) enum Error {
     #[error("{0}")]
     Unreachable(String),
     #[error("{DEADLINE_EXCEEDED}: {0}")]
-    TooLate(String),
-    #[error("the connection to {endpoint} was lost ({cause}): {UNKNOWN_FATE}")]
+    DeadlineExceeded(String),
+    #[error("the connection to {endpoint} was lost ({cause}): {UNKNOWN_OUTCOME}")]
     Lost { endpoint: String, cause: String },
     /// The connection broke during a read or a stream.
     #[error("the connection was lost: {0}")]
@@ -48,23 +48,23 @@ pub(crate) enum Error {
 
 /// The meaning of a failed attempt for the next one.
 #[derive(PartialEq)]
-pub(super) enum Fate {
+pub(super) enum FailureKind {
     /// There was no connection.
     NotSent,
     /// The connection broke, perhaps after the server had the request.
     Lost,
     /// Refused without an effect. A new login helps.
-    OldToken,
+    StaleToken,
     /// Refused without an effect. A voter serves the request.
     Learner,
     /// Refused without an effect. A member with a leader serves the request.
     NoLeader,
     /// The server has no result, but a write may still take effect.
     Unavailable,
-    Final,
+    Permanent,
 }
 
-impl Fate {
+impl FailureKind {
     pub(super) fn of(status: &Status) -> Self {
         // Only the transport gives its errors a source.
         if status.source().is_some() {
@@ -72,11 +72,11 @@ impl Fate {
             return if causes.any(|error| error.is::<ConnectError>()) { Self::NotSent } else { Self::Lost };
         }
         match status.message() {
-            text if is_old_token(text) => Self::OldToken,
+            text if is_stale_token(text) => Self::StaleToken,
             text if text.ends_with(": rpc not supported for learner") => Self::Learner,
             text if text.ends_with(": no leader") => Self::NoLeader,
             _ if status.code() == Code::Unavailable => Self::Unavailable,
-            _ => Self::Final,
+            _ => Self::Permanent,
         }
     }
 }
@@ -99,7 +99,7 @@ impl From<Status> for Error {
 }
 
 /// Whether a server's error asks for a new login. An empty user means that authentication was enabled meanwhile.
-pub(crate) fn is_old_token(text: &str) -> bool {
+pub(crate) fn is_stale_token(text: &str) -> bool {
     [": invalid auth token", ": revision of auth store is old", ": user name is empty"]
         .iter()
         .any(|end| text.ends_with(end))
@@ -107,5 +107,5 @@ pub(crate) fn is_old_token(text: &str) -> bool {
 
 /// The server's text, or the innermost cause. tonic's own text is just "transport error".
 pub(super) fn cause(status: &Status) -> String {
-    status.source().map_or_else(|| status.message().to_owned(), innermost)
+    status.source().map_or_else(|| status.message().to_owned(), root_cause)
 }

@@ -10,11 +10,11 @@ use super::{Error, EtcdClient};
 use crate::wire::etcdserverpb as pb;
 
 /// For a call that reads all data.
-pub(crate) const READ_ALL_LIMIT: Duration = Duration::from_secs(300);
+pub(crate) const FULL_SCAN_TIMEOUT: Duration = Duration::from_secs(300);
 /// A compaction between the hashes of two members spoils an attempt.
 const ATTEMPTS: usize = 3;
 /// How long a standby may need to reach the revision that the voters have hashed.
-const CATCH_UP_LIMIT: Duration = Duration::from_secs(5);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Copy, PartialEq)]
@@ -25,7 +25,7 @@ pub(crate) struct DataHash {
 }
 
 impl DataHash {
-    fn at(self) -> (i64, i64) {
+    fn revisions(self) -> (i64, i64) {
         (self.revision, self.compacted)
     }
 }
@@ -41,8 +41,8 @@ pub(crate) async fn comparable_hashes(members: &[&EtcdClient]) -> Result<Option<
         // Without writes, the revision may be the compacted one. etcd hashes that only as the newest.
         let revision = revisions.first().copied().filter(|_| attempt + 1 < ATTEMPTS).unwrap_or(0);
         let hashes = join_all(members.iter().map(|member| hash(member, revision))).await;
-        let at: BTreeSet<_> = hashes.iter().map(|hash| hash.map(DataHash::at)).collect();
-        if at.len() == 1 && !at.contains(&None) {
+        let hashed_at: BTreeSet<_> = hashes.iter().map(|hash| hash.map(DataHash::revisions)).collect();
+        if hashed_at.len() == 1 && !hashed_at.contains(&None) {
             return Ok(Some(hashes.into_iter().flatten().collect()));
         }
     }
@@ -59,13 +59,14 @@ pub(crate) async fn standby_hash(standby: &EtcdClient, voter: Option<DataHash>) 
         }
         Some(())
     };
-    timeout(CATCH_UP_LIMIT, catch_up).await.ok()??;
+    timeout(CATCH_UP_TIMEOUT, catch_up).await.ok()??;
     let revision = if voter.revision == voter.compacted { 0 } else { voter.revision };
-    hash(standby, revision).await.filter(|own| own.at() == voter.at())
+    hash(standby, revision).await.filter(|found| found.revisions() == voter.revisions())
 }
 
 async fn hash(member: &EtcdClient, revision: i64) -> Option<DataHash> {
-    let answer = member.with_limit(Some(READ_ALL_LIMIT)).call(pb::HashKvRequest { revision }).await.ok()?;
-    let revision = if revision == 0 { answer.header?.revision } else { revision };
-    Some(DataHash { value: answer.hash, revision, compacted: answer.compact_revision })
+    let response =
+        member.with_timeout(Some(FULL_SCAN_TIMEOUT)).call(pb::HashKvRequest { revision }).await.ok()?;
+    let revision = if revision == 0 { response.header?.revision } else { revision };
+    Some(DataHash { value: response.hash, revision, compacted: response.compact_revision })
 }

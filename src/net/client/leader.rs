@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use tonic::{Request, Status};
 
 use super::calls::{StreamedCall, UnaryCall};
-use super::error::Fate;
+use super::error::FailureKind;
 use super::{ClientSession, Token, with_token};
 use crate::wire::etcdserverpb::cluster_client::ClusterClient;
 use crate::wire::etcdserverpb::request_op::Request as Operation;
@@ -53,17 +53,17 @@ pub(super) fn is_local(path: &str, message: &[u8]) -> bool {
 
 /// Abandons a request when its member reports that it has lost its leader. A member that is only slow keeps the
 /// request. The request must be one that may be repeated.
-pub(super) async fn unless_lost<T>(
+pub(super) async fn abort_on_leader_loss<T>(
     session: ClientSession,
     request: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
-    let lost = async {
+    let leader_lost = async {
         loop {
             sleep(CHECK_INTERVAL).await;
             let check = require(with_token(pb::MemberListRequest::default(), session.token.as_ref()));
             if let Err(status) = ClusterClient::new(session.channel.clone()).member_list(check).await {
-                match Fate::of(&status) {
-                    Fate::NoLeader => return status,
+                match FailureKind::of(&status) {
+                    FailureKind::NoLeader => return status,
                     // Without a token, each further check would be another refusal in the member's audit log.
                     _ => std::future::pending().await,
                 }
@@ -73,6 +73,6 @@ pub(super) async fn unless_lost<T>(
     tokio::select! {
         biased;
         result = request => result,
-        status = lost => Err(status),
+        status = leader_lost => Err(status),
     }
 }

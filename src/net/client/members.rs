@@ -10,20 +10,20 @@ use std::net::IpAddr;
 use futures_util::future::{join_all, select_ok};
 use tonic::Code;
 
-use super::{Error, EtcdClient, Trusted};
+use super::{Error, EtcdClient, TrustPolicy};
 use crate::wire::etcdserverpb as pb;
 use crate::wire::moving::{MoveStatusRequest, MoveStatusResponse};
 
 pub(crate) struct MemberClients {
     /// It has the endpoints that the user gave, and the time limit for each call.
     cluster: EtcdClient,
-    trusted: Trusted,
+    trusted: TrustPolicy,
     /// By URL, so that connections and logins last from one survey to the next.
     clients: RefCell<BTreeMap<String, EtcdClient>>,
 }
 
 /// What a member says about itself.
-pub(crate) struct MemberAnswer {
+pub(crate) struct MemberResponse {
     /// It leads only to this member.
     pub(crate) client: EtcdClient,
     pub(crate) status: pb::StatusResponse,
@@ -33,16 +33,16 @@ pub(crate) struct MemberAnswer {
 
 /// From where a URL can be meant.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Reach {
+pub(crate) enum UrlScope {
     /// Loopback, or a unix socket.
-    OwnHost,
+    LocalHost,
     /// `0.0.0.0` or `::`. The server listens on the network, but whoever calls this URL reaches their own host.
     Unspecified,
     Network,
 }
 
 impl MemberClients {
-    pub(crate) fn new(cluster: EtcdClient, trusted: Trusted) -> Self {
+    pub(crate) fn new(cluster: EtcdClient, trusted: TrustPolicy) -> Self {
         Self { cluster, trusted, clients: RefCell::default() }
     }
 
@@ -54,44 +54,52 @@ impl MemberClients {
 
     /// The client URLs of `member` that may lead to it from here. One such as `localhost` does not if the cluster is
     /// remote, or if several members advertise it, as containers do.
-    pub(crate) fn urls_of<'a>(&self, member: &'a pb::Member, all: &[pb::Member]) -> Vec<&'a String> {
-        let is_remote = self.cluster.endpoints().iter().all(|url| Reach::of(url) == Reach::Network);
+    pub(crate) fn usable_urls<'a>(&self, member: &'a pb::Member, all: &[pb::Member]) -> Vec<&'a String> {
+        let is_remote = self.cluster.endpoints().iter().all(|url| UrlScope::of(url) == UrlScope::Network);
         let is_shared =
             |url| all.iter().any(|other| other.id != member.id && other.client_ur_ls.contains(url));
-        let may_lead_to_it =
-            |url: &'a String| Reach::of(url) == Reach::Network || !(is_remote || is_shared(url));
-        member.client_ur_ls.iter().filter(|url| may_lead_to_it(url)).collect()
+        let is_usable =
+            |url: &'a String| UrlScope::of(url) == UrlScope::Network || !(is_remote || is_shared(url));
+        member.client_ur_ls.iter().filter(|url| is_usable(url)).collect()
     }
 
     /// A client for one URL. The error says why that URL must not be called.
-    pub(crate) fn at(&self, url: &str) -> Result<EtcdClient, String> {
+    pub(crate) fn client_for(&self, url: &str) -> Result<EtcdClient, String> {
         self.trusted.check(&self.cluster, url)?;
         let mut clients = self.clients.borrow_mut();
         if !clients.contains_key(url) {
-            clients.insert(url.to_owned(), self.cluster.only(url).map_err(|error| error.to_string())?);
+            clients
+                .insert(url.to_owned(), self.cluster.for_endpoint(url).map_err(|error| error.to_string())?);
         }
         Ok(clients[url].clone())
     }
 
     /// Asks all members of the list at once. Returns the answer of each in the same order, or why there is none.
-    pub(crate) async fn ask_all(&self, list: &pb::MemberListResponse) -> Vec<Result<MemberAnswer, String>> {
+    pub(crate) async fn query_all(
+        &self,
+        list: &pb::MemberListResponse,
+    ) -> Vec<Result<MemberResponse, String>> {
         let is_listed = |url: &String| list.members.iter().any(|member| member.client_ur_ls.contains(url));
         self.clients.borrow_mut().retain(|url, _| is_listed(url) || self.cluster.endpoints().contains(url));
-        join_all(list.members.iter().map(|member| self.find(member, list))).await
+        join_all(list.members.iter().map(|member| self.query_member(member, list))).await
     }
 
     /// The advertised URLs come first, because an endpoint may be a proxy that spreads the calls over all members.
-    async fn find(&self, member: &pb::Member, list: &pb::MemberListResponse) -> Result<MemberAnswer, String> {
-        let ask = async |url: &str| {
-            let client = self.at(url)?;
+    async fn query_member(
+        &self,
+        member: &pb::Member,
+        list: &pb::MemberListResponse,
+    ) -> Result<MemberResponse, String> {
+        let query = async |url: &str| {
+            let client = self.client_for(url)?;
             // Unlike a call, this does not wait for a member that is down.
-            client.within_limit(client.connect()).await.map_err(|error| error.to_string())?;
-            let answer = MemberAnswer::of(client).await.map_err(|error| error.to_string())?;
-            let header = answer.status.header.unwrap_or_default();
+            client.run_with_timeout(client.connect()).await.map_err(|error| error.to_string())?;
+            let response = MemberResponse::fetch(client).await.map_err(|error| error.to_string())?;
+            let header = response.status.header.unwrap_or_default();
             match (header.cluster_id, header.member_id)
                 == (list.header.unwrap_or_default().cluster_id, member.id)
             {
-                true => Ok(answer),
+                true => Ok(response),
                 false => Err(format!("another member answers at {url:?}")),
             }
         };
@@ -100,19 +108,19 @@ impl MemberClients {
             None if member.is_standby() => "a standby does not advertise a client URL".to_owned(),
             None => return Err("it has never started".to_owned()),
         };
-        let advertised = self.urls_of(member, &list.members);
+        let advertised = self.usable_urls(member, &list.members);
         for url in &advertised {
-            match ask(url).await {
-                Ok(answer) => return Ok(answer),
+            match query(url).await {
+                Ok(response) => return Ok(response),
                 Err(error) => why = error,
             }
         }
         let mut given = self.cluster.endpoints();
         given.retain(|endpoint| !advertised.contains(&endpoint));
         if !given.is_empty()
-            && let Ok((answer, _)) = select_ok(given.iter().map(|url| Box::pin(ask(url)))).await
+            && let Ok((response, _)) = select_ok(given.iter().map(|url| Box::pin(query(url)))).await
         {
-            return Ok(answer);
+            return Ok(response);
         }
         Err(if why.contains("--endpoints") {
             why
@@ -122,30 +130,30 @@ impl MemberClients {
     }
 }
 
-impl MemberAnswer {
-    pub(crate) async fn of(client: EtcdClient) -> Result<Self, Error> {
+impl MemberResponse {
+    pub(crate) async fn fetch(client: EtcdClient) -> Result<Self, Error> {
         let status = client.call(pb::StatusRequest {}).await?;
         let decklog = match client.call(MoveStatusRequest {}).await {
             Err(Error::Refused(status)) if status.code() == Code::Unimplemented => None,
-            answer => Some(answer?),
+            response => Some(response?),
         };
         Ok(Self { client, status, decklog })
     }
 }
 
-impl Reach {
+impl UrlScope {
     pub(crate) fn of(url: &str) -> Self {
         let url =
             url.parse::<http::Uri>().ok().filter(|_| !url.starts_with("unix:") && !url.starts_with("unixs:"));
         let host = url.as_ref().and_then(http::Uri::host).unwrap_or_default().trim_matches(['[', ']']);
         match host.parse::<IpAddr>().map(|address| address.to_canonical()) {
             Ok(address) if address.is_unspecified() => Self::Unspecified,
-            Ok(address) if address.is_loopback() => Self::OwnHost,
+            Ok(address) if address.is_loopback() => Self::LocalHost,
             Err(_name)
                 if host.is_empty()
                     || host.split('.').any(|label| label.eq_ignore_ascii_case("localhost")) =>
             {
-                Self::OwnHost
+                Self::LocalHost
             }
             _ => Self::Network,
         }
@@ -158,7 +166,7 @@ mod tests {
     use crate::net::client::{ChannelOptions, ClientIdentity, ClientSettings};
 
     #[test]
-    fn urls_are_told_apart_by_their_reach() {
+    fn urls_are_classified_by_scope() {
         for url in [
             "http://LocalHost:1",
             "localhost.localdomain:1",
@@ -168,28 +176,29 @@ mod tests {
             "unix://a:1",
             "unixs:/a",
         ] {
-            assert_eq!(Reach::of(url), Reach::OwnHost, "{url}");
+            assert_eq!(UrlScope::of(url), UrlScope::LocalHost, "{url}");
         }
         for url in ["http://0.0.0.0:1", "https://[::]:1"] {
-            assert_eq!(Reach::of(url), Reach::Unspecified, "{url}");
+            assert_eq!(UrlScope::of(url), UrlScope::Unspecified, "{url}");
         }
         for url in ["http://a:1", "10.0.0.1:1", "https://[fd00::1]:1", "unix1.example:1"] {
-            assert_eq!(Reach::of(url), Reach::Network, "{url}");
+            assert_eq!(UrlScope::of(url), UrlScope::Network, "{url}");
         }
     }
 
     #[test]
-    fn a_remote_member_is_never_sought_on_this_host() {
+    fn local_urls_of_remote_member_are_skipped() {
         let urls =
             ["http://localhost:1", "http://0.0.0.0:1", "http://[::]:1", "unix://a:1", "http://b.example:1"];
         let member = pb::Member { client_ur_ls: urls.map(String::from).into(), ..Default::default() };
-        let sought_from = |endpoint: &str| {
-            let channel = ChannelOptions::of_flags(&Default::default()).expect("there are no files");
+        let usable_from = |endpoint: &str| {
+            let channel = ChannelOptions::from_flags(&Default::default()).expect("there are no files");
             let client =
                 EtcdClient::new(ClientSettings::new(channel, ClientIdentity::Anonymous), &[endpoint.into()]);
-            MemberClients::new(client.expect("a valid endpoint"), Trusted::AllMembers).urls_of(&member, &[])
+            MemberClients::new(client.expect("a valid endpoint"), TrustPolicy::AllMembers)
+                .usable_urls(&member, &[])
         };
-        assert_eq!(sought_from("a.example:1"), ["http://b.example:1"]);
-        assert_eq!(sought_from("localhost:2"), urls);
+        assert_eq!(usable_from("a.example:1"), ["http://b.example:1"]);
+        assert_eq!(usable_from("localhost:2"), urls);
     }
 }

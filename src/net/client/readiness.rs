@@ -10,10 +10,10 @@ use tokio::time::timeout;
 use crate::net::{HttpConnection, Target, Tls};
 
 /// Such a member answers at once, and the next attempt to connect waits for this one.
-const ANSWER_LIMIT: Duration = Duration::from_secs(1);
-const MAX_ANSWER_BYTES: usize = 64 << 10;
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+const MAX_RESPONSE_BYTES: usize = 64 << 10;
 /// The longest reasons have a remedy and a list of members.
-const MAX_REASON_LETTERS: usize = 4000;
+const MAX_REASON_CHARS: usize = 4000;
 
 /// The words of a server that is not ready, as one printable line.
 #[derive(Clone, Debug, PartialEq)]
@@ -26,14 +26,14 @@ pub(super) struct NotReadyError(pub NotReady);
 
 impl NotReady {
     /// `None` if the server is ready, or does not answer in time.
-    pub(crate) async fn ask(target: &Target, tls: &Tls) -> Option<Self> {
-        timeout(ANSWER_LIMIT, Self::ask_without_limit(target, tls)).await.ok()?
+    pub(crate) async fn query(target: &Target, tls: &Tls) -> Option<Self> {
+        timeout(RESPONSE_TIMEOUT, Self::query_without_timeout(target, tls)).await.ok()?
     }
 
-    pub(crate) async fn ask_without_limit(target: &Target, tls: &Tls) -> Option<Self> {
+    pub(crate) async fn query_without_timeout(target: &Target, tls: &Tls) -> Option<Self> {
         let mut connection = HttpConnection::open(target, tls).await.ok()?;
-        let answer = connection.get("/readyz", MAX_ANSWER_BYTES).await.ok()?;
-        Self::of(answer.status(), &String::from_utf8_lossy(answer.body()))
+        let response = connection.get("/readyz", MAX_RESPONSE_BYTES).await.ok()?;
+        Self::from_response(response.status(), &String::from_utf8_lossy(response.body()))
     }
 
     /// The reason, if this check is the first one that failed.
@@ -42,9 +42,9 @@ impl NotReady {
     }
 
     /// Only failed checks count. So the error page of a proxy is not taken for the words of a member.
-    fn of(status: StatusCode, body: &str) -> Option<Self> {
+    fn from_response(status: StatusCode, body: &str) -> Option<Self> {
         let failed: Vec<_> = body.lines().filter_map(|line| line.strip_prefix("[-]")).collect();
-        let reason: String = printable(&failed.join("; ")).chars().take(MAX_REASON_LETTERS).collect();
+        let reason: String = printable(&failed.join("; ")).chars().take(MAX_REASON_CHARS).collect();
         (status == StatusCode::SERVICE_UNAVAILABLE && !failed.is_empty()).then_some(Self(reason))
     }
 }
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     fn reason(body: &str) -> Option<String> {
-        NotReady::of(StatusCode::SERVICE_UNAVAILABLE, body).map(|reason| reason.0)
+        NotReady::from_response(StatusCode::SERVICE_UNAVAILABLE, body).map(|reason| reason.0)
     }
 
     #[test]
@@ -73,13 +73,13 @@ mod tests {
         let body = "[+]one ok\n[-]two failed: why\n[-]three failed: why not\n\n";
         assert_eq!(reason(body).as_deref(), Some("two failed: why; three failed: why not"));
         assert_eq!(reason("<html>No server is available</html>"), None);
-        assert_eq!(NotReady::of(StatusCode::OK, body), None);
+        assert_eq!(NotReady::from_response(StatusCode::OK, body), None);
     }
 
     #[test]
     fn a_reason_can_neither_control_nor_flood_the_terminal() {
         assert_eq!(reason("[-]a\x1b[2J\rb\u{9b}c").as_deref(), Some("a [2J b c"));
         let long = reason(&format!("[-]{}", "ü".repeat(30_000))).expect("a check has failed");
-        assert_eq!(long.chars().count(), MAX_REASON_LETTERS);
+        assert_eq!(long.chars().count(), MAX_REASON_CHARS);
     }
 }

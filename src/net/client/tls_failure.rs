@@ -9,12 +9,12 @@ use rustls::Error as TlsError;
 static HAS_FAILED: AtomicBool = AtomicBool::new(false);
 static HAS_CONNECTED: AtomicBool = AtomicBool::new(false);
 
-pub(crate) fn note_connection() {
+pub(crate) fn record_connection() {
     HAS_CONNECTED.store(true, Ordering::Relaxed);
 }
 
 /// Notes the error of an attempt to connect, if other certificates could avoid it.
-pub(crate) fn note(error: &io::Error) {
+pub(crate) fn record_error(error: &io::Error) {
     let may_help = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         // The server has no TLS.
         Some(TlsError::InvalidMessage(_)) => false,
@@ -32,6 +32,6 @@ pub(crate) fn note(error: &io::Error) {
 }
 
 /// Whether an attempt has failed for TLS, and none has succeeded.
-pub(crate) fn has_happened() -> bool {
+pub(crate) fn blocked_all_connections() -> bool {
     HAS_FAILED.load(Ordering::Relaxed) && !HAS_CONNECTED.load(Ordering::Relaxed)
 }

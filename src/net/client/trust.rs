@@ -3,25 +3,25 @@
 //! Such a URL may lead to a stranger: through a tunnel, `localhost` is the user's own machine. A member's id is no secret,
 //! so only TLS or the user can vouch for a server.
 
-use super::{ClientIdentity, EtcdClient, Reach};
+use super::{ClientIdentity, EtcdClient, UrlScope};
 use crate::net::tls::TlsArguments;
 
 /// The servers that may get the password or the token. Each includes those before it.
 #[derive(Clone, Copy)]
-pub(crate) enum Trusted {
+pub(crate) enum TrustPolicy {
     Endpoints,
     /// The servers whose certificate is checked.
     VerifiedServers,
     /// Also those that are not on this host. `decklog move` needs all members, and has always logged in at these.
-    OtherHosts {
+    RemoteHosts {
         verifies: bool,
     },
     AllMembers,
 }
 
-impl Trusted {
+impl TrustPolicy {
     /// `all_members` is the flag `--cluster`.
-    pub(crate) fn of_flags(all_members: bool, tls: &TlsArguments) -> Self {
+    pub(crate) fn from_flags(all_members: bool, tls: &TlsArguments) -> Self {
         match (all_members, tls.insecure_skip_tls_verify) {
             (true, _) => Self::AllMembers,
             (false, false) => Self::VerifiedServers,
@@ -29,11 +29,11 @@ impl Trusted {
         }
     }
 
-    pub(crate) fn of_move(all_members: bool, tls: &TlsArguments) -> Self {
+    pub(crate) fn for_migration(all_members: bool, tls: &TlsArguments) -> Self {
         if all_members {
             Self::AllMembers
         } else {
-            Self::OtherHosts { verifies: !tls.insecure_skip_tls_verify }
+            Self::RemoteHosts { verifies: !tls.insecure_skip_tls_verify }
         }
     }
 
@@ -44,19 +44,19 @@ impl Trusted {
         if client.is_secure() && !target.is_secure() {
             return Err(format!("{url} does not use TLS, so credentials were not sent"));
         }
-        let is_named =
-            |endpoint: &String| settings.channel.target(endpoint).is_ok_and(|named| named == target);
+        let is_same_target =
+            |endpoint: &String| settings.channel.target(endpoint).is_ok_and(|given| given == target);
         let is_trusted = match self {
             Self::Endpoints => false,
             Self::VerifiedServers => target.is_secure(),
-            Self::OtherHosts { verifies } => {
-                Reach::of(url) == Reach::Network || (verifies && target.is_secure())
+            Self::RemoteHosts { verifies } => {
+                UrlScope::of(url) == UrlScope::Network || (verifies && target.is_secure())
             }
             Self::AllMembers => true,
         };
         // A client certificate gives a server nothing that it could use.
         let has_secret = !matches!(settings.identity, ClientIdentity::Anonymous);
-        if has_secret && !is_trusted && !client.endpoints().iter().any(is_named) {
+        if has_secret && !is_trusted && !client.endpoints().iter().any(is_same_target) {
             return Err(format!(
                 "{url} does not use verified TLS, so credentials were not sent; if you trust it, add it to \
                  --endpoints"

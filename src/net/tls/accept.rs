@@ -22,12 +22,12 @@ use crate::net::{Socket, Stream};
 /// The time limit of a handshake, as in etcd.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// The most concurrent handshakes. One more ends the oldest, because a normal handshake takes milliseconds.
-const MAX_AT_ONCE: usize = 1000;
+const MAX_CONCURRENT: usize = 1000;
 /// How long, and how many bytes, a refused client is read, so that it gets the TLS alert.
 const ALERT_TIMEOUT: Duration = Duration::from_millis(500);
 const MAX_UNREAD_BYTES: u64 = 64 << 10;
 /// The first byte of a TLS connection.
-const HANDSHAKE: u8 = 0x16;
+const TLS_HANDSHAKE: u8 = 0x16;
 
 /// Why a connection was refused, in one line for operators, with the remedy.
 #[derive(Debug, thiserror::Error)]
@@ -38,7 +38,7 @@ pub enum HandshakeError {
     Left,
     #[error("the client did not finish the TLS handshake within {} s", TIMEOUT.as_secs())]
     TooSlow,
-    #[error("the client was the slowest of {MAX_AT_ONCE} concurrent TLS handshakes")]
+    #[error("the client was the slowest of {MAX_CONCURRENT} concurrent TLS handshakes")]
     Crowded,
     #[error("the client uses plain text, but this port accepts only TLS: use https://")]
     PlainText,
@@ -75,16 +75,16 @@ pub(super) struct Handshakes {
 }
 
 impl Handshakes {
-    fn begin(&self) -> (u64, Arc<Notify>) {
-        let (number, end) = (self.next.fetch_add(1, Ordering::Relaxed), Arc::new(Notify::new()));
+    fn register(&self) -> (u64, Arc<Notify>) {
+        let (number, evicted) = (self.next.fetch_add(1, Ordering::Relaxed), Arc::new(Notify::new()));
         let mut open = self.open.lock();
-        if open.len() >= MAX_AT_ONCE
+        if open.len() >= MAX_CONCURRENT
             && let Some((_, oldest)) = open.pop_first()
         {
             oldest.notify_one();
         }
-        open.insert(number, end.clone());
-        (number, end)
+        open.insert(number, evicted.clone());
+        (number, evicted)
     }
 }
 
@@ -102,35 +102,35 @@ impl Tls {
     ///
     /// # Errors
     /// See `HandshakeError`.
-    pub async fn accept(&self, socket: Socket, takes_plain: bool) -> Result<Stream, HandshakeError> {
+    pub async fn accept(&self, socket: Socket, allows_plaintext: bool) -> Result<Stream, HandshakeError> {
         let server = self.0.current.load().server.clone();
-        self.accept_with(server, socket, takes_plain).await
+        self.accept_with(server, socket, allows_plaintext).await
     }
 
     /// The same, but a client that offers both versions of HTTP gets HTTP/1. curl and most probes offer both.
     pub(crate) async fn accept_probe(
         &self,
         socket: Socket,
-        takes_plain: bool,
+        allows_plaintext: bool,
     ) -> Result<Stream, HandshakeError> {
         let mut server = self.0.current.load().server.clone();
         server.iter_mut().for_each(|server| Arc::make_mut(server).alpn_protocols.reverse());
-        self.accept_with(server, socket, takes_plain).await
+        self.accept_with(server, socket, allows_plaintext).await
     }
 
     async fn accept_with(
         &self,
         server: Option<Arc<ServerConfig>>,
         socket: Socket,
-        takes_plain: bool,
+        allows_plaintext: bool,
     ) -> Result<Stream, HandshakeError> {
-        let (number, end) = self.0.handshakes.begin();
+        let (number, evicted) = self.0.handshakes.register();
         let _open = OpenHandshake(&self.0.handshakes, number);
         tokio::select! {
-            accepted = timeout(TIMEOUT, self.handshake(server, socket, takes_plain)) => {
+            accepted = timeout(TIMEOUT, self.handshake(server, socket, allows_plaintext)) => {
                 accepted.map_err(|_elapsed| HandshakeError::TooSlow)?
             }
-            () = end.notified() => Err(HandshakeError::Crowded),
+            () = evicted.notified() => Err(HandshakeError::Crowded),
         }
     }
 
@@ -138,11 +138,11 @@ impl Tls {
         &self,
         server: Option<Arc<ServerConfig>>,
         socket: Socket,
-        takes_plain: bool,
+        allows_plaintext: bool,
     ) -> Result<Stream, HandshakeError> {
         let first = socket.first_byte().await.map_err(rejected)?.ok_or(HandshakeError::Left)?;
-        if first != HANDSHAKE {
-            return if takes_plain { Ok(Stream::Plain(socket)) } else { Err(HandshakeError::PlainText) };
+        if first != TLS_HANDSHAKE {
+            return if allows_plaintext { Ok(Stream::Plain(socket)) } else { Err(HandshakeError::PlainText) };
         }
         let remote = socket.remote();
         let Some(server) = server else {
@@ -169,11 +169,11 @@ impl Tls {
 /// Lets a refused client read the TLS alert, which is already written. If the connection were closed while the client
 /// still sends, it would be reset. The client would then never read the alert.
 async fn let_client_read_alert(mut socket: Socket) {
-    let said = async {
+    let drain = async {
         socket.shutdown().await?;
         tokio::io::copy(&mut socket.take(MAX_UNREAD_BYTES), &mut tokio::io::sink()).await
     };
-    if let Ok(Err(error)) = timeout(ALERT_TIMEOUT, said).await {
+    if let Ok(Err(error)) = timeout(ALERT_TIMEOUT, drain).await {
         tracing::debug!(%error, "a refused client may not have received the TLS alert");
     }
 }
@@ -203,7 +203,7 @@ fn rejected(error: io::Error) -> HandshakeError {
             | AlertDescription::CertificateExpired => HandshakeError::NotTrusted(format!("{alert:?}")),
             _ => HandshakeError::Other(error),
         },
-        Some(TlsError::PeerIncompatible(gap)) => match remedy(gap) {
+        Some(TlsError::PeerIncompatible(mismatch)) => match remedy(mismatch) {
             Some(remedy) => HandshakeError::Other(io::Error::other(remedy)),
             None => HandshakeError::Other(error),
         },
@@ -221,8 +221,8 @@ fn rejected(error: io::Error) -> HandshakeError {
 }
 
 /// Cause and remedy for a client that has nothing in common with this server.
-fn remedy(gap: &PeerIncompatible) -> Option<&'static str> {
-    Some(match gap {
+fn remedy(mismatch: &PeerIncompatible) -> Option<&'static str> {
+    Some(match mismatch {
         PeerIncompatible::NoCipherSuitesInCommon => {
             "the client offers no usable cipher suite: enable one with ECDHE and AES-GCM or ChaCha20, and check \
              --cipher-suites"
@@ -244,7 +244,7 @@ fn remedy(gap: &PeerIncompatible) -> Option<&'static str> {
 }
 
 /// Says why this side has refused the certificate of a server. The text of rustls is only a name.
-pub(super) fn refused_server(error: io::Error) -> io::Error {
+pub(super) fn explain_server_rejection(error: io::Error) -> io::Error {
     let why = match error.get_ref().and_then(|inner| inner.downcast_ref::<TlsError>()) {
         Some(TlsError::InvalidCertificate(fault)) => match fault {
             CertificateError::UnknownIssuer => "is not signed by a trusted CA: check the CA file".to_owned(),

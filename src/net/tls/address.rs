@@ -43,21 +43,21 @@ pub(super) async fn check(der: &CertificateDer<'_>, address: IpAddr) -> Result<(
         }
     }
     // Members of a Kubernetes service share the name `*.SERVICE.NAMESPACE.svc`.
-    let is_named = |host: &String| certificate.dns_names.iter().any(|name| includes(name, host));
-    if !certificate.dns_names.is_empty() && hosts_of(address).await.iter().any(is_named) {
+    let is_listed = |host: &String| certificate.dns_names.iter().any(|name| matches_host(name, host));
+    if !certificate.dns_names.is_empty() && reverse_lookup(address).await.iter().any(is_listed) {
         return Ok(());
     }
     Err(Mismatch { names, address })
 }
 
 /// In this check of etcd, a wildcard covers any number of labels.
-fn includes(name: &str, host: &str) -> bool {
+fn matches_host(name: &str, host: &str) -> bool {
     let (name, host) = (name.to_ascii_lowercase(), host.trim_end_matches('.').to_ascii_lowercase());
     if name.starts_with("*.") { host.ends_with(&name[1..]) } else { host == name }
 }
 
 /// All names of an address, from the first source that has any. The system's resolver tells only one, so it is last.
-async fn hosts_of(address: IpAddr) -> Vec<String> {
+async fn reverse_lookup(address: IpAddr) -> Vec<String> {
     let mut hosts = spawn_blocking(move || files::local_names(address)).await.unwrap_or_default();
     if hosts.is_empty()
         && let Ok(found) = StubResolver::new().lookup_addr(address).await

@@ -47,7 +47,7 @@ impl TlsArguments {
     }
 
     /// Whether any of the flags is set.
-    pub(crate) fn asks_for_tls(&self) -> bool {
+    pub(crate) fn requests_tls(&self) -> bool {
         self.cacert.is_some() || self.cert.is_some() || self.insecure_skip_tls_verify
     }
 
@@ -64,8 +64,8 @@ impl TlsArguments {
 impl Target {
     /// The server that an endpoint names, by etcdctl's rule. `host:port` and `unix:` use TLS if the flags ask for it.
     /// The other schemes decide themselves. `None` for an unknown scheme, which must not mean plain text.
-    pub(crate) fn of_endpoint(endpoint: &str, asks_for_tls: bool) -> Option<Self> {
-        let (endpoint, secure) = (endpoint.trim(), if asks_for_tls { "s" } else { "" });
+    pub(crate) fn from_endpoint(endpoint: &str, requests_tls: bool) -> Option<Self> {
+        let (endpoint, secure) = (endpoint.trim(), if requests_tls { "s" } else { "" });
         let (scheme, rest) = endpoint.split_once(':').unwrap_or_default();
         match scheme.to_ascii_lowercase().as_str() {
             "unix" => Self::of(&format!("unix{secure}:{rest}")),

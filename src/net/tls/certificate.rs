@@ -54,7 +54,7 @@ impl Certificate {
     /// Whether the certificate is for a host name or an address. As in Go, the Common Name does not count.
     pub(super) fn is_valid_for(&self, host: &str) -> bool {
         if let Ok(address) = host.parse::<IpAddr>() {
-            return self.addresses.iter().any(|own| own.to_canonical() == address.to_canonical());
+            return self.addresses.iter().any(|listed| listed.to_canonical() == address.to_canonical());
         }
         let host = host.trim_end_matches('.');
         let parent = host.split_once('.').map(|(_, parent)| parent);

@@ -44,14 +44,14 @@ pub(super) enum Error {
     #[error("its chain needs more than {MAX_SIGNATURES} signature checks: send only the CAs that sign it")]
     TooManySignatures,
     #[error("it {0}")]
-    Own(Flaw),
+    Leaf(Defect),
     #[error("{0:?} in its chain {1}")]
-    Issuer(String, Flaw),
+    Issuer(String, Defect),
 }
 
 /// The reason why one certificate cannot have its place in a path.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Flaw {
+pub(super) enum Defect {
     #[error("has expired: renew it")]
     Expired,
     #[error("is not valid yet: check for clock skew")]
@@ -99,8 +99,8 @@ impl Purpose {
 }
 
 impl Error {
-    fn of_issuer(issuer: &X509Certificate<'_>, flaw: Flaw) -> Self {
-        Self::Issuer(issuer.subject().to_string().chars().take(MAX_QUOTED_CHARS).collect(), flaw)
+    fn for_issuer(issuer: &X509Certificate<'_>, defect: Defect) -> Self {
+        Self::Issuer(issuer.subject().to_string().chars().take(MAX_QUOTED_CHARS).collect(), defect)
     }
 }
 
@@ -128,21 +128,21 @@ impl TrustedCas {
         now: UnixTime,
     ) -> Result<(), Error> {
         let leaf = parse(end_entity)?;
-        form::check(&leaf).map_err(Error::Own)?;
+        form::check(&leaf).map_err(Error::Leaf)?;
         let sent = others.iter().map(|other| parse(other)).collect::<Result<Vec<_>, _>>()?;
         for other in &sent {
-            form::check(other).map_err(|flaw| Error::of_issuer(other, flaw))?;
+            form::check(other).map_err(|defect| Error::for_issuer(other, defect))?;
         }
         let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
-        check_use(&leaf, purpose, now).map_err(Error::Own)?;
+        check_usable(&leaf, purpose, now).map_err(Error::Leaf)?;
         if self.certificates.iter().any(|trusted| trusted == end_entity) {
             return Ok(());
         }
         // A system has more than a hundred CAs. Only those that the chain names are parsed.
         let issuers: Vec<_> = sent.iter().chain([&leaf]).map(|child| child.issuer().as_raw()).collect();
         let all = self.subjects.iter().zip(&self.certificates);
-        let named = all.filter(|(subject, _)| issuers.contains(&subject.as_ref()));
-        let trusted = named.map(|(_, der)| parse(der)).collect::<Result<Vec<_>, _>>()?;
+        let candidates = all.filter(|(subject, _)| issuers.contains(&subject.as_ref()));
+        let trusted = candidates.map(|(_, der)| parse(der)).collect::<Result<Vec<_>, _>>()?;
         Search { trusted: &trusted, sent: &sent, purpose, now, signatures: 0 }.extend(&[&leaf])
     }
 }
@@ -151,19 +151,20 @@ impl<'a> Search<'a> {
     /// Continues a path, which begins with the leaf, up to a trusted CA. The error is that of the first issuer found.
     fn extend(&mut self, path: &[&'a X509Certificate<'a>]) -> Result<(), Error> {
         let child = *path.last().expect("a path begins with the leaf");
-        let of_child = |flaw| if path.len() == 1 { Error::Own(flaw) } else { Error::of_issuer(child, flaw) };
+        let child_error =
+            |defect| if path.len() == 1 { Error::Leaf(defect) } else { Error::for_issuer(child, defect) };
         let algorithms = signature::algorithms_of(child);
         if algorithms.is_empty() {
-            return Err(of_child(Flaw::Algorithm));
+            return Err(child_error(Defect::Algorithm));
         }
-        if form::demands_policies(child) {
-            return Err(of_child(Flaw::Policy));
+        if form::requires_policy_validation(child) {
+            return Err(child_error(Defect::Policy));
         }
         let (signed, signature) = (child.tbs_certificate.as_ref(), &child.signature_value.data);
         let mut refusal = Error::UnknownIssuer;
         let trusted = self.trusted.iter().map(|issuer| (issuer, true));
         for (issuer, is_trusted) in trusted.chain(self.sent.iter().map(|issuer| (issuer, false))) {
-            if issuer.subject().as_raw() != child.issuer().as_raw() || is_in(path, issuer) {
+            if issuer.subject().as_raw() != child.issuer().as_raw() || is_in_path(path, issuer) {
                 continue;
             }
             self.signatures += 1;
@@ -175,7 +176,8 @@ impl<'a> Search<'a> {
             if signature::is_usable(key) && !signature::is_valid(key, &algorithms, signed, signature) {
                 continue;
             }
-            let found = if is_trusted { self.end_at(path, issuer) } else { self.pass(path, issuer) };
+            let found =
+                if is_trusted { self.check_root(path, issuer) } else { self.extend_through(path, issuer) };
             match found {
                 Ok(()) => return Ok(()),
                 Err(error) if matches!(refusal, Error::UnknownIssuer) => refusal = error,
@@ -186,65 +188,69 @@ impl<'a> Search<'a> {
     }
 
     /// Continues a path through a CA that the caller has sent.
-    fn pass(&mut self, path: &[&'a X509Certificate<'a>], ca: &'a X509Certificate<'a>) -> Result<(), Error> {
-        let checked = if ca.is_ca() { self.check_issuer(path, ca) } else { Err(Flaw::NotCa) };
-        checked.map_err(|flaw| Error::of_issuer(ca, flaw))?;
+    fn extend_through(
+        &mut self,
+        path: &[&'a X509Certificate<'a>],
+        ca: &'a X509Certificate<'a>,
+    ) -> Result<(), Error> {
+        let checked = if ca.is_ca() { self.check_issuer(path, ca) } else { Err(Defect::NotCa) };
+        checked.map_err(|defect| Error::for_issuer(ca, defect))?;
         self.extend(&[path, &[ca]].concat())?;
         // This comes last, so that strangers cannot cause the many comparisons.
-        constraints::check(ca, path).map_err(|flaw| Error::of_issuer(ca, flaw))
+        constraints::check(ca, path).map_err(|defect| Error::for_issuer(ca, defect))
     }
 
     /// Ends a path at a trusted certificate. Before version 3, there is no way to mark one as a CA.
-    fn end_at(&self, path: &[&X509Certificate<'_>], root: &X509Certificate<'_>) -> Result<(), Error> {
+    fn check_root(&self, path: &[&X509Certificate<'_>], root: &X509Certificate<'_>) -> Result<(), Error> {
         let check = || {
             form::check(root)?;
             if !root.is_ca() && root.version() == X509Version::V3 {
-                return Err(Flaw::NotCa);
+                return Err(Defect::NotCa);
             }
             self.check_issuer(path, root)?;
             constraints::check(root, path)
         };
-        check().map_err(|flaw| Error::of_issuer(root, flaw))
+        check().map_err(|defect| Error::for_issuer(root, defect))
     }
 
-    fn check_issuer(&self, path: &[&X509Certificate<'_>], ca: &X509Certificate<'_>) -> Result<(), Flaw> {
-        check_use(ca, self.purpose, self.now)?;
+    fn check_issuer(&self, path: &[&X509Certificate<'_>], ca: &X509Certificate<'_>) -> Result<(), Defect> {
+        check_usable(ca, self.purpose, self.now)?;
         if ca.key_usage().ok().flatten().is_some_and(|usage| !usage.value.key_cert_sign()) {
-            return Err(Flaw::NoCertSign);
+            return Err(Defect::NoCertSign);
         }
         let cas_below = path.len() - 1;
         match ca.basic_constraints().ok().flatten().and_then(|basic| basic.value.path_len_constraint) {
-            Some(most) if cas_below > most as usize => Err(Flaw::PathLength(most)),
+            Some(max) if cas_below > max as usize => Err(Defect::PathLength(max)),
             _ => Ok(()),
         }
     }
 }
 
 /// The conditions for every certificate of a path. `form::check` has found its extensions readable.
-fn check_use(certificate: &X509Certificate<'_>, purpose: Purpose, now: i64) -> Result<(), Flaw> {
+fn check_usable(certificate: &X509Certificate<'_>, purpose: Purpose, now: i64) -> Result<(), Defect> {
     if !signature::is_usable(certificate.public_key()) {
-        return Err(Flaw::Key);
+        return Err(Defect::Key);
     }
     if let Some(extension) = form::unknown_critical(certificate) {
-        return Err(Flaw::Critical(extension.oid.to_string().chars().take(MAX_QUOTED_CHARS).collect()));
+        return Err(Defect::Critical(extension.oid.to_string().chars().take(MAX_QUOTED_CHARS).collect()));
     }
     if now < certificate.validity().not_before.timestamp() {
-        return Err(Flaw::NotYetValid);
+        return Err(Defect::NotYetValid);
     }
     if now > certificate.validity().not_after.timestamp() {
-        return Err(Flaw::Expired);
+        return Err(Defect::Expired);
     }
     // As in Go, the extended key usage of a CA limits all certificates below it.
     let Some(usages) = certificate.extended_key_usage().ok().flatten() else { return Ok(()) };
-    let is_named = match purpose {
+    let is_listed = match purpose {
         Purpose::Client => usages.value.client_auth,
         Purpose::Server => usages.value.server_auth,
     };
-    if is_named || usages.value.any { Ok(()) } else { Err(Flaw::Usage(purpose)) }
+    if is_listed || usages.value.any { Ok(()) } else { Err(Defect::Usage(purpose)) }
 }
 
 /// Whether the path has this certificate already, or one for the same names and key.
-pub(super) fn is_in(path: &[&X509Certificate<'_>], certificate: &X509Certificate<'_>) -> bool {
+pub(super) fn is_in_path(path: &[&X509Certificate<'_>], certificate: &X509Certificate<'_>) -> bool {
     path.iter().any(|known| {
         known.subject().as_raw() == certificate.subject().as_raw()
             && known.public_key().raw == certificate.public_key().raw

@@ -9,7 +9,7 @@ use rustls::pki_types::CertificateDer;
 use x509_parser::prelude::X509Certificate;
 
 use super::certificate::parse;
-use super::chain::{TrustedCas, is_in};
+use super::chain::{TrustedCas, is_in_path};
 use super::signature;
 
 /// The most signatures that one search checks. A server can send certificates that form countless paths.
@@ -17,7 +17,7 @@ const MAX_SIGNATURES: usize = 100;
 
 /// The earliest end in the chain of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ChainEnd {
+pub(crate) struct ChainExpiry {
     pub time: SystemTime,
     /// The subject of the CA that ends first. `None` if the certificate itself does.
     pub issuer: Option<String>,
@@ -25,9 +25,9 @@ pub(crate) struct ChainEnd {
 
 /// The part of a path from one certificate upwards. Paths that reach a trusted CA are better than all others.
 #[derive(Clone, Copy)]
-struct PathEnd<'a> {
+struct PathExpiry<'a> {
     is_trusted: bool,
-    first_to_end: &'a X509Certificate<'a>,
+    first_to_expire: &'a X509Certificate<'a>,
 }
 
 struct Search<'a> {
@@ -36,7 +36,7 @@ struct Search<'a> {
     signatures: usize,
 }
 
-impl ChainEnd {
+impl ChainExpiry {
     /// `chain` begins with the certificate. `None` if that cannot be read.
     pub(super) fn of(chain: &[CertificateDer<'_>], trusted: &TrustedCas) -> Option<Self> {
         let (leaf, sent) = chain.split_first()?;
@@ -44,31 +44,33 @@ impl ChainEnd {
         let all = sent.iter().map(|der| (&der[..], false)).chain(trusted.all().map(|der| (der, true)));
         let issuers: Vec<_> =
             all.filter_map(|(der, is_trusted)| Some((parse(der).ok()?, is_trusted))).collect();
-        let first = Search { issuers: &issuers, signatures: 0 }.best(&[&leaf]).first_to_end;
+        let first = Search { issuers: &issuers, signatures: 0 }.best(&[&leaf]).first_to_expire;
         Some(Self {
-            time: SystemTime::UNIX_EPOCH + Duration::from_secs(u64::try_from(end(first)).unwrap_or(0)),
-            issuer: (end(first) < end(&leaf)).then(|| first.subject().to_string()),
+            time: SystemTime::UNIX_EPOCH + Duration::from_secs(u64::try_from(not_after(first)).unwrap_or(0)),
+            issuer: (not_after(first) < not_after(&leaf)).then(|| first.subject().to_string()),
         })
     }
 }
 
 impl<'a> Search<'a> {
     /// The best continuation of a path, from its last certificate upwards.
-    fn best(&mut self, path: &[&'a X509Certificate<'a>]) -> PathEnd<'a> {
+    fn best(&mut self, path: &[&'a X509Certificate<'a>]) -> PathExpiry<'a> {
         let child = *path.last().expect("a path begins with the leaf");
         let mut above = Vec::new();
         for (issuer, is_trusted) in self.issuers {
             if issuer.subject().as_raw() == child.issuer().as_raw()
-                && !is_in(path, issuer)
+                && !is_in_path(path, issuer)
                 && self.has_signed(issuer, child)
             {
                 let found = self.best(&[path, &[issuer]].concat());
-                above.push(PathEnd { is_trusted: found.is_trusted || *is_trusted, ..found });
+                above.push(PathExpiry { is_trusted: found.is_trusted || *is_trusted, ..found });
             }
         }
-        match above.into_iter().max_by_key(|path| (path.is_trusted, end(path.first_to_end))) {
-            Some(best) if end(best.first_to_end) < end(child) => best,
-            best => PathEnd { is_trusted: best.is_some_and(|best| best.is_trusted), first_to_end: child },
+        match above.into_iter().max_by_key(|path| (path.is_trusted, not_after(path.first_to_expire))) {
+            Some(best) if not_after(best.first_to_expire) < not_after(child) => best,
+            best => {
+                PathExpiry { is_trusted: best.is_some_and(|best| best.is_trusted), first_to_expire: child }
+            }
         }
     }
 
@@ -80,7 +82,7 @@ impl<'a> Search<'a> {
     }
 }
 
-fn end(certificate: &X509Certificate<'_>) -> i64 {
+fn not_after(certificate: &X509Certificate<'_>) -> i64 {
     certificate.validity().not_after.timestamp()
 }
 
@@ -98,48 +100,52 @@ mod tests {
             Self(name, KeyPair::generate().expect("a key"))
         }
 
-        fn params(&self, end_year: i32) -> CertificateParams {
+        fn params(&self, expiry_year: i32) -> CertificateParams {
             let mut params = CertificateParams::default();
             params.distinguished_name.push(DnType::CommonName, self.0);
             (params.is_ca, params.not_after) =
-                (IsCa::Ca(BasicConstraints::Unconstrained), date_time_ymd(end_year, 1, 1));
+                (IsCa::Ca(BasicConstraints::Unconstrained), date_time_ymd(expiry_year, 1, 1));
             params
         }
 
-        fn signed_by(&self, issuer: &Self, end_year: i32) -> CertificateDer<'static> {
-            let issuer = Issuer::new(issuer.params(end_year), &issuer.1);
-            self.params(end_year).signed_by(&self.1, &issuer).expect("signed").into()
+        fn signed_by(&self, issuer: &Self, expiry_year: i32) -> CertificateDer<'static> {
+            let issuer = Issuer::new(issuer.params(expiry_year), &issuer.1);
+            self.params(expiry_year).signed_by(&self.1, &issuer).expect("signed").into()
         }
     }
 
     /// The year of the end, and the CA that ends then.
-    fn end_of(chain: &[&CertificateDer<'static>], cas: &[&CertificateDer<'static>]) -> (i32, Option<String>) {
+    fn expiry_of(
+        chain: &[&CertificateDer<'static>],
+        cas: &[&CertificateDer<'static>],
+    ) -> (i32, Option<String>) {
         let mut trusted = TrustedCas::default();
         cas.iter().for_each(|ca| trusted.add((*ca).clone()).expect("a certificate"));
         let chain: Vec<_> = chain.iter().map(|der| (*der).clone()).collect();
-        let ChainEnd { time, issuer } = ChainEnd::of(&chain, &trusted).expect("a certificate");
+        let ChainExpiry { time, issuer } = ChainExpiry::of(&chain, &trusted).expect("a certificate");
         let year = (2030..2060).find(|year| SystemTime::from(date_time_ymd(*year, 1, 1)) == time);
         (year.expect("the end of a certificate"), issuer)
     }
 
     #[test]
-    fn the_best_path_ends_with_its_first_certificate() {
-        let [root, middle, member, namesake] = ["root", "middle", "member", "root"].map(Subject::new);
-        let leaf = member.signed_by(&middle, 2040);
-        let [short_middle, long_middle] = [2035, 2050].map(|year| middle.signed_by(&root, year));
+    fn expiry_is_earliest_on_best_path() {
+        let [root, intermediate, member, namesake] = ["root", "middle", "member", "root"].map(Subject::new);
+        let leaf = member.signed_by(&intermediate, 2040);
+        let [short_intermediate, long_intermediate] =
+            [2035, 2050].map(|year| intermediate.signed_by(&root, year));
         let [old_root, renewed_root] = [2031, 2055].map(|year| root.signed_by(&root, year));
         let other_root = namesake.signed_by(&namesake, 2030);
         let ca = |year, name: &str| (year, Some(format!("CN={name}")));
 
-        assert_eq!(end_of(&[&leaf, &long_middle], &[&renewed_root]), (2040, None));
-        assert_eq!(end_of(&[&leaf, &short_middle], &[&renewed_root]), ca(2035, "middle"));
-        assert_eq!(end_of(&[&leaf, &short_middle], &[]), ca(2035, "middle"), "the CA is unknown");
-        assert_eq!(end_of(&[&leaf], &[&short_middle, &renewed_root]), ca(2035, "middle"));
-        assert_eq!(end_of(&[&leaf, &long_middle], &[&old_root]), ca(2031, "root"));
+        assert_eq!(expiry_of(&[&leaf, &long_intermediate], &[&renewed_root]), (2040, None));
+        assert_eq!(expiry_of(&[&leaf, &short_intermediate], &[&renewed_root]), ca(2035, "middle"));
+        assert_eq!(expiry_of(&[&leaf, &short_intermediate], &[]), ca(2035, "middle"), "the CA is unknown");
+        assert_eq!(expiry_of(&[&leaf], &[&short_intermediate, &renewed_root]), ca(2035, "middle"));
+        assert_eq!(expiry_of(&[&leaf, &long_intermediate], &[&old_root]), ca(2031, "root"));
         let only_trusted = [&other_root, &old_root, &renewed_root];
-        assert_eq!(end_of(&[&leaf, &long_middle], &only_trusted), (2040, None));
-        let only_sent = [&leaf, &long_middle, &renewed_root];
-        assert_eq!(end_of(&only_sent, &[&old_root]), ca(2031, "root"), "the CA file was forgotten");
-        assert_eq!(end_of(&[&old_root], &[&old_root]), (2031, None), "it has signed itself");
+        assert_eq!(expiry_of(&[&leaf, &long_intermediate], &only_trusted), (2040, None));
+        let only_sent = [&leaf, &long_intermediate, &renewed_root];
+        assert_eq!(expiry_of(&only_sent, &[&old_root]), ca(2031, "root"), "the CA file was forgotten");
+        assert_eq!(expiry_of(&[&old_root], &[&old_root]), (2031, None), "it has signed itself");
     }
 }

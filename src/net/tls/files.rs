@@ -19,7 +19,7 @@ const BEGIN: &str = "-----BEGIN ";
 /// etcd takes a CA with any label. These are the ones that OpenSSL writes or reads.
 const CERTIFICATE_LABELS: [&str; 3] = ["CERTIFICATE", "X509 CERTIFICATE", "TRUSTED CERTIFICATE"];
 const HAS_TRUST_SETTINGS: &str = "a certificate has OpenSSL's trust settings, which cannot be enforced; remove them: openssl x509 -in FILE -out NEW";
-const CUT_OFF: &str = "a PEM block is truncated or is not base64; copy the file again";
+const TRUNCATED: &str = "a PEM block is truncated or is not base64; copy the file again";
 
 /// Why a file cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -54,27 +54,27 @@ pub fn certificates(file: &NamedFile) -> Result<Vec<CertificateDer<'static>>, Er
     if is_der(&bytes) {
         return Ok(vec![bytes.into()]);
     }
-    let blocks = all(file, &bytes, "certificate", |label| CERTIFICATE_LABELS.contains(&label))?;
+    let blocks = pem_blocks(file, &bytes, "certificate", |label| CERTIFICATE_LABELS.contains(&label))?;
     // An operator may have disabled one CA of several by indenting it.
-    let takes_indented = blocks.iter().all(|block| block.is_indented);
-    let (mut found, mut flaws) = (Vec::new(), Vec::new());
+    let accepts_indented = blocks.iter().all(|block| block.is_indented);
+    let (mut found, mut defects) = (Vec::new(), Vec::new());
     for block in blocks {
         match block.der {
-            _ if block.is_indented && !takes_indented => {
-                flaws.push("a PEM block is indented, unlike the others")
+            _ if block.is_indented && !accepts_indented => {
+                defects.push("a PEM block is indented, unlike the others")
             }
-            None => flaws.push(CUT_OFF),
+            None => defects.push(TRUNCATED),
             Some(der) if block.label.starts_with("TRUSTED") && has_trust_settings(&der) => {
-                flaws.push(HAS_TRUST_SETTINGS);
+                defects.push(HAS_TRUST_SETTINGS);
             }
             Some(der) => found.push(CertificateDer::from(der)),
         }
     }
-    if let Some(flaw) = flaws.first() {
+    if let Some(defect) = defects.first() {
         if found.is_empty() {
-            return Err(Error::Damaged { file: file.to_string(), reason: (*flaw).to_owned() });
+            return Err(Error::Damaged { file: file.to_string(), reason: (*defect).to_owned() });
         }
-        tracing::warn!(%file, skipped = flaws.len(), error = flaw, "skipping malformed certificates");
+        tracing::warn!(%file, skipped = defects.len(), error = defect, "skipping malformed certificates");
     }
     Ok(found)
 }
@@ -96,13 +96,14 @@ fn is_der(bytes: &[u8]) -> bool {
 pub fn key(file: &NamedFile) -> Result<PrivateKeyDer<'static>, Error> {
     let mut bytes = as_utf8(read(file)?);
     if !is_der(&bytes) {
-        let block = all(file, &bytes, "private key", |label| label.ends_with("PRIVATE KEY"))?.remove(0);
+        let block =
+            pem_blocks(file, &bytes, "private key", |label| label.ends_with("PRIVATE KEY"))?.remove(0);
         // The older form of encryption has headers, which are not base64.
         let has_headers = block.der.is_none() && contains(&bytes, "Proc-Type: 4,ENCRYPTED");
         if has_headers || block.label.starts_with("ENCRYPTED") {
             return Err(Error::Encrypted { file: file.to_string() });
         }
-        bytes = block.der.ok_or_else(|| cut_off(file))?;
+        bytes = block.der.ok_or_else(|| truncated(file))?;
     }
     PrivateKeyDer::try_from(bytes).map_err(|reason| Error::Damaged {
         file: file.to_string(),
@@ -117,8 +118,8 @@ pub fn key(file: &NamedFile) -> Result<PrivateKeyDer<'static>, Error> {
 /// See `Error`. `Missing` if the file has neither.
 pub fn public_key(file: &NamedFile) -> Result<Vec<u8>, Error> {
     let bytes = as_utf8(read(file)?);
-    if let Ok(mut keys) = all(file, &bytes, "public key", |label| label.ends_with("PUBLIC KEY")) {
-        return keys.remove(0).der.ok_or_else(|| cut_off(file));
+    if let Ok(mut keys) = pem_blocks(file, &bytes, "public key", |label| label.ends_with("PUBLIC KEY")) {
+        return keys.remove(0).der.ok_or_else(|| truncated(file));
     }
     let damaged = |reason: String| Error::Damaged { file: file.to_string(), reason };
     let certificate = certificates(file)?.into_iter().next().unwrap_or_else(|| Vec::new().into());
@@ -135,8 +136,8 @@ pub fn revocation_lists(file: &NamedFile) -> Result<Vec<CertificateRevocationLis
         return Ok(vec![bytes.into()]);
     }
     // No damaged list is skipped: the certificates on it would be accepted again.
-    let blocks = all(file, &bytes, "revocation list", |label| label == "X509 CRL")?;
-    blocks.into_iter().map(|block| block.der.map(Into::into).ok_or_else(|| cut_off(file))).collect()
+    let blocks = pem_blocks(file, &bytes, "revocation list", |label| label == "X509 CRL")?;
+    blocks.into_iter().map(|block| block.der.map(Into::into).ok_or_else(|| truncated(file))).collect()
 }
 
 /// The names that `/etc/hosts` has for an address. A system need not have this file.
@@ -153,7 +154,7 @@ pub(super) fn local_names(address: IpAddr) -> Vec<String> {
 }
 
 /// The blocks with a wanted label, at least one. Indented ones come last. The reader of rustls drops labels that it does not know.
-fn all(
+fn pem_blocks(
     file: &NamedFile,
     bytes: &[u8],
     wanted: &'static str,
@@ -186,8 +187,8 @@ fn all(
     Ok(found)
 }
 
-fn cut_off(file: &NamedFile) -> Error {
-    Error::Damaged { file: file.to_string(), reason: CUT_OFF.to_owned() }
+fn truncated(file: &NamedFile) -> Error {
+    Error::Damaged { file: file.to_string(), reason: TRUNCATED.to_owned() }
 }
 
 /// Names the first PEM section of a file that should hold something else.

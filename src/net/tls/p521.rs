@@ -29,13 +29,15 @@ impl SupportedKxGroup for P521 {
 }
 
 impl ActiveKeyExchange for Exchange {
-    fn complete(self: Box<Self>, theirs: &[u8]) -> Result<SharedSecret, Error> {
+    fn complete(self: Box<Self>, remote_key: &[u8]) -> Result<SharedSecret, Error> {
         let invalid = Error::from(PeerMisbehaved::InvalidKeyShare);
         // TLS allows only this form. AWS-LC checks that the point is on the curve.
-        if theirs.first() != Some(&UNCOMPRESSED) {
+        if remote_key.first() != Some(&UNCOMPRESSED) {
             return Err(invalid);
         }
-        agree(&self.private, UnparsedPublicKey::new(&ECDH_P521, theirs), invalid, |secret| Ok(secret.into()))
+        agree(&self.private, UnparsedPublicKey::new(&ECDH_P521, remote_key), invalid, |secret| {
+            Ok(secret.into())
+        })
     }
 
     fn pub_key(&self) -> &[u8] {

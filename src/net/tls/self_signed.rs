@@ -20,7 +20,7 @@ use crate::config::{KeyPair, NamedFile, Setting};
 /// A certificate is replaced when it expires within this time.
 const RENEWAL: Duration = Duration::from_secs(30 * 24 * 3600);
 
-pub(super) fn is_old(certificate: &Certificate, now: SystemTime) -> bool {
+pub(super) fn needs_renewal(certificate: &Certificate, now: SystemTime) -> bool {
     certificate.not_after < now + RENEWAL
 }
 
@@ -29,16 +29,16 @@ pub(super) fn is_old(certificate: &Certificate, now: SystemTime) -> bool {
 ///
 /// # Errors
 /// `SelfSigned`.
-pub(super) fn make(directory: &Path, hosts: &[String], validity: Duration) -> Result<KeyPair, Error> {
+pub(super) fn ensure(directory: &Path, hosts: &[String], validity: Duration) -> Result<KeyPair, Error> {
     let file = |name| NamedFile { path: directory.join(name), setting: Setting::flag("auto-tls") };
     let pair = KeyPair { certificate: file("cert.pem"), key: file("key.pem") };
     let is_good = |certificates: Vec<CertificateDer<'static>>| {
         let first = certificates.first().and_then(|first| Certificate::read(first).ok());
-        first.is_some_and(|first| !is_old(&first, SystemTime::now()))
+        first.is_some_and(|first| !needs_renewal(&first, SystemTime::now()))
     };
     let check = || certified(&pair, &aws_lc_rs::default_provider(), &TrustedCas::default(), &mut Vec::new());
-    let is_there = files::certificates(&pair.certificate).is_ok_and(is_good) && check().is_ok();
-    if !is_there {
+    let is_usable = files::certificates(&pair.certificate).is_ok_and(is_good) && check().is_ok();
+    if !is_usable {
         let failed =
             |reason: String| Error::SelfSigned { directory: directory.display().to_string(), reason };
         let (certificate, key) = generate(hosts, validity).map_err(|error| failed(error.to_string()))?;

@@ -13,7 +13,7 @@ use rustls::{
 };
 
 use super::certificate::{Certificate, InvalidCertificate, parse};
-use super::chain::{self, Flaw, Purpose, TrustedCas};
+use super::chain::{self, Defect, Purpose, TrustedCas};
 use super::signature::{self, ALGORITHMS};
 use crate::config::AllowedNames;
 
@@ -161,8 +161,8 @@ fn check_tls12(
     certificate: &CertificateDer<'_>,
     signed: &DigitallySignedStruct,
 ) -> Result<HandshakeSignatureValid, Error> {
-    let of_scheme = ALGORITHMS.mapping.iter().find(|(scheme, _)| *scheme == signed.scheme);
-    let algorithms = of_scheme.map(|(_, algorithms)| *algorithms).unwrap_or_default();
+    let mapping = ALGORITHMS.mapping.iter().find(|(scheme, _)| *scheme == signed.scheme);
+    let algorithms = mapping.map(|(_, algorithms)| *algorithms).unwrap_or_default();
     if signature::is_valid(parse(certificate)?.public_key(), algorithms, message, signed.signature()) {
         Ok(HandshakeSignatureValid::assertion())
     } else {
@@ -184,9 +184,9 @@ impl From<chain::Error> for Error {
     fn from(error: chain::Error) -> Self {
         match error {
             chain::Error::UnknownIssuer => CertificateError::UnknownIssuer.into(),
-            chain::Error::Own(Flaw::Expired) => CertificateError::Expired.into(),
-            chain::Error::Own(Flaw::NotYetValid) => CertificateError::NotValidYet.into(),
-            chain::Error::Own(Flaw::Usage(Purpose::Client)) => CertificateError::InvalidPurpose.into(),
+            chain::Error::Leaf(Defect::Expired) => CertificateError::Expired.into(),
+            chain::Error::Leaf(Defect::NotYetValid) => CertificateError::NotValidYet.into(),
+            chain::Error::Leaf(Defect::Usage(Purpose::Client)) => CertificateError::InvalidPurpose.into(),
             error => refused(error),
         }
     }

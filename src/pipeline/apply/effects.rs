@@ -25,7 +25,7 @@ pub(crate) struct AppliedEntry {
 
 impl Applier {
     /// Keeps all effects from now on, until they are taken.
-    pub(crate) fn keep_effects(&mut self) {
+    pub(crate) fn start_recording_effects(&mut self) {
         self.effects = Some(AppliedEffects::default());
     }
 
@@ -38,7 +38,7 @@ impl Applier {
         self.keyspace.reader()
     }
 
-    pub(super) fn note_command(&mut self) {
+    pub(super) fn record_command(&mut self) {
         if let Some(effects) = &mut self.effects {
             let (revision, rows) = (self.keyspace.revision(), self.tables.take_rows());
             effects.rows.extend(rows.iter().map(|row| (revision, row.clone())));
@@ -46,14 +46,14 @@ impl Applier {
         }
     }
 
-    pub(super) fn note_entry(&mut self) {
+    pub(super) fn record_entry(&mut self) {
         if let Some(effects) = &mut self.effects {
             let (position, revision, rows) = (self.position, self.keyspace.revision(), effects.rows.len());
             effects.entries.push(AppliedEntry { position, revision, rows });
         }
     }
 
-    pub(super) fn note_changes(&mut self, changes: &[StoredChange]) {
+    pub(super) fn record_changes(&mut self, changes: &[StoredChange]) {
         if let Some(effects) = &mut self.effects {
             effects.changes.extend_from_slice(changes);
         }

@@ -43,17 +43,17 @@ pub(super) struct EtcdRules {
 impl Applier {
     /// Whether the effect of an entry of etcd may depend on the release, or on more than the stored state. This errs
     /// towards yes. The entry may be applied already.
-    pub(crate) fn may_be_in_doubt(&self, data: &bytes::Bytes) -> bool {
+    pub(crate) fn may_be_ambiguous(&self, data: &bytes::Bytes) -> bool {
         let users = self.tables.auth.now();
         let has_alarm = !self.tables.alarms.list(pb::AlarmType::None).is_empty();
         let is_nested = |operation: &Request| matches!(operation, Request::RequestTxn(_));
-        let needs_more = |operation: &Request| matches!(operation, Request::RequestPut(put) if put.prev_kv || put.lease != 0);
-        let may_be = |Command { kind, requester, .. }: &Command| match (kind, requester) {
+        let has_prev_kv_or_lease = |operation: &Request| matches!(operation, Request::RequestPut(put) if put.prev_kv || put.lease != 0);
+        let is_suspect = |Command { kind, requester, .. }: &Command| match (kind, requester) {
             _ if has_alarm => true,
             (Some(Kind::Alarm(alarm)), _) => alarm.action() != AlarmAction::Get,
             (Some(Kind::Txn(txn)), _) if command::etcd::any_operation(txn, &is_nested) => true,
             (Some(Kind::Txn(txn)), Some(_)) => {
-                command::etcd::any_operation(txn, &needs_more) || auth::has_empty_range(txn)
+                command::etcd::any_operation(txn, &has_prev_kv_or_lease) || auth::has_empty_range(txn)
             }
             (Some(Kind::LeaseRevoke(_)), Some(by)) => by.auth_revision < users.revision(),
             (Some(Kind::MemberChange(change)), _) => {
@@ -61,7 +61,7 @@ impl Applier {
             }
             (kind, _) => kind.as_ref().is_some_and(auth::grants_empty_range),
         };
-        command::decode(0, data).ok().is_none_or(|batch| batch.commands.iter().any(may_be))
+        command::decode(0, data).ok().is_none_or(|batch| batch.commands.iter().any(is_suspect))
     }
 
     pub(crate) fn with_etcd(mut self, settings: EtcdSettings) -> Self {
@@ -87,7 +87,7 @@ impl Applier {
     }
 
     /// Executes the command of an entry in etcd's form. Nothing has changed after an error about the entry.
-    pub(super) fn etcd_command(
+    pub(super) fn apply_etcd_command(
         &mut self,
         position: LogPosition,
         proposer: Proposer,
@@ -107,20 +107,20 @@ impl Applier {
             Proposer::Decklog => self.check_enforced_alarms(&kind, true).and_then(|()| {
                 Ok(auth::check(&self.tables.auth.now(), &self.tables.leases, &identity, &kind)?)
             }),
-            Proposer::Etcd => self.verdict_of_etcd(position, &kind, &identity, bounds)?,
+            Proposer::Etcd => self.check_across_versions(position, &kind, &identity, bounds)?,
         };
         Ok(checked.map_err(Failure::from).and_then(|()| self.execute_as_etcd(kind, proposer, bounds[1])))
     }
 
     /// The result of the checks on which all possible releases agree.
-    fn verdict_of_etcd(
+    fn check_across_versions(
         &self,
         position: LogPosition,
         kind: &Kind,
         identity: &Identity,
         [oldest, newest]: [EtcdPatch; 2],
     ) -> Result<Result<(), Rejection>, Error> {
-        let in_doubt = |why: &str| UndecodableEntry::of_etcd(position.index.0, why);
+        let ambiguous = |reason: &str| UndecodableEntry::for_etcd_entry(position.index.0, reason);
         let check = |etcd| self.check_as_etcd(kind, identity, etcd);
         if let Kind::Txn(txn) = kind
             && self.checks_permissions()
@@ -130,7 +130,7 @@ impl Applier {
             && self.tables.auth.now().check_admin(identity).is_err()
             && check(oldest).is_ok()
         {
-            return Err(in_doubt(
+            return Err(ambiguous(
                 "only etcd knows whether its user may access an empty range; let etcd apply the entry and stop \
                  etcd cleanly, or replace this member. Mixed clusters and standbys require authentication to be off",
             )
@@ -140,15 +140,15 @@ impl Applier {
         if check(oldest).is_ok() == verdict.is_ok() {
             return Ok(verdict);
         }
-        let met = self.etcd.settings.versions.as_ref().map(EtcdVersions::list).transpose();
-        let met = met.map_err(|error| {
-            in_doubt(&format!("the etcd versions cannot be read: {error}; check the disk"))
+        let seen = self.etcd.settings.versions.as_ref().map(EtcdVersions::list).transpose();
+        let seen = seen.map_err(|error| {
+            ambiguous(&format!("the etcd versions cannot be read: {error}; check the disk"))
         })?;
-        let met = met.into_iter().flatten().map(|(minor, patch)| EtcdPatch { minor, patch });
-        let mut verdicts = met.filter(|etcd| (oldest..=newest).contains(etcd)).map(check);
+        let seen = seen.into_iter().flatten().map(|(minor, patch)| EtcdPatch { minor, patch });
+        let mut verdicts = seen.filter(|etcd| (oldest..=newest).contains(etcd)).map(check);
         match verdicts.next() {
             Some(first) if verdicts.all(|other| other.is_ok() == first.is_ok()) => Ok(first),
-            _ => Err(in_doubt(
+            _ => Err(ambiguous(
                 "some patch versions of etcd accept its request while others refuse it; specify the version with \
                  decklog import --etcd-version X.Y.Z DIR, or let etcd apply the entry and stop etcd cleanly",
             )
@@ -170,7 +170,7 @@ impl Applier {
                 && members.check(&MemberChange { max_learners: Some(limit as u64), ..change.clone() }).is_ok()
         };
         let is_unknown = |id| !members.contains(MemberId(id)) && !members.is_removed(MemberId(id));
-        let why = match kind {
+        let reason = match kind {
             Kind::MemberChange(change) if oldest.has_max_learners() && needs_more_learners(change) => {
                 "it adds a second learner, which depends on --max-learners. If etcd has refused the learner, start \
                  with --max-learners=1. Otherwise let etcd apply it first, after decklog export if Decklog has taken \
@@ -185,14 +185,14 @@ impl Applier {
             ),
             _ => return Ok(()),
         };
-        Err(UndecodableEntry::of_etcd(position.index.0, &why).into())
+        Err(UndecodableEntry::for_etcd_entry(position.index.0, &reason).into())
     }
 
     fn check_as_etcd(&self, kind: &Kind, identity: &Identity, etcd: EtcdPatch) -> Result<(), Rejection> {
         self.check_enforced_alarms(kind, etcd.counts_nested_puts())?;
         if self.checks_permissions() {
             let users = self.tables.auth.now();
-            Authorizer { users: &users, leases: &self.tables.leases, identity }.as_etcd(kind, etcd)?;
+            Authorizer { users: &users, leases: &self.tables.leases, identity }.check_as_etcd(kind, etcd)?;
         }
         if etcd.refuses_empty_permissions() && auth::grants_empty_range(kind) {
             return Err(AuthError::InvalidManagement.into());
@@ -211,7 +211,7 @@ impl Applier {
         let needs_space = match kind {
             Kind::Put(_) | Kind::LeaseGrant(_) => true,
             Kind::Txn(request) if counts_nested_puts => txn::has_put(request),
-            Kind::Txn(request) => command::etcd::has_outer_put(request),
+            Kind::Txn(request) => command::etcd::has_top_level_put(request),
             _ => false,
         };
         if needs_space && self.tables.alarms.is_enforced(Nospace) { Err(Rejection::NoSpace) } else { Ok(()) }
@@ -224,23 +224,25 @@ impl Applier {
         etcd: EtcdPatch,
     ) -> Result<Outcome, Failure> {
         match kind {
-            Kind::Put(put) if self.is_missing(put.lease) => Err(Rejection::LeaseNotFound.into()),
-            Kind::LeaseRevoke(revoke) if self.is_missing(revoke.id) => Err(Rejection::LeaseNotFound.into()),
+            Kind::Put(put) if self.is_missing_lease(put.lease) => Err(Rejection::LeaseNotFound.into()),
+            Kind::LeaseRevoke(revoke) if self.is_missing_lease(revoke.id) => {
+                Err(Rejection::LeaseNotFound.into())
+            }
             Kind::Txn(txn) => {
                 self.check_missing_leases(&txn)?;
                 self.txn(&txn)
             }
             Kind::LeaseGrant(pb::LeaseGrantRequest { id, ttl }) => {
                 // Decklog has raised its own requests before the log.
-                let shortest = if proposer == Proposer::Etcd { self.etcd.settings.min_lease_ttl } else { 0 };
-                self.grant_as_etcd(id, ttl.max(shortest))
+                let min_ttl = if proposer == Proposer::Etcd { self.etcd.settings.min_lease_ttl } else { 0 };
+                self.grant_as_etcd(id, ttl.max(min_ttl))
             }
             Kind::Alarm(request) if etcd.enforces_one_alarm() => Ok(self.replace_alarm(&request)),
             Kind::Auth(AuthChange { kind: Some(Change::GrantPermission(request)) })
                 if proposer == Proposer::Etcd =>
             {
                 self.tables.auth.grant_as_etcd(&request).map_err(Rejection::Auth)?;
-                self.tables.auth.note_sum(self.current_entry());
+                self.tables.auth.record_checksum(self.current_entry());
                 Ok(Outcome::Auth)
             }
             kind => self.execute(kind),
@@ -248,21 +250,20 @@ impl Applier {
     }
 
     /// Whether only Decklog has this lease, for keys that etcd keeps without it.
-    fn is_missing(&self, lease: i64) -> bool {
+    fn is_missing_lease(&self, lease: i64) -> bool {
         lease != 0 && self.tables.leases.granted_ttl(LeaseId(lease)) == Some(MISSING_TTL)
     }
 
     fn check_missing_leases(&mut self, txn: &pb::TxnRequest) -> Result<(), Failure> {
-        let names_one =
-            |operation: &Request| matches!(operation, Request::RequestPut(put) if self.is_missing(put.lease));
-        if !command::etcd::any_operation(txn, &names_one) {
+        let uses_missing_lease = |operation: &Request| matches!(operation, Request::RequestPut(put) if self.is_missing_lease(put.lease));
+        if !command::etcd::any_operation(txn, &uses_missing_lease) {
             return Ok(());
         }
         let path = TxnPath::choose(&self.keyspace.write(), txn)?;
         let mut unvisited = vec![&path];
         while let Some(path) = unvisited.pop() {
             for (operation, nested) in &path.operations {
-                if matches!(&operation.request, Some(Request::RequestPut(put)) if self.is_missing(put.lease))
+                if matches!(&operation.request, Some(Request::RequestPut(put)) if self.is_missing_lease(put.lease))
                 {
                     return Err(Rejection::LeaseNotFound.into());
                 }
@@ -275,9 +276,10 @@ impl Applier {
     /// A missing lease can be granted. It then has the keys that name it, as in etcd after its next start.
     fn grant_as_etcd(&mut self, id: i64, ttl: i64) -> Result<Outcome, Failure> {
         let (leases, lease) = (&self.tables.leases, LeaseId(id));
-        let keys = if self.is_missing(id) && ttl <= MAX_TTL { leases.revoke(lease)? } else { Vec::new() };
+        let keys =
+            if self.is_missing_lease(id) && ttl <= MAX_TTL { leases.revoke(lease)? } else { Vec::new() };
         let ttl = leases.grant(lease, ttl)?;
-        leases.note_sum(self.current_entry());
+        leases.record_checksum(self.current_entry());
         keys.iter().for_each(|key| leases.attach(key, lease));
         let header = Some(header(self.keyspace.revision()));
         Ok(Outcome::LeaseGrant(pb::LeaseGrantResponse { header, id, ttl, error: String::new() }))
@@ -316,7 +318,7 @@ mod tests {
         let mut applier = Applier::new(state, LogPosition::default()).with_etcd(settings);
         for id in [1, 2] {
             let change = MemberChange { kind: Some(MemberKind::Add(member(id, true))), max_learners: None };
-            let entry = command::etcd::entry_of(Kind::MemberChange(change).into(), id)
+            let entry = command::etcd::encode_entry(Kind::MemberChange(change).into(), id)
                 .expect("etcd has this command");
             let position = LogPosition { index: LogIndex(id), term: Term(1) };
             applier.apply(position, &entry, &mut |_, _| {}).map_err(|error| error.to_string())?;

@@ -48,23 +48,23 @@ pub(super) fn put(
     caller: Caller,
 ) -> Result<pb::PutResponse, Failure> {
     let wants_previous = put.prev_kv && caller == Caller::Waiting;
-    let before = match wants_previous || put.ignore_value || put.ignore_lease {
+    let previous = match wants_previous || put.ignore_value || put.ignore_lease {
         true => write.get(&put.key)?,
         false => None,
     };
     let (mut value, mut lease) = (put.value, LeaseId(put.lease));
-    if let (Some(before), true) = (&before, put.ignore_value || put.ignore_lease) {
-        let before = write.decode(before)?;
+    if let (Some(previous), true) = (&previous, put.ignore_value || put.ignore_lease) {
+        let previous = write.decode(previous)?;
         if put.ignore_value {
-            value = before.value;
+            value = previous.value;
         }
         if put.ignore_lease {
-            lease = LeaseId(before.lease);
+            lease = LeaseId(previous.lease);
         }
     }
     leases.attach(&put.key, lease);
     write.put(put.key, value, lease);
-    let prev_kv = before.filter(|_| wants_previous);
+    let prev_kv = previous.filter(|_| wants_previous);
     Ok(pb::PutResponse { header: Some(header(write.revision())), prev_kv })
 }
 

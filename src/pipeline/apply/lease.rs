@@ -12,7 +12,7 @@ impl Applier {
         request: &pb::LeaseGrantRequest,
     ) -> Result<pb::LeaseGrantResponse, Failure> {
         let ttl = self.tables.leases.grant(LeaseId(request.id), request.ttl)?;
-        self.tables.leases.note_sum(self.current_entry());
+        self.tables.leases.record_checksum(self.current_entry());
         let header = Some(header(self.keyspace.revision()));
         Ok(pb::LeaseGrantResponse { header, id: request.id, ttl, error: String::new() })
     }
@@ -23,7 +23,7 @@ impl Applier {
         request: &pb::LeaseRevokeRequest,
     ) -> Result<pb::LeaseRevokeResponse, Failure> {
         let keys = self.tables.leases.revoke(LeaseId(request.id))?;
-        self.tables.leases.note_sum(self.current_entry());
+        self.tables.leases.record_checksum(self.current_entry());
         let mut write = self.keyspace.write();
         for key in keys {
             write.delete_range(&KeyRange::One(key));

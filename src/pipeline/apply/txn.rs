@@ -57,8 +57,8 @@ fn check_puts<'a>(
         match &operation.request {
             Some(Request::RequestPut(put)) => {
                 check_key(write, put)?;
-                let keeps = put.ignore_value || put.ignore_lease;
-                if keeps && deleted_from.is_some_and(|from| *from <= put.key) {
+                let needs_existing_key = put.ignore_value || put.ignore_lease;
+                if needs_existing_key && deleted_from.is_some_and(|from| *from <= put.key) {
                     return Err(Rejection::KeyNotFound);
                 }
                 check_lease(leases, put)?;
@@ -87,7 +87,7 @@ fn execute(
             }
             Some(Request::RequestRange(request)) => {
                 if request.keys_only && keys_only_has_leases(tables.members.now().mixed()) {
-                    ranges.give_leases();
+                    ranges.include_leases();
                 }
                 Some(Response::ResponseRange(ranges.add(write, request)?))
             }
@@ -128,15 +128,16 @@ mod tests {
     fn outcomes(txns: Vec<Vec<Request>>) -> Vec<Result<Outcome, Rejection>> {
         let (state, _) = ReplicatedState::recover(Arc::new(MemoryStore::new())).expect("the store is empty");
         let commands = txns.into_iter().map(|operations| {
-            let success = operations.into_iter().map(|it| pb::RequestOp { request: Some(it) }).collect();
+            let success =
+                operations.into_iter().map(|operation| pb::RequestOp { request: Some(operation) }).collect();
             Kind::Txn(pb::TxnRequest { success, ..Default::default() }).into()
         });
         let entry = Batch { commands: commands.collect(), ..Batch::default() }.encode_to_vec().into();
         let (position, mut outcomes) = (LogPosition { index: LogIndex(1), term: Term(1) }, Vec::new());
-        let keep: &mut dyn FnMut(&'static str, &crate::state::command::CommandResult) =
+        let collect: &mut dyn FnMut(&'static str, &crate::state::command::CommandResult) =
             &mut |_, outcome| outcomes.push(outcome.clone());
         Applier::new(state, LogPosition::default())
-            .apply_without_caller(position, &entry, keep)
+            .apply_without_caller(position, &entry, collect)
             .expect("the entry is valid");
         outcomes
     }

@@ -40,9 +40,9 @@ impl Connections {
     /// Whether this member has reached a quorum since `start`, itself included.
     pub(super) fn has_reached_quorum_since(&self, start: Instant) -> bool {
         let reachability = self.0.lock();
-        let held =
+        let stayed_connected =
             |voter: &&u64| reachability.since.get(&MemberId(**voter)).is_some_and(|since| *since < start);
-        let reached = reachability.voters.iter().filter(held).count() + 1;
+        let reached = reachability.voters.iter().filter(stayed_connected).count() + 1;
         reached > reachability.voters.len() / 2
     }
 

@@ -6,45 +6,45 @@ pub(crate) enum DiskFault {
     #[error("the disk holding the store has no space")]
     StoreFull,
     #[error("the disk holding the store is stalled")]
-    StoreHangs,
+    StoreStalled,
     #[error("the disk holding the store is much slower than another member's")]
     StoreSlow,
     #[error("the disk holding the WAL has no space")]
-    LogFull,
+    WalFull,
     #[error("the disk holding the WAL cannot create new files")]
-    LogFails,
+    WalFailing,
     #[error("the disk holding the WAL is stalled")]
-    LogHangs,
+    WalStalled,
     #[error("the disk holding the WAL is much slower than another member's")]
-    LogSlow,
+    WalSlow,
 }
 
 impl DiskFault {
     pub const ALL: [Self; 7] = [
         Self::StoreFull,
-        Self::StoreHangs,
+        Self::StoreStalled,
         Self::StoreSlow,
-        Self::LogFull,
-        Self::LogFails,
-        Self::LogHangs,
-        Self::LogSlow,
+        Self::WalFull,
+        Self::WalFailing,
+        Self::WalStalled,
+        Self::WalSlow,
     ];
 
     /// The disk and the cause.
     pub fn labels(self) -> [&'static str; 2] {
         match self {
             Self::StoreFull => ["store", "full"],
-            Self::StoreHangs => ["store", "hanging"],
+            Self::StoreStalled => ["store", "hanging"],
             Self::StoreSlow => ["store", "slow"],
-            Self::LogFull => ["log", "full"],
-            Self::LogFails => ["log", "failing"],
-            Self::LogHangs => ["log", "hanging"],
-            Self::LogSlow => ["log", "slow"],
+            Self::WalFull => ["log", "full"],
+            Self::WalFailing => ["log", "failing"],
+            Self::WalStalled => ["log", "hanging"],
+            Self::WalSlow => ["log", "slow"],
         }
     }
 
     /// Whether a leader with this fault would stop the writes of its cluster.
     pub fn stops_writes(self) -> bool {
-        !matches!(self, Self::StoreSlow | Self::LogSlow)
+        !matches!(self, Self::StoreSlow | Self::WalSlow)
     }
 }

@@ -10,7 +10,7 @@ use crate::base::ids::LogIndex;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryChecksum {
     pub index: LogIndex,
-    sum: u64,
+    checksum: u64,
 }
 
 impl EntryChecksum {
@@ -22,17 +22,17 @@ impl EntryChecksum {
     pub fn of(entry: &Entry) -> Option<Self> {
         let content = if is_change(entry) { &entry.context } else { &entry.data };
         let head = &content[..content.len().min(Self::HEAD_BYTES)];
-        let sum = u64::from(crc32c::crc32c(head)) << 32 | (content.len() as u64 & u64::from(u32::MAX));
-        (!content.is_empty()).then_some(Self { index: LogIndex(entry.index), sum })
+        let checksum = u64::from(crc32c::crc32c(head)) << 32 | (content.len() as u64 & u64::from(u32::MAX));
+        (!content.is_empty()).then_some(Self { index: LogIndex(entry.index), checksum })
     }
 
     pub fn to_bytes(self) -> [u8; 16] {
-        (u128::from(self.index.0) << 64 | u128::from(self.sum)).to_be_bytes()
+        (u128::from(self.index.0) << 64 | u128::from(self.checksum)).to_be_bytes()
     }
 
     /// `None` if the bytes are not a checksum. Older releases send none.
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        let both = u128::from_be_bytes(bytes.try_into().ok()?);
-        Some(Self { index: LogIndex((both >> 64) as u64), sum: both as u64 })
+        let packed = u128::from_be_bytes(bytes.try_into().ok()?);
+        Some(Self { index: LogIndex((packed >> 64) as u64), checksum: packed as u64 })
     }
 }

@@ -8,11 +8,11 @@
 //! Only `shell` waits. All decisions are made in `Loop::turn`, which is synchronous and takes its time from the clock of
 //! the log. So a simulation can run it under a seed.
 
-mod handover;
+mod delivery;
+mod driver;
 mod health;
 mod intake;
 mod kept_log;
-mod shell;
 mod slow_disk;
 mod ticks;
 
@@ -38,7 +38,7 @@ use intake::Intake;
 use kept_log::{KeptLogRule, LogReader};
 use slow_disk::DiskComparison;
 
-pub(crate) use handover::DirectApply;
+pub(crate) use delivery::DirectApply;
 
 /// Requests that may wait for the loop. More are refused, and their callers try again.
 pub(super) const MAX_QUEUED_REQUESTS: usize = 16 * 1024;
@@ -120,7 +120,7 @@ pub struct Loop {
     options: LoopOptions,
     events: Receiver<LoopEvent>,
     /// Events that were taken from the inbox and are not handled yet.
-    taken: VecDeque<LoopEvent>,
+    dequeued: VecDeque<LoopEvent>,
     /// When the inbox was last emptied.
     emptied_at: Instant,
     read_queue: ReadQueue,
@@ -184,9 +184,9 @@ impl Loop {
             progress: progress.clone(),
             max_request_bytes: options.max_request_bytes,
             request_timeout: options.request_timeout,
-            leader_loss: 2 * options.election_timeout,
-            seconds: request_seconds,
-            usual_seconds: Default::default(),
+            leader_loss_window: 2 * options.election_timeout,
+            request_seconds,
+            common_histograms: Default::default(),
         });
         let transport = transport(&handle);
         let mut this = Self {
@@ -194,7 +194,7 @@ impl Loop {
             transport,
             options,
             events,
-            taken: VecDeque::new(),
+            dequeued: VecDeque::new(),
             emptied_at: now,
             read_queue,
             committed,
@@ -234,13 +234,13 @@ impl Loop {
     /// One iteration: handles the taken events and the ticks that are due at `now`, and flushes what they cause. It
     /// waits for nothing but the disk. The next one is due at `wake_at`, or with the next event. Returns `false` after
     /// `LoopEvent::Stop`.
-    fn turn(&mut self, now: Instant) -> Result<bool, Error> {
-        self.progress.stall_detector.begin(now);
+    fn run_iteration(&mut self, now: Instant) -> Result<bool, Error> {
+        self.progress.stall_detector.start(now);
         self.tick_deferred(now)?;
-        if !self.taken.is_empty() && !self.take_events()? {
+        if !self.dequeued.is_empty() && !self.handle_events()? {
             return self.step_until_idle().map(|()| false);
         }
-        self.ask_all_when_late(now);
+        self.broadcast_round_if_late(now);
         self.tick_when_due(now)?;
         self.step_until_idle()?;
         self.stalled = self.progress.stall_detector.end().or(self.stalled);
@@ -251,15 +251,15 @@ impl Loop {
     /// Messages of other members pass them, because without those nothing is committed and a leader steps down.
     fn take_only_messages(&mut self) {
         let is_message = |event: &LoopEvent| matches!(event, LoopEvent::Messages(..));
-        self.events.take_matching(&mut self.taken, is_message);
-        let left = std::mem::take(&mut self.taken);
+        self.events.take_matching(&mut self.dequeued, is_message);
+        let left = std::mem::take(&mut self.dequeued);
         let (messages, rest): (VecDeque<_>, VecDeque<_>) = left.into_iter().partition(is_message);
-        self.taken = messages;
-        self.taken.extend(rest);
+        self.dequeued = messages;
+        self.dequeued.extend(rest);
     }
 
     /// Asks all members to confirm a round when the first ones take too long. One of them may have stalled.
-    fn ask_all_when_late(&mut self, now: Instant) {
+    fn broadcast_round_if_late(&mut self, now: Instant) {
         if let Some((round, since)) = self.partial_round
             && self.node.partial_round() == Some(round)
             && now >= since + PARTIAL_ROUND_TIMEOUT
@@ -276,7 +276,7 @@ impl Loop {
         self.progress.stall_detector.set_threshold(threshold);
         self.members_changed_at = self.node.committed().index;
         // Before the next step, which sends entries to a new member.
-        self.check_reads();
+        self.update_read_shortcut();
     }
 
     /// Steps the node until nothing is left to flush or to pass on.
@@ -288,15 +288,15 @@ impl Loop {
         while self.node.has_ready() {
             // Before the step, whose messages let another member acknowledge the grant or the revocation.
             for (change, index) in self.node.new_lease_changes() {
-                self.progress.lease_changes.note(change, index);
+                self.progress.lease_changes.record(change, index);
             }
             let step = self.node.step(&mut ReportingNetwork {
                 transport: &mut *self.transport,
                 health: &self.health,
                 stall_detector: &self.progress.stall_detector,
                 refusals: &mut self.refusals,
-                disks: self.disks.own,
-                is_reluctant: self.node.is_reluctant(),
+                disks: self.disks.local,
+                avoids_leading: self.node.avoids_leading(),
             })?;
             self.publish_status(step.committed.last().map(|entry| entry.position));
             if step.members_changed {
@@ -305,7 +305,7 @@ impl Loop {
             self.backlog.extend(step.install.map(Committed::Install));
             if !step.committed.is_empty() {
                 self.intake.committed(&step.committed);
-                self.hand_over(step.committed);
+                self.deliver_to_apply(step.committed);
             }
             self.pass_to_apply();
             self.start_queued();
@@ -319,7 +319,7 @@ impl Loop {
         }
         self.start_log_read();
         self.pass_to_apply();
-        self.check_reads();
+        self.update_read_shortcut();
         let round = self.node.partial_round();
         if round != self.partial_round.map(|(known, _)| known) {
             self.partial_round = round.map(|round| (round, self.progress.now()));
@@ -352,11 +352,11 @@ impl Loop {
 
     /// Handles the taken events, up to the limit of one iteration. Returns `false` after `LoopEvent::Stop`. Proposals
     /// behind that event are dropped.
-    fn take_events(&mut self) -> Result<bool, Error> {
-        let mut proposals = Vec::with_capacity(self.taken.len());
+    fn handle_events(&mut self) -> Result<bool, Error> {
+        let mut proposals = Vec::with_capacity(self.dequeued.len());
         let (mut keeps_running, mut iteration_bytes) = (true, 0);
         while iteration_bytes < MAX_ITERATION_BYTES
-            && let Some(event) = self.taken.pop_front()
+            && let Some(event) = self.dequeued.pop_front()
         {
             if let LoopEvent::Proposal(proposal) | LoopEvent::Change(proposal) = &event {
                 iteration_bytes += proposal.command.len();
@@ -373,7 +373,7 @@ impl Loop {
                 LoopEvent::Messages(messages, bytes) => {
                     iteration_bytes += bytes;
                     self.progress.queued_messages.remove(bytes);
-                    self.take_messages(messages)?;
+                    self.handle_messages(messages)?;
                 }
                 LoopEvent::SnapshotReceived(received) => self.node.receive_snapshot(*received),
                 LoopEvent::SnapshotReady(to, position, members) => {
@@ -411,24 +411,25 @@ impl Loop {
     ///
     /// It must also have applied what clients saw before its restart, or at members that have since been removed. An
     /// applied entry of its own term proves the first, and `members_changed_at` the second.
-    fn check_reads(&self) {
+    fn update_read_shortcut(&self) {
         let alone = self.node.is_only_member() && self.node.is_leader();
         let applied = self.progress.applied();
-        let none = alone && applied.term == self.node.term() && applied.index >= self.members_changed_at;
-        if none != self.progress.reads_need_no_round() {
-            self.progress.set_reads_need_no_round(none);
+        let skip_round =
+            alone && applied.term == self.node.term() && applied.index >= self.members_changed_at;
+        if skip_round != self.progress.reads_need_no_round() {
+            self.progress.set_reads_need_no_round(skip_round);
         }
     }
 
     fn publish_status(&mut self, committed: Option<LogPosition>) {
         self.progress.term.store(self.node.term().0, Ordering::Release);
         if self.node.leader() == MemberId(0) {
-            *self.progress.end_without_leader.lock() = self.node.last_entry();
+            *self.progress.last_entry_without_leader.lock() = self.node.last_entry();
         }
         self.progress.set_leader(self.node.leader());
         self.progress.log_bytes.store(self.node.log().bytes_written(), Ordering::Relaxed);
-        let led = self.progress.is_leader.swap(self.node.is_leader(), Ordering::AcqRel);
-        if led && !self.node.is_leader() {
+        let was_leader = self.progress.is_leader.swap(self.node.is_leader(), Ordering::AcqRel);
+        if was_leader && !self.node.is_leader() {
             self.transport.stopped_leading();
             self.progress.lease_changes.clear();
         }

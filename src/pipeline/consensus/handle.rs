@@ -52,11 +52,11 @@ pub struct Inner {
     pub(super) max_request_bytes: usize,
     pub(super) request_timeout: Duration,
     /// A request that began at most this long before an election may have been lost with the previous leader.
-    pub(super) leader_loss: Duration,
+    pub(super) leader_loss_window: Duration,
     /// The seconds that proposals took, by the command's name and whether they had an outcome.
-    pub(super) seconds: HistogramVec,
+    pub(super) request_seconds: HistogramVec,
     /// Those of puts and of transactions with an outcome. Looked up once, because nearly all writes need them.
-    pub(super) usual_seconds: [OnceLock<Histogram>; 2],
+    pub(super) common_histograms: [OnceLock<Histogram>; 2],
 }
 
 impl Deref for Handle {
@@ -73,8 +73,8 @@ impl Handle {
     }
 
     /// A handle for the callers of one thread, with a reference count of its own. `seconds` belongs to this thread.
-    pub fn for_one_thread(&self, seconds: HistogramVec) -> Self {
-        Self::new(Inner { seconds, usual_seconds: Default::default(), ..Inner::clone(&self.0) })
+    pub fn for_one_thread(&self, request_seconds: HistogramVec) -> Self {
+        Self::new(Inner { request_seconds, common_histograms: Default::default(), ..Inner::clone(&self.0) })
     }
 
     /// Proposes a command and waits for its outcome. By then its effect is durable and visible. While a queue is full,
@@ -83,50 +83,50 @@ impl Handle {
     /// # Errors
     /// See `ConsensusError`. After the timeouts, `LeaderChanged` and `Stopped` the outcome is unknown.
     pub async fn propose(&self, command: Command) -> Result<Outcome, ConsensusError> {
-        let began = self.progress.now();
+        let started = self.progress.now();
         let mut result;
         loop {
             result = match self.submit(&command) {
                 Ok(submitted) => submitted.outcome().await,
                 Err(refused) => Err(refused),
             };
-            if !self.must_retry(&result, began) {
+            if !self.must_retry(&result, started) {
                 break;
             }
             self.progress.sleep(RETRY_INTERVAL).await;
         }
-        self.observe(&command, &result, began);
+        self.observe(&command, &result, started);
         result
     }
 
     /// Proposes a command once, and waits for its outcome without a time limit. The caller must stop waiting when the
     /// term ends.
     pub(crate) async fn propose_once(&self, command: Command) -> Result<Outcome, ConsensusError> {
-        let began = self.progress.now();
+        let started = self.progress.now();
         let mut submitted = self.submit(&command)?;
         let result = (&mut submitted.outcome).await.unwrap_or(Err(ConsensusError::Stopped));
         submitted.has_outcome = has_outcome(&result);
-        self.observe(&command, &result, began);
+        self.observe(&command, &result, started);
         result
     }
 
-    fn observe(&self, command: &Command, result: &Result<Outcome, ConsensusError>, began: Instant) {
+    fn observe(&self, command: &Command, result: &Result<Outcome, ConsensusError>, started: Instant) {
         let has_outcome = has_outcome(result);
         let success = if has_outcome { "true" } else { "false" };
-        let find = || self.seconds.with_label_values(&[command::name(command), success]);
-        let took = (self.progress.now() - began).as_secs_f64();
+        let find = || self.request_seconds.with_label_values(&[command::name(command), success]);
+        let took = (self.progress.now() - started).as_secs_f64();
         match command.kind {
-            Some(Kind::Put(_)) if has_outcome => self.usual_seconds[0].get_or_init(find).observe(took),
-            Some(Kind::Txn(_)) if has_outcome => self.usual_seconds[1].get_or_init(find).observe(took),
+            Some(Kind::Put(_)) if has_outcome => self.common_histograms[0].get_or_init(find).observe(took),
+            Some(Kind::Txn(_)) if has_outcome => self.common_histograms[1].get_or_init(find).observe(took),
             _ => find().observe(took),
         }
     }
 
     /// Whether a request has found a queue full, and has time left. Clients treat "too many requests" as final, so the
     /// server retries for them. That is safe, because a refused command is in no log.
-    fn must_retry<T>(&self, result: &Result<T, ConsensusError>, began: Instant) -> bool {
+    fn must_retry<T>(&self, result: &Result<T, ConsensusError>, started: Instant) -> bool {
         matches!(result, Err(ConsensusError::TooManyRequests))
-            && self.progress.now() - began < self.request_timeout
+            && self.progress.now() - started < self.request_timeout
     }
 
     /// Queues a command for the log without waiting. It comes after all commands that were queued earlier. If the result
@@ -185,7 +185,7 @@ impl Handle {
         Ok(SubmittedCommand {
             outcome,
             handle: self,
-            began: Instant::now(),
+            started: Instant::now(),
             leaders_before,
             has_outcome: false,
         })
@@ -199,11 +199,11 @@ impl Handle {
         if self.progress.reads_need_no_round() {
             return Ok(());
         }
-        let began = self.progress.now();
+        let started = self.progress.now();
         let mut result;
         loop {
             result = self.wait_for_round().await;
-            if !self.must_retry(&result, began) {
+            if !self.must_retry(&result, started) {
                 break;
             }
             self.progress.sleep(RETRY_INTERVAL).await;
@@ -211,7 +211,7 @@ impl Handle {
         if result.is_err() {
             self.progress.failed_reads.fetch_add(1, Ordering::Relaxed);
         }
-        if self.progress.now() - began > SLOW_READ {
+        if self.progress.now() - started > SLOW_READ {
             self.progress.slow_reads.fetch_add(1, Ordering::Relaxed);
         }
         result
@@ -233,15 +233,15 @@ impl Handle {
     }
 
     /// The error for a write that has timed out, by etcd's rules.
-    fn timed_out(&self, began: Instant) -> ConsensusError {
+    fn timed_out(&self, started: Instant) -> ConsensusError {
         let (status, connections) = (self.progress.status(), &self.progress.connections);
-        if self.progress.elected_leader_within(began, self.leader_loss) {
+        if self.progress.elected_leader_within(started, self.leader_loss_window) {
             return ConsensusError::TimeoutLeaderFailed;
         }
         let was_connected = match status.leader {
             MemberId(0) => true,
-            _ if status.is_leader => connections.has_reached_quorum_since(began),
-            leader => connections.has_reached_since(leader, began),
+            _ if status.is_leader => connections.has_reached_quorum_since(started),
+            leader => connections.has_reached_since(leader, started),
         };
         if was_connected { ConsensusError::Timeout } else { ConsensusError::TimeoutConnectionLost }
     }
@@ -316,11 +316,11 @@ impl Handle {
     /// # Errors
     /// `NotLeader` (also when the member is unknown), `TooManyRequests`, `Stopped`.
     pub async fn percent_of_log(&self, member: MemberId) -> Result<u64, ConsensusError> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         self.events
             .try_send_below(MAX_QUEUED_REQUESTS, LoopEvent::PercentOfLog(member, reply))
             .map_err(queue_error)?;
-        match answer.await {
+        match response.await {
             Ok(percent) => percent.ok_or(ConsensusError::NotLeader),
             Err(_closed) => Err(ConsensusError::Stopped),
         }
@@ -331,11 +331,11 @@ impl Handle {
     /// # Errors
     /// `TooManyRequests`, `Stopped`.
     pub async fn provide_snapshot(&self) -> Result<SnapshotSource, ConsensusError> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         self.events
             .try_send_below(MAX_QUEUED_REQUESTS, LoopEvent::ProvideSnapshot(reply))
             .map_err(queue_error)?;
-        answer.await.map_err(|_closed| ConsensusError::Stopped)
+        response.await.map_err(|_closed| ConsensusError::Stopped)
     }
 
     pub fn status(&self) -> Status {
@@ -349,7 +349,7 @@ impl Handle {
     }
 
     /// Whether this member is sick, and so looks dead to clients. `health` has the rules.
-    pub(crate) fn sickness(&self) -> watch::Receiver<bool> {
+    pub(crate) fn watch_unhealthy(&self) -> watch::Receiver<bool> {
         self.progress.health.subscribe()
     }
 
@@ -387,7 +387,7 @@ fn queue_error(refused: Refused) -> ConsensusError {
 pub struct SubmittedCommand<'a> {
     outcome: oneshot::Receiver<Result<Outcome, ConsensusError>>,
     handle: &'a Handle,
-    began: Instant,
+    started: Instant,
     /// The number of elected leaders so far, if there was no leader at the beginning. While this number stays the same,
     /// the command waits on this member.
     leaders_before: Option<u64>,
@@ -406,7 +406,7 @@ impl SubmittedCommand<'_> {
             Err(_elapsed) if self.leaders_before == Some(self.handle.progress.leader_changes()) => {
                 Err(ConsensusError::TimeoutWithoutLeader)
             }
-            Err(_elapsed) => Err(self.handle.timed_out(self.began)),
+            Err(_elapsed) => Err(self.handle.timed_out(self.started)),
         };
         self.has_outcome = has_outcome(&result);
         result

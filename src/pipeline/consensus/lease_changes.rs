@@ -23,7 +23,7 @@ pub(super) struct LeaseChanges {
 pub(super) struct Slots(Box<[AtomicU64]>);
 
 impl LeaseChanges {
-    pub fn note(&self, change: LeaseChange, index: LogIndex) {
+    pub fn record(&self, change: LeaseChange, index: LogIndex) {
         let slot = match change {
             LeaseChange::Grant(lease) => self.grants.slot(lease),
             LeaseChange::Revocation(lease) => self.revocations.slot(lease),
@@ -66,7 +66,7 @@ mod tests {
     fn revocations_seldom_delay_other_leases_with_similar_ids() {
         for step in (0..54).map(|shift| 1_i64 << shift).chain([1000, 1_000_000_000]) {
             let (changes, id) = (LeaseChanges::default(), |number| LeaseId(number * step));
-            (1..=32).for_each(|number| changes.note(LeaseChange::Revocation(id(number)), LogIndex(7)));
+            (1..=32).for_each(|number| changes.record(LeaseChange::Revocation(id(number)), LogIndex(7)));
             let is_delayed = |number: &i64| changes.revocations.newest(id(*number)) == LogIndex(7);
             assert_eq!((1..=32).filter(is_delayed).count(), 32);
             // 32 of 1024 slots are taken, so about 16 of these leases share one.

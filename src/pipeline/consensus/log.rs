@@ -1,8 +1,8 @@
 //! The raft log as raft's storage: recent entries in memory, all entries in the write-ahead log.
 //! Owns the range of entries that is kept. It never interprets their commands.
 
-mod fit;
 mod on_disk;
+mod reconcile;
 mod space;
 
 use std::cell::RefCell;
@@ -19,11 +19,11 @@ use crate::base::memory;
 use crate::state::members::Membership;
 use crate::storage::Error;
 use crate::storage::wal::{self, Retention, Wal, WalContent, WalEntry};
-pub(super) use fit::base_of;
 use on_disk::EntriesOnDisk;
+pub(super) use reconcile::base_of;
 
-pub(crate) use fit::check_fit;
 pub use on_disk::{FinishedLogRead, LogRead};
+pub(crate) use reconcile::check_wal_matches_store;
 
 /// All members of a new cluster begin as if they had applied this entry. No log holds it, so a member that joins later
 /// first needs a snapshot.
@@ -74,7 +74,7 @@ impl RaftLog {
         members: &Membership,
         timers: LogTimers,
     ) -> Result<Self, Error> {
-        check_fit(&content, applied)?;
+        check_wal_matches_store(&content, applied)?;
         wal.repair()?;
         let mut hard_state = HardState::default();
         hard_state.term = content.hard_state.term.max(applied.term.0);
@@ -195,9 +195,9 @@ impl RaftLog {
     /// # Errors
     /// A fault of the disk. Nothing may be acknowledged after it.
     pub fn flush(&mut self) -> Result<(), Error> {
-        let began = self.clock().now();
+        let started = self.clock().now();
         self.wal.flush()?;
-        let seconds = (self.clock().now() - began).as_secs_f64();
+        let seconds = (self.clock().now() - started).as_secs_f64();
         self.timers.flush.observe(seconds);
         self.is_flushed = true;
         self.flushes = (self.flushes.0 + 1, self.flushes.1 + seconds);
@@ -232,16 +232,16 @@ impl RaftLog {
     /// Whether a membership change becomes committed when the commit index rises to `commit`. `new` are entries that
     /// are not in the log yet.
     pub fn commits_change(&self, commit: LogIndex, new: &[Entry]) -> bool {
-        let known = self.hard_state.commit;
-        let place = |index: u64| {
-            let place =
+        let old_commit = self.hard_state.commit;
+        let offset = |index: u64| {
+            let offset =
                 usize::try_from(index.saturating_sub(self.base.index.0)).expect("indexes in memory fit");
-            place.min(self.entries.len())
+            offset.min(self.entries.len())
         };
-        let (first, end) = (place(known), place(commit.0));
-        let mut of_log = self.entries.range(first.min(end)..end);
-        let becomes = |entry: &&Entry| entry.index > known && entry.index <= commit.0;
-        of_log.any(is_change) || new.iter().filter(becomes).any(is_change)
+        let (first, end) = (offset(old_commit), offset(commit.0));
+        let mut in_memory = self.entries.range(first.min(end)..end);
+        let is_newly_committed = |entry: &&Entry| entry.index > old_commit && entry.index <= commit.0;
+        in_memory.any(is_change) || new.iter().filter(is_newly_committed).any(is_change)
     }
 
     /// Sets the commit index, which is written with the next record.
@@ -307,15 +307,15 @@ impl RaftLog {
 
     /// An entry, if it is in memory.
     pub fn entry(&self, index: LogIndex) -> Option<&Entry> {
-        let place = index.0.checked_sub(self.base.index.0 + 1)?;
-        self.entries.get(usize::try_from(place).ok()?)
+        let offset = index.0.checked_sub(self.base.index.0 + 1)?;
+        self.entries.get(usize::try_from(offset).ok()?)
     }
 
     /// The checksum of the newest entry with content at or before `index`. `None` if no such entry is in memory.
     pub fn checksum_before(&self, index: LogIndex) -> Option<EntryChecksum> {
         let count = usize::try_from(index.0.saturating_sub(self.base.index.0)).unwrap_or(usize::MAX);
-        let known = self.entries.range(..count.min(self.entries.len()));
-        known.rev().find_map(EntryChecksum::of)
+        let candidates = self.entries.range(..count.min(self.entries.len()));
+        candidates.rev().find_map(EntryChecksum::of)
     }
 
     /// Bytes of the entries in memory.
@@ -410,16 +410,16 @@ impl raft::Storage for RaftLog {
         if high > self.last() + 1 {
             return Err(raft::Error::Store(StorageError::Unavailable));
         }
-        let place = |index: u64| usize::try_from(index - first).expect("indexes in memory fit");
+        let offset = |index: u64| usize::try_from(index - first).expect("indexes in memory fit");
         // Raft asks for all remaining entries, but takes at most `max_size` bytes. The rest is not copied.
-        let (most, mut bytes) = (max_size.into(), 0);
-        let may_fit = self.entries.range(place(low)..place(high)).take_while(|entry| {
-            let fits = most.is_none_or(|most| bytes <= most);
+        let (max_bytes, mut bytes) = (max_size.into(), 0);
+        let may_fit = self.entries.range(offset(low)..offset(high)).take_while(|entry| {
+            let fits = max_bytes.is_none_or(|max_bytes| bytes <= max_bytes);
             bytes += entry.data.len() as u64;
             fits
         });
         let mut entries = may_fit.cloned().collect();
-        raft::util::limit_size(&mut entries, most);
+        raft::util::limit_size(&mut entries, max_bytes);
         Ok(entries)
     }
 
@@ -433,8 +433,8 @@ impl raft::Storage for RaftLog {
                 false => Err(raft::Error::Store(StorageError::Compacted)),
             };
         }
-        let place = usize::try_from(index - self.base.index.0 - 1).expect("indexes in memory fit");
-        self.entries.get(place).map(|entry| entry.term).ok_or(raft::Error::Store(StorageError::Unavailable))
+        let offset = usize::try_from(index - self.base.index.0 - 1).expect("indexes in memory fit");
+        self.entries.get(offset).map(|entry| entry.term).ok_or(raft::Error::Store(StorageError::Unavailable))
     }
 
     fn first_index(&self) -> raft::Result<u64> {

@@ -33,10 +33,10 @@ pub enum BadMessage {
 pub(super) fn join_appends(messages: Vec<Message>) -> Vec<Message> {
     let mut joined: Vec<Message> = Vec::with_capacity(messages.len());
     for mut message in messages {
-        match joined.iter_mut().rfind(|before| before.to == message.to) {
-            Some(before) if continues(before, &message) => {
-                before.commit = message.commit;
-                before.mut_entries().extend(message.take_entries());
+        match joined.iter_mut().rfind(|previous| previous.to == message.to) {
+            Some(previous) if continues(previous, &message) => {
+                previous.commit = message.commit;
+                previous.mut_entries().extend(message.take_entries());
             }
             _ => joined.push(message),
         }
@@ -45,16 +45,17 @@ pub(super) fn join_appends(messages: Vec<Message>) -> Vec<Message> {
 }
 
 /// Whether an append continues the one before, and both are small.
-fn continues(before: &Message, message: &Message) -> bool {
+fn continues(previous: &Message, message: &Message) -> bool {
     let is_append = |message: &Message| message.get_msg_type() == MessageType::MsgAppend;
     let bytes = |message: &Message| message.entries.iter().map(|entry| entry.data.len() as u64).sum::<u64>();
-    let end = before.entries.last().map_or((before.index, before.log_term), |last| (last.index, last.term));
-    is_append(before)
+    let end =
+        previous.entries.last().map_or((previous.index, previous.log_term), |last| (last.index, last.term));
+    is_append(previous)
         && is_append(message)
-        && before.term == message.term
+        && previous.term == message.term
         && end == (message.index, message.log_term)
-        && message.commit >= before.commit
-        && bytes(before) + bytes(message) <= MAX_MESSAGE_BYTES
+        && message.commit >= previous.commit
+        && bytes(previous) + bytes(message) <= MAX_MESSAGE_BYTES
 }
 
 /// Whether the sender has voted in the term of this message, for itself or for the receiver.
@@ -168,7 +169,7 @@ fn check_entries(kind: MessageType, from: &pb::RaftMessage) -> Result<(), BadMes
         MessageType::MsgPropose if entries.is_empty() => Err(BadMessage::EntryCount),
         MessageType::MsgPropose => Ok(()),
         MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => match &entries[..] {
-            [question] if question.data.len() == size_of::<RoundContext>() => Ok(()),
+            [request] if request.data.len() == size_of::<RoundContext>() => Ok(()),
             [_] => Err(BadMessage::Round),
             _ => Err(BadMessage::EntryCount),
         },
@@ -275,13 +276,13 @@ mod tests {
         };
         let heartbeat = Message { to: 2, term: 4, ..Message::default() };
         // Two appends for member 2, one for member 3, and a new commit index for member 2.
-        let turn = vec![
+        let batch = vec![
             append(2, (7, 8), 3, 1),
             append(3, (7, 8), 3, 1),
             append(2, (9, 9), 3, 1),
             append(2, (10, 9), 3, 1),
         ];
-        assert_eq!(joined(turn), [(2, 6, 3, 10), (3, 6, 2, 7)]);
+        assert_eq!(joined(batch), [(2, 6, 3, 10), (3, 6, 2, 7)]);
         let apart = [
             [append(2, (7, 8), 3, 1), append(2, (10, 10), 3, 1)],
             [append(2, (7, 8), 4, 1), append(2, (9, 9), 3, 1)],

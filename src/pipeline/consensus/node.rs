@@ -26,7 +26,7 @@ use bytes::Bytes;
 use raft::eraftpb::{Entry, Message, MessageType};
 use raft::{INVALID_ID, RawNode, StateRole};
 
-use changes::{CatchUp, SnapshotPauses};
+use changes::{CatchUp, SnapshotBackoffs};
 use disputes::Dispute;
 use lagging::KeptLog;
 pub use lagging::KeptLogLimit;
@@ -34,7 +34,7 @@ pub(super) use refusals::{ProposalOrigin, RefusalLog};
 use stalled_followers::Stall;
 use standby::StandbyChecks;
 
-use super::additions::{FollowerReport, NeededLog, Refusal};
+use super::extensions::{FollowerReport, Refusal, RetentionHint};
 use super::log::RaftLog;
 use super::pending::PendingProposals;
 use super::proposal::Replies;
@@ -157,8 +157,8 @@ pub struct Node {
     last_accepted: (u64, u64),
     /// Members that install a snapshot. The log keeps the entries that they need next.
     catching_up: BTreeMap<MemberId, CatchUp>,
-    kept: KeptLog,
-    snapshot_pauses: SnapshotPauses,
+    retention: KeptLog,
+    snapshot_backoffs: SnapshotBackoffs,
     /// The tick at which the link to the leader broke. Messages to it would be lost.
     leader_lost_since: Option<u64>,
     /// The tick at which this member campaigns if there is no leader.
@@ -166,7 +166,7 @@ pub struct Node {
     /// The tick at which the present term began, until its leader is known.
     election_since: Option<u64>,
     /// A complete snapshot that raft has not accepted yet.
-    received: Option<LeaderSnapshot>,
+    received_snapshot: Option<LeaderSnapshot>,
     dispute: Option<Dispute>,
     standby: StandbyChecks,
     /// The last report of each follower, with its tick.
@@ -176,7 +176,7 @@ pub struct Node {
     /// The last tick at which this member did not lead.
     followed_until: u64,
     /// This member has `--avoid-leading`.
-    is_reluctant: bool,
+    avoids_leading: bool,
 }
 
 impl Node {
@@ -219,18 +219,18 @@ impl Node {
             leader_commit: 0,
             last_accepted: (0, 0),
             catching_up: BTreeMap::new(),
-            kept: KeptLog::default(),
-            snapshot_pauses: SnapshotPauses::default(),
+            retention: KeptLog::default(),
+            snapshot_backoffs: SnapshotBackoffs::default(),
             leader_lost_since: None,
             campaign_at: None,
             election_since: None,
-            received: None,
+            received_snapshot: None,
             dispute: None,
             standby: StandbyChecks::default(),
             reports: BTreeMap::new(),
             stalls: BTreeMap::new(),
             followed_until: 0,
-            is_reluctant: false,
+            avoids_leading: false,
         };
         node.after_raft_call();
         Ok(node)
@@ -286,7 +286,7 @@ impl Node {
         self.ticks += 1;
         self.raw.tick();
         self.repeat_transfer();
-        self.forget_old_fitness();
+        self.expire_reports();
         self.forget_ended_stalls();
         self.pending.forget_closed();
         self.reads.forget_closed();
@@ -311,7 +311,7 @@ impl Node {
         if message.from == self.raw.raft.leader_id {
             self.leader_lost_since = None;
         }
-        self.note_voter(message.from);
+        self.record_voter_activity(message.from);
         if !self.matches_log(&message)? {
             return Ok(());
         }
@@ -329,14 +329,14 @@ impl Node {
             self.receive_refusal(refusal);
             return Ok(());
         }
-        self.note_fitness(&message);
+        self.record_follower_report(&message);
         self.forget_lost_leader(&message);
         if self.receive_change(&message) {
             return Ok(());
         }
-        let brings_only_commit = self.brings_only_commit(&message);
+        let only_advances_commit = self.only_advances_commit(&message);
         let proposer = ProposalOrigin::of(&message);
-        let needed = (kind == MessageType::MsgHeartbeat).then(|| NeededLog::of(&message));
+        let hint = (kind == MessageType::MsgHeartbeat).then(|| RetentionHint::of(&message));
         // Raft would forward the proposal under its first sender's id, and the leader would refuse that message.
         if proposer.is_some() && !self.is_leader() && !self.is_mixed() {
             self.ask_to_try_again(proposer);
@@ -347,12 +347,12 @@ impl Node {
             self.ask_to_try_again(proposer);
         }
         if kind == MessageType::MsgAppend {
-            self.drop_repeated_response(brings_only_commit);
+            self.drop_repeated_response(only_advances_commit);
         }
-        let is_leaders = matches!(kind, MessageType::MsgAppend | MessageType::MsgHeartbeat);
-        if is_leaders && (term, from) == (self.raw.raft.term, self.raw.raft.leader_id) {
+        let is_from_leader = matches!(kind, MessageType::MsgAppend | MessageType::MsgHeartbeat);
+        if is_from_leader && (term, from) == (self.raw.raft.term, self.raw.raft.leader_id) {
             self.leader_commit = self.leader_commit.max(commit);
-            needed.into_iter().for_each(|needed| self.learn_needed(needed));
+            hint.into_iter().for_each(|hint| self.apply_retention_hint(hint));
         }
         self.after_raft_call();
         Ok(())
@@ -371,7 +371,7 @@ impl Node {
     pub fn start_queued(&mut self) {
         self.propose_queued();
         self.propose_next_change();
-        self.begin_round();
+        self.start_round();
     }
 
     /// Follows up on each call into raft. A new term or leader cancels the ReadIndex rounds. Raft's random election
@@ -391,7 +391,7 @@ impl Node {
         let mixed = mix(self.seed ^ mix(now.0) ^ mix(u64::from(self.is_leader()).wrapping_add(now.1)));
         let extra = usize::try_from(mixed % self.election_ticks.max(1) as u64).expect("below the timeout");
         self.raw.raft.set_randomized_election_timeout(self.election_ticks + extra);
-        self.end_rounds();
+        self.complete_rounds();
     }
 
     /// Entries through `through` have taken effect. Raft then accepts the next membership change.

@@ -140,16 +140,16 @@ mod tests {
     use crate::state::command::CommandResult;
     use crate::state::command::Outcome;
 
-    type Answer = oneshot::Receiver<Result<Outcome, ConsensusError>>;
+    type OutcomeReceiver = oneshot::Receiver<Result<Outcome, ConsensusError>>;
 
-    fn entry(pending: &mut PendingProposals) -> (u64, Bytes, Replies, Answer) {
-        let (reply, answer) = oneshot::channel();
+    fn entry(pending: &mut PendingProposals) -> (u64, Bytes, Replies, OutcomeReceiver) {
+        let (reply, receiver) = oneshot::channel();
         let mut batch = ProposalBatch::default();
         let command = Bytes::new();
         batch.push(Proposal { command, allowed_when_full: false, reply, reply_queue: ReplyQueue::current() });
         let sequence = pending.next_sequence();
         let (data, replies) = batch.finish(MemberId(5), sequence);
-        (sequence, data, replies, answer)
+        (sequence, data, replies, receiver)
     }
 
     fn at(index: u64, term: u64) -> LogPosition {
@@ -161,14 +161,14 @@ mod tests {
     }
 
     #[test]
-    fn local_and_forwarded_proposals_are_answered() {
+    fn local_and_forwarded_proposals_get_their_outcome() {
         let mut pending = PendingProposals::new(MemberId(5), 300);
-        let (sequence, here, replies, mut appended) = entry(&mut pending);
+        let (sequence, local_data, replies, mut appended) = entry(&mut pending);
         pending.appended(7, 2, sequence, replies);
-        let (sequence, there, replies, mut forwarded) = entry(&mut pending);
+        let (sequence, forwarded_data, replies, mut forwarded) = entry(&mut pending);
         pending.forwarded(2, sequence, replies);
-        pending.committed(at(7, 2), &here).answer(done(), &mut Outbox::default());
-        pending.committed(at(8, 2), &there).answer(done(), &mut Outbox::default());
+        pending.committed(at(7, 2), &local_data).answer(done(), &mut Outbox::default());
+        pending.committed(at(8, 2), &forwarded_data).answer(done(), &mut Outbox::default());
         assert_eq!(appended.try_recv(), Ok(Ok(Outcome::LeaseCheckpoint)));
         assert_eq!(forwarded.try_recv(), Ok(Ok(Outcome::LeaseCheckpoint)));
     }

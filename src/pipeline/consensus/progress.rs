@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use super::Status;
 use super::connections::Connections;
 use super::disk_fault::DiskFault;
-use super::health::{Fitness, Health, OtherLeader};
+use super::health::{DiskHealth, Health, RemoteLeader};
 use super::lease_changes::LeaseChanges;
 use super::node::ProposalOrigin;
 use super::read_index::GrantedReads;
@@ -25,7 +25,7 @@ use crate::state::members::Members;
 use crate::storage::WatchedThread;
 
 /// A new leader gets the first reports of fitness with the responses to its first heartbeats.
-const FIRST_REPORT_TIME: Duration = Duration::from_secs(1);
+const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Numbers that the loop, apply and the store publish for each other and for the status. Each has one writer, except
 /// for the counters of callers.
@@ -43,7 +43,7 @@ pub struct Progress {
     store_bytes: AtomicU64,
     pub(super) kept_log_bytes: AtomicU64,
     disk_full: AtomicBool,
-    log_full: AtomicBool,
+    wal_full: AtomicBool,
     /// Committed entries that are not applied take too much memory.
     pub(super) apply_is_behind: AtomicBool,
     /// This member is the only one, and it has applied everything that a client may have seen. So a linearizable read
@@ -71,13 +71,13 @@ pub struct Progress {
     /// The loop runs a turn of `apply`, which may read the store.
     pub(super) applies_directly: AtomicBool,
     /// The leader that another thread has found while the loop waits for its disk, or 0.
-    leader_elsewhere: AtomicU64,
+    polled_leader: AtomicU64,
     /// A term, and a time during such a wait. A majority of the voters was still in that term after that time.
     pub(crate) confirmed_term: watch::Sender<Option<(Term, Instant)>>,
     /// The forwarded proposals that full queues have dropped. Behind a lock, which is taken then and once per tick.
     pub(super) dropped_proposals: Mutex<Vec<ProposalOrigin>>,
     /// The fitness of the members that had reported it at the last tick. Behind a lock, like `lags`.
-    pub(super) reported_fitness: Mutex<BTreeMap<MemberId, Fitness>>,
+    pub(super) reported_disk_health: Mutex<BTreeMap<MemberId, DiskHealth>>,
     /// When this member learned of the present leader.
     leader_since: Mutex<Option<Instant>>,
     /// Readers that wait for an entry to be applied. Behind a lock, because consensus adds them and apply takes them.
@@ -85,7 +85,7 @@ pub struct Progress {
     /// See `lags`. Behind a lock, which is taken once per tick and once per scrape.
     pub(super) lags: Mutex<Vec<(MemberId, u64)>>,
     /// The end of the log when this member last had no leader. Behind a lock, which is taken only in that state.
-    pub(super) end_without_leader: Mutex<LogPosition>,
+    pub(super) last_entry_without_leader: Mutex<LogPosition>,
     /// See `witnessed_votes`. Behind a lock, which is taken once per vote and once per report.
     pub(super) votes: Mutex<BTreeMap<u64, u64>>,
     pub(super) lease_changes: LeaseChanges,
@@ -106,11 +106,11 @@ impl QueuedBytes {
     /// Adds `bytes`, and returns `false` if the queue would then exceed `at_most`. An empty queue accepts any size.
     pub fn add(&self, bytes: usize, at_most: usize) -> bool {
         let waiting = self.0.fetch_add(bytes, Ordering::Relaxed);
-        let has_room = waiting == 0 || waiting + bytes <= at_most;
-        if !has_room {
+        let has_capacity = waiting == 0 || waiting + bytes <= at_most;
+        if !has_capacity {
             self.remove(bytes);
         }
-        has_room
+        has_capacity
     }
 
     pub fn remove(&self, bytes: usize) {
@@ -151,7 +151,7 @@ impl Progress {
 
     /// The term and the index of the last entry in the log. With a leader, it may be the last applied one instead.
     pub(crate) fn last_entry(&self) -> (u64, u64) {
-        let [end, applied] = [*self.end_without_leader.lock(), self.applied()];
+        let [end, applied] = [*self.last_entry_without_leader.lock(), self.applied()];
         (end.term.0, end.index.0).max((applied.term.0, applied.index.0))
     }
 
@@ -173,8 +173,9 @@ impl Progress {
     /// Whether this member has `--standby`, and is a learner or still joining. Raft's configuration counts, too, because
     /// etcd before 3.5.31 may list a learner as a voter.
     pub(crate) fn is_standby(&self) -> bool {
-        let Some(own) = self.standby.member.get() else { return false };
-        let lists_voter = |members: &Members| members.now().get(*own).is_some_and(|it| !it.is_learner);
+        let Some(local_id) = self.standby.member.get() else { return false };
+        let lists_voter =
+            |members: &Members| members.now().get(*local_id).is_some_and(|member| !member.is_learner);
         self.is_learner.load(Ordering::Acquire) || !self.members.get().is_some_and(lists_voter)
     }
 
@@ -211,7 +212,7 @@ impl Progress {
             return;
         }
         drop(waiting);
-        answer(granted, outbox);
+        reply_to_readers(granted, outbox);
     }
 
     /// Called by consensus at each tick. While `apply` is stuck, readers would otherwise pile up after their timeouts.
@@ -236,7 +237,7 @@ impl Progress {
         let applied = self.applied().index;
         let ready: Vec<_> = waiting.extract_if(.., |granted| granted.index <= applied).collect();
         drop(waiting);
-        ready.into_iter().for_each(|granted| answer(granted, outbox));
+        ready.into_iter().for_each(|granted| reply_to_readers(granted, outbox));
     }
 
     /// Called by consensus: the present leader, or 0.
@@ -262,8 +263,8 @@ impl Progress {
 
     /// Whether the present leader was elected within `before` after `start`. A request that began at `start` may have
     /// been lost with the previous leader.
-    pub(super) fn elected_leader_within(&self, start: Instant, before: Duration) -> bool {
-        self.leader_since.lock().is_some_and(|elected| start < elected && start + before > elected)
+    pub(super) fn elected_leader_within(&self, start: Instant, window: Duration) -> bool {
+        self.leader_since.lock().is_some_and(|elected| start < elected && start + window > elected)
     }
 
     pub fn applied(&self) -> LogPosition {
@@ -304,11 +305,11 @@ impl Progress {
     }
 
     /// Called by consensus: the log has recently refused entries for lack of space.
-    pub(super) fn set_log_full(&self, full: bool) {
-        if self.log_full.load(Ordering::Relaxed) == full {
+    pub(super) fn set_wal_full(&self, full: bool) {
+        if self.wal_full.load(Ordering::Relaxed) == full {
             return;
         }
-        self.log_full.store(full, Ordering::Release);
+        self.wal_full.store(full, Ordering::Release);
         if full {
             tracing::error!("the disk holding the WAL is full: entries that need a new segment are refused");
         } else {
@@ -318,7 +319,7 @@ impl Progress {
 
     /// Whether this member refuses writes because the disk of the store or of the log is full.
     pub fn is_out_of_space(&self) -> bool {
-        self.disk_full() || self.log_full.load(Ordering::Acquire)
+        self.disk_full() || self.wal_full.load(Ordering::Acquire)
     }
 
     /// Why this member is unfit to lead.
@@ -327,9 +328,9 @@ impl Progress {
     }
 
     /// Called once a second by another thread, because a loop that waits for its disk cannot judge its own health.
-    pub(crate) fn check_hanging_loop(&self, leader: Option<OtherLeader>) {
+    pub(crate) fn check_stalled_loop(&self, leader: Option<RemoteLeader>) {
         let leader = leader.filter(|leader| leader.term >= self.status().term);
-        self.leader_elsewhere.store(leader.map_or(0, |leader| leader.id.0), Ordering::Release);
+        self.polled_leader.store(leader.map_or(0, |leader| leader.id.0), Ordering::Release);
         let wait = self.stall_detector.busy_for();
         if wait.is_zero() {
             return;
@@ -339,33 +340,33 @@ impl Progress {
             record.facts.is_learner = self.is_learner.load(Ordering::Acquire);
             let disks = &mut record.facts.disks;
             let is_in_store = self.applies_directly.load(Ordering::Relaxed);
-            *(if is_in_store { &mut disks.store_wait } else { &mut disks.log_wait }) = wait;
+            *(if is_in_store { &mut disks.store_wait } else { &mut disks.wal_wait }) = wait;
             if let Some(leader) = leader {
-                record.hear_leader(leader.applied, false);
+                record.record_leader_report(leader.applied, false);
             }
         });
     }
 
     pub(super) fn last_known_leader(&self) -> MemberId {
-        match self.leader_elsewhere.load(Ordering::Acquire) {
+        match self.polled_leader.load(Ordering::Acquire) {
             leader if leader != 0 && self.stall_detector.stalled_for().is_some() => MemberId(leader),
             _ => MemberId(self.leader.load(Ordering::Acquire)),
         }
     }
 
     /// Whether another member would hand the leadership back at once. Only a leader knows that.
-    pub(crate) fn is_unfit(&self, member: MemberId) -> bool {
-        self.reported_fitness.lock().get(&member).is_some_and(|fitness| fitness.is_unfit())
+    pub(crate) fn is_degraded(&self, member: MemberId) -> bool {
+        self.reported_disk_health.lock().get(&member).is_some_and(|disk_health| disk_health.is_degraded())
     }
 
     /// Whether this leader is so new that another member may not have had time to report its fitness.
-    pub(crate) fn awaits_fitness_of(&self, member: MemberId) -> bool {
-        let is_new = self.leader_since.lock().is_some_and(|since| self.now() < since + FIRST_REPORT_TIME);
-        is_new && !self.reported_fitness.lock().contains_key(&member)
+    pub(crate) fn awaits_report_from(&self, member: MemberId) -> bool {
+        let is_new = self.leader_since.lock().is_some_and(|since| self.now() < since + FIRST_REPORT_TIMEOUT);
+        is_new && !self.reported_disk_health.lock().contains_key(&member)
     }
 
-    pub(super) fn set_reads_need_no_round(&self, none: bool) {
-        self.reads_need_no_round.store(none, Ordering::Release);
+    pub(super) fn set_reads_need_no_round(&self, skip_round: bool) {
+        self.reads_need_no_round.store(skip_round, Ordering::Release);
     }
 
     pub(super) fn reads_need_no_round(&self) -> bool {
@@ -429,7 +430,7 @@ impl Progress {
     }
 }
 
-fn answer(granted: GrantedReads, outbox: &mut Outbox) {
+fn reply_to_readers(granted: GrantedReads, outbox: &mut Outbox) {
     for reader in granted.readers {
         reader.answer(Ok(()), outbox);
     }
@@ -445,10 +446,10 @@ mod tests {
     fn readers_that_have_given_up_do_not_wait_for_apply() {
         let progress = Progress::default();
         let [_waiting, gone] = [(); 2].map(|()| {
-            let (reply, answer) = tokio::sync::oneshot::channel();
+            let (reply, receiver) = tokio::sync::oneshot::channel();
             let readers = vec![ReadReply { reply, reply_queue: ReplyQueue::current() }];
             progress.grant(GrantedReads { index: LogIndex(5), readers }, &mut Outbox::default());
-            answer
+            receiver
         });
         drop(gone);
         progress.forget_closed_readers();

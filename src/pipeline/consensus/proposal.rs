@@ -15,7 +15,7 @@ use crate::state::command::{Command, CommandResult, Outcome};
 const MAX_BATCH_BYTES: usize = 1 << 20;
 
 /// The most bytes of an entry's data in addition to its commands.
-const ENTRY_BYTES: usize = 24;
+const BATCH_HEADER_BYTES: usize = 24;
 
 /// A command that waits for the log.
 #[derive(Debug)]
@@ -92,7 +92,7 @@ impl ProposalBatch {
 
     /// The most bytes that the entry's data can have.
     pub fn bytes(&self) -> usize {
-        self.bytes + ENTRY_BYTES
+        self.bytes + BATCH_HEADER_BYTES
     }
 
     pub fn push(&mut self, proposal: Proposal) {
@@ -108,9 +108,9 @@ impl ProposalBatch {
 
     /// Keeps the proposals that free space, and fails the others.
     pub fn keep_allowed_when_full(self, error: &ConsensusError) -> Self {
-        let (kept, others): (Vec<_>, Vec<_>) =
+        let (kept, refused): (Vec<_>, Vec<_>) =
             self.proposals.into_iter().partition(|proposal| proposal.allowed_when_full);
-        others.into_iter().for_each(|proposal| proposal.fail(error));
+        refused.into_iter().for_each(|proposal| proposal.fail(error));
         let mut batch = Self::default();
         kept.into_iter().for_each(|proposal| batch.push(proposal));
         batch

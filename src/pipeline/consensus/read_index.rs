@@ -58,7 +58,7 @@ pub struct GrantedReads {
 pub(super) struct ReadRounds {
     member: MemberId,
     /// Unique for this start of the member. Responses to an earlier start are ignored.
-    incarnation: u64,
+    run_id: u64,
     next_round: u64,
     /// The first round that is still valid. Responses to earlier ones are ignored.
     valid_from: u64,
@@ -70,14 +70,14 @@ pub(super) struct ReadRounds {
 #[derive(Clone, Copy, Debug)]
 struct Round {
     number: u64,
-    asked_at: u64,
+    started_at: u64,
     state: RoundState,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RoundState {
     /// Nobody is left to ask.
-    Complete,
+    Full,
     /// The leader has not asked all members yet.
     Partial,
     /// The first members took too long, so the leader has asked all.
@@ -85,8 +85,8 @@ enum RoundState {
 }
 
 impl ReadRounds {
-    pub fn new(member: MemberId, incarnation: u64) -> Self {
-        Self { member, incarnation, next_round: 1, valid_from: 1, in_flight: None, waiting: Vec::new() }
+    pub fn new(member: MemberId, run_id: u64) -> Self {
+        Self { member, run_id, next_round: 1, valid_from: 1, in_flight: None, waiting: Vec::new() }
     }
 
     pub fn add(&mut self, reader: ReadReply) {
@@ -99,8 +99,8 @@ impl ReadRounds {
     }
 
     fn wait(&mut self, waiter: Waiter) {
-        let has_begun = self.in_flight.is_some_and(|round| round.number >= self.next_round);
-        assert!(!has_begun, "a reader would join a round that has begun");
+        let has_started = self.in_flight.is_some_and(|round| round.number >= self.next_round);
+        assert!(!has_started, "a reader would join a round that has begun");
         self.waiting.push((self.next_round, waiter));
     }
 
@@ -122,18 +122,18 @@ impl ReadRounds {
 
     /// The newest round, unless it began `retry_ticks` ticks ago or earlier.
     fn running(&self, now: u64, retry_ticks: u64) -> Option<Round> {
-        self.in_flight.filter(|round| now < round.asked_at + retry_ticks)
+        self.in_flight.filter(|round| now < round.started_at + retry_ticks)
     }
 
     /// Begins a round. Returns the context for raft's request.
-    pub fn begin_round(&mut self, now: u64) -> RoundContext {
+    pub fn start_round(&mut self, now: u64) -> RoundContext {
         let number = self.next_round;
         self.next_round += 1;
-        self.in_flight = Some(Round { number, asked_at: now, state: RoundState::Complete });
+        self.in_flight = Some(Round { number, started_at: now, state: RoundState::Full });
         let mut context = RoundContext::default();
         let mut rest = &mut context[..];
         rest.put_u64(self.member.0);
-        rest.put_u64(self.incarnation);
+        rest.put_u64(self.run_id);
         rest.put_u64(number);
         context
     }
@@ -153,15 +153,15 @@ impl ReadRounds {
 
     /// Handles a confirmed round. Returns the readers that it grants, and the requests of other members that it
     /// answers. `None` if the round is not valid here.
-    pub fn answered(
+    pub fn complete_round(
         &mut self,
         mut context: &[u8],
         index: LogIndex,
     ) -> Option<(GrantedReads, Vec<ReadRequest>)> {
-        let ours = context.len() == size_of::<RoundContext>()
+        let is_local = context.len() == size_of::<RoundContext>()
             && context.get_u64() == self.member.0
-            && context.get_u64() == self.incarnation;
-        if !ours {
+            && context.get_u64() == self.run_id;
+        if !is_local {
             return None;
         }
         let number = context.get_u64();
@@ -212,79 +212,79 @@ mod tests {
     use super::*;
 
     fn reader() -> (ReadReply, oneshot::Receiver<Result<(), ConsensusError>>) {
-        let (reply, answer) = oneshot::channel();
-        (ReadReply { reply, reply_queue: ReplyQueue::current() }, answer)
+        let (reply, receiver) = oneshot::channel();
+        (ReadReply { reply, reply_queue: ReplyQueue::current() }, receiver)
     }
 
-    fn readers(answered: Option<(GrantedReads, Vec<ReadRequest>)>) -> Option<usize> {
-        answered.map(|(granted, _)| granted.readers.len())
+    fn readers(completed: Option<(GrantedReads, Vec<ReadRequest>)>) -> Option<usize> {
+        completed.map(|(granted, _)| granted.readers.len())
     }
 
     #[test]
     fn a_late_round_does_not_delay_new_readers() {
         let mut reads = ReadRounds::new(MemberId(1), 9);
         reads.add(reader().0);
-        let first = reads.begin_round(0);
+        let first = reads.start_round(0);
         reads.set_late();
         assert!(!reads.has_round(0, 5) && !reads.need_round(0, 5));
         reads.add(reader().0);
         assert!(reads.need_round(0, 5));
-        let second = reads.begin_round(0);
-        assert_eq!(readers(reads.answered(&first, LogIndex(7))), Some(1));
+        let second = reads.start_round(0);
+        assert_eq!(readers(reads.complete_round(&first, LogIndex(7))), Some(1));
         assert!(reads.has_round(0, 5));
-        assert_eq!(readers(reads.answered(&second, LogIndex(7))), Some(1));
+        assert_eq!(readers(reads.complete_round(&second, LogIndex(7))), Some(1));
     }
 
     #[test]
-    fn a_round_answers_only_earlier_requests() {
+    fn a_round_serves_only_earlier_requests() {
         let mut reads = ReadRounds::new(MemberId(1), 9);
         reads.add(reader().0);
         assert!(reads.need_round(0, 5));
-        let first = reads.begin_round(0);
+        let first = reads.start_round(0);
         assert!(!reads.need_round(4, 5));
         reads.add(reader().0);
-        let (granted, _) = reads.answered(&first, LogIndex(7)).expect("valid round");
+        let (granted, _) = reads.complete_round(&first, LogIndex(7)).expect("valid round");
         assert_eq!((granted.index, granted.readers.len(), reads.len()), (LogIndex(7), 1, 1));
         assert!(reads.need_round(4, 5));
-        let second = reads.begin_round(4);
+        let second = reads.start_round(4);
         // The second round is late and a third one begins. The response to the second one still counts.
         assert!(reads.need_round(9, 5));
-        let third = reads.begin_round(9);
-        assert_eq!(readers(reads.answered(&second, LogIndex(8))), Some(1));
-        assert_eq!(readers(reads.answered(&third, LogIndex(8))), Some(0));
+        let third = reads.start_round(9);
+        assert_eq!(readers(reads.complete_round(&second, LogIndex(8))), Some(1));
+        assert_eq!(readers(reads.complete_round(&third, LogIndex(8))), Some(0));
     }
 
     #[test]
     fn responses_from_before_a_leader_change_are_ignored() {
         let mut reads = ReadRounds::new(MemberId(1), 9);
         reads.add(reader().0);
-        let old = reads.begin_round(0);
+        let old = reads.start_round(0);
         reads.drop_rounds();
-        assert!(reads.answered(&old, LogIndex(7)).is_none());
+        assert!(reads.complete_round(&old, LogIndex(7)).is_none());
         assert!(reads.need_round(0, 5));
-        let new = reads.begin_round(0);
+        let new = reads.start_round(0);
         let mut other = ReadRounds::new(MemberId(1), 10);
         other.add(reader().0);
-        assert!(other.answered(&new, LogIndex(7)).is_none());
-        assert_eq!(readers(reads.answered(&new, LogIndex(7))), Some(1));
-        assert!(reads.answered(b"garbage", LogIndex(7)).is_none());
+        assert!(other.complete_round(&new, LogIndex(7)).is_none());
+        assert_eq!(readers(reads.complete_round(&new, LogIndex(7))), Some(1));
+        assert!(reads.complete_round(b"garbage", LogIndex(7)).is_none());
     }
 
     #[test]
-    fn a_round_answers_earlier_requests_of_members() {
+    fn a_round_serves_earlier_requests_of_peers() {
         let request = |member, context| ReadRequest { member: MemberId(member), context: [context; 24] };
         let mut reads = ReadRounds::new(MemberId(1), 9);
         reads.add_request(request(2, 20));
         assert!(reads.need_round(0, 5));
-        let first = reads.begin_round(0);
+        let first = reads.start_round(0);
         reads.add_request(request(3, 30));
-        let (_, members) = reads.answered(&first, LogIndex(7)).expect("valid round");
-        let [answered] = members.as_slice() else { panic!("not one request: {members:?}") };
-        assert_eq!((answered.member, answered.context), (MemberId(2), [20; 24]));
+        let (_, members) = reads.complete_round(&first, LogIndex(7)).expect("valid round");
+        let [served] = members.as_slice() else { panic!("not one request: {members:?}") };
+        assert_eq!((served.member, served.context), (MemberId(2), [20; 24]));
         assert!(reads.need_round(0, 5));
-        let second = reads.begin_round(0);
+        let second = reads.start_round(0);
         reads.drop_rounds();
-        assert!(reads.answered(&second, LogIndex(7)).is_none());
+        assert!(reads.complete_round(&second, LogIndex(7)).is_none());
         assert!(!reads.need_round(0, 5), "other members ask the new leader");
     }
 }

@@ -84,8 +84,8 @@ mod tests {
     use crate::base::reply_queue::ReplyQueue;
 
     fn reader() -> (ReadReply, oneshot::Receiver<Result<(), ConsensusError>>) {
-        let (reply, answer) = oneshot::channel();
-        (ReadReply { reply, reply_queue: ReplyQueue::current() }, answer)
+        let (reply, receiver) = oneshot::channel();
+        (ReadReply { reply, reply_queue: ReplyQueue::current() }, receiver)
     }
 
     #[test]
@@ -106,17 +106,17 @@ mod tests {
     #[test]
     fn a_full_or_closed_queue_refuses_readers() {
         let (read_sender, read_queue) = read_queue();
-        let mut answers: Vec<_> = (0..MAX_QUEUED_REQUESTS)
+        let mut receivers: Vec<_> = (0..MAX_QUEUED_REQUESTS)
             .map(|_| {
-                let (reader, answer) = reader();
+                let (reader, receiver) = reader();
                 read_sender.push(reader).expect("there is room");
-                answer
+                receiver
             })
             .collect();
         assert_eq!(read_sender.push(reader().0), Err(ConsensusError::TooManyRequests));
         drop(read_queue);
         let closed = oneshot::error::TryRecvError::Closed;
-        assert!(answers.iter_mut().all(|answer| answer.try_recv() == Err(closed.clone())));
+        assert!(receivers.iter_mut().all(|receiver| receiver.try_recv() == Err(closed.clone())));
         assert_eq!(read_sender.push(reader().0), Err(ConsensusError::Stopped));
     }
 }

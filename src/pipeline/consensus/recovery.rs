@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use prost::Message as _;
 
-use super::log::{BEGINNING, base_of, check_fit};
+use super::log::{BEGINNING, base_of, check_wal_matches_store};
 use crate::base::ids::{LogIndex, LogPosition, MemberId, Term};
 use crate::state::command::{self, Batch, Command, Kind, MemberChange};
 use crate::state::members::Membership;
@@ -51,22 +51,22 @@ pub fn restart_after(
     wal: &mut Wal,
     content: &mut WalContent,
     position: LogPosition,
-    decide: impl FnOnce(),
+    before_reset: impl FnOnce(),
 ) -> Result<(), Error> {
-    let known = term_of(content, position.index);
+    let local_term = term_of(content, position.index);
     let is_before_first = content.entries.first().is_some_and(|first| first.index == position.index.0 + 1);
     // The term of the entry before the first one may be unknown. But that entry was committed, so it matches.
-    if known == Some(position.term) || (known.is_none() && is_before_first) {
+    if local_term == Some(position.term) || (local_term.is_none() && is_before_first) {
         return Ok(());
     }
-    if known.is_some() && position.index.0 <= content.hard_state.commit {
+    if local_term.is_some() && position.index.0 <= content.hard_state.commit {
         let detail = format!(
             "its committed entry {} is not of term {}, unlike the one in the other member's snapshot",
             position.index, position.term
         );
         return Err(Error::Damaged { place: "the raft log".to_owned(), detail });
     }
-    decide();
+    before_reset();
     begin_after(wal, content, position)
 }
 
@@ -95,8 +95,8 @@ fn term_of(content: &WalContent, index: LogIndex) -> Option<Term> {
     if index.0 + 1 == first {
         return content.begins_after.filter(|after| after.index == index).map(|after| after.term);
     }
-    let place = usize::try_from(index.0.checked_sub(first)?).ok()?;
-    content.entries.get(place).map(|entry| Term(entry.term))
+    let offset = usize::try_from(index.0.checked_sub(first)?).ok()?;
+    content.entries.get(offset).map(|entry| Term(entry.term))
 }
 
 /// Makes `own` the only member of its cluster. All entries in the log count as committed. Membership changes that
@@ -111,10 +111,10 @@ pub fn force_new_cluster(
     content: &mut WalContent,
     applied: LogPosition,
     members: Membership,
-    own: MemberId,
+    local_id: MemberId,
 ) -> Result<(), super::Error> {
-    check_fit(content, applied)?;
-    append_removals(wal, content, applied, members, own, Vec::new())
+    check_wal_matches_store(content, applied)?;
+    append_removals(wal, content, applied, members, local_id, Vec::new())
 }
 
 /// Like `force_new_cluster`, but a removal of `own` has no effect unless it is known to be committed. The leader may
@@ -124,20 +124,20 @@ pub(crate) fn continue_alone(
     content: &mut WalContent,
     applied: LogPosition,
     members: Membership,
-    own: MemberId,
+    local_id: MemberId,
 ) -> Result<(), super::Error> {
-    check_fit(content, applied)?;
+    check_wal_matches_store(content, applied)?;
     let committed = content.hard_state.commit.max(applied.index.0);
-    let removes_own = |entry: &WalEntry| {
+    let removes_self = |entry: &WalEntry| {
         entry.index > committed
             && entry.kind == CHANGE
-            && change_of(entry).is_ok_and(|change| change.kind == Some(Change::Remove(own.0)))
+            && change_of(entry).is_ok_and(|change| change.kind == Some(Change::Remove(local_id.0)))
     };
-    let first = content.entries.iter().position(removes_own).unwrap_or(content.entries.len());
+    let first = content.entries.iter().position(removes_self).unwrap_or(content.entries.len());
     let without_removal =
-        |entry| if removes_own(&entry) { WalEntry { kind: 0, data: Bytes::new(), ..entry } } else { entry };
+        |entry| if removes_self(&entry) { WalEntry { kind: 0, data: Bytes::new(), ..entry } } else { entry };
     let tail = content.entries.split_off(first).into_iter().map(without_removal).collect();
-    append_removals(wal, content, applied, members, own, tail)
+    append_removals(wal, content, applied, members, local_id, tail)
 }
 
 /// `tail` follows the entries of `content`, and is written again in the new term.
@@ -146,19 +146,19 @@ fn append_removals(
     content: &mut WalContent,
     applied: LogPosition,
     members: Membership,
-    own: MemberId,
+    local_id: MemberId,
     tail: Vec<WalEntry>,
 ) -> Result<(), super::Error> {
     let mut logged = changes_after(content, applied.index)?;
     for entry in tail.iter().filter(|entry| entry.kind == CHANGE) {
         logged.push(change_of(entry)?);
     }
-    let members = changed(members, logged);
-    let Some(member) = members.get(own) else {
-        return Err(super::Error::NotAMember(own));
+    let members = with_changes(members, logged);
+    let Some(member) = members.get(local_id) else {
+        return Err(super::Error::NotAMember(local_id));
     };
-    let promotion = member.is_learner.then_some(Change::Promote(own.0));
-    let others = members.list().into_iter().filter(|member| member.id != own.0);
+    let promotion = member.is_learner.then_some(Change::Promote(local_id.0));
+    let others = members.list().into_iter().filter(|member| member.id != local_id.0);
     let changes: Vec<_> = promotion.into_iter().chain(others.map(|other| Change::Remove(other.id))).collect();
     if changes.is_empty() && tail.is_empty() {
         return Ok(());
@@ -172,12 +172,12 @@ fn append_removals(
         index,
         term,
         kind: CHANGE,
-        data: batch_of(own, MemberChange { kind: Some(kind), ..MemberChange::default() }),
+        data: batch_of(local_id, MemberChange { kind: Some(kind), ..MemberChange::default() }),
     };
     let (dropped, commit) = (changes.len(), last + changes.len() as u64);
     let tail = tail.into_iter().map(|entry| WalEntry { term, ..entry });
     let entries: Vec<_> = tail.chain((last + 1..).zip(changes).map(entry)).collect();
-    let hard_state = HardState { term, vote: own.0, commit };
+    let hard_state = HardState { term, vote: local_id.0, commit };
     tracing::warn!(dropped, term, "this member is now the only member of its cluster");
     wal.append(Some(hard_state), &entries)?;
     wal.flush()?;
@@ -196,23 +196,25 @@ pub fn removed_after(
     applied: LogIndex,
     members: &Membership,
 ) -> Result<BTreeSet<MemberId>, Error> {
-    let after =
-        changed(members.clone(), changes_between(content, applied, LogIndex(content.hard_state.commit))?);
+    let after = with_changes(
+        members.clone(),
+        changes_between(content, applied, LogIndex(content.hard_state.commit))?,
+    );
     Ok(after.removed().filter(|id| !members.is_removed(*id)).collect())
 }
 
 /// The members after the committed entries, and after all. `members` is the membership at `applied`.
-pub(crate) fn logged_members(
+pub(crate) fn memberships_in_wal(
     content: &WalContent,
     applied: LogIndex,
     members: Membership,
 ) -> Result<[Membership; 2], Error> {
     let committed = changes_between(content, applied, LogIndex(content.hard_state.commit))?;
-    Ok([changed(members.clone(), committed), changed(members, changes_after(content, applied)?)])
+    Ok([with_changes(members.clone(), committed), with_changes(members, changes_after(content, applied)?)])
 }
 
 /// As in consensus and apply, a refused change has no effect.
-fn changed(mut members: Membership, changes: Vec<MemberChange>) -> Membership {
+fn with_changes(mut members: Membership, changes: Vec<MemberChange>) -> Membership {
     for change in changes {
         if let Err(rejection) = members.apply(&change) {
             tracing::debug!(%rejection, "refused a membership change in the log");
@@ -223,7 +225,7 @@ fn changed(mut members: Membership, changes: Vec<MemberChange>) -> Membership {
 
 /// The last entry that may have a client's change of keys, leases or users. A cluster writes other entries by itself.
 pub(crate) fn last_client_write(content: &WalContent, applied: LogPosition) -> LogPosition {
-    let is_of_client = |command: &Command| match &command.kind {
+    let is_client_write = |command: &Command| match &command.kind {
         Some(Kind::Put(_) | Kind::DeleteRange(_) | Kind::Txn(_) | Kind::LeaseGrant(_)) | None => true,
         Some(Kind::LeaseRevoke(_)) => command.only_in_term == 0,
         Some(Kind::Auth(change)) => !matches!(change.kind, Some(auth_change::Kind::Login(_))),
@@ -232,7 +234,7 @@ pub(crate) fn last_client_write(content: &WalContent, applied: LogPosition) -> L
     let has_write = |entry: &&WalEntry| {
         !entry.data.is_empty()
             && command::decode(entry.index, &entry.data)
-                .map_or(true, |it| it.commands.iter().any(is_of_client))
+                .map_or(true, |batch| batch.commands.iter().any(is_client_write))
     };
     let position = |entry: &WalEntry| LogPosition { index: LogIndex(entry.index), term: Term(entry.term) };
     content.entries.iter().rfind(has_write).map_or_else(|| base_of(content, applied), position)

@@ -12,7 +12,7 @@ pub struct StallDetector {
     clock: Clock,
     created: Instant,
     /// The start of the present iteration, as `milliseconds` has it. 0 between iterations.
-    began: AtomicU64,
+    started: AtomicU64,
     /// A longer iteration is a stall. In milliseconds. 0: none is.
     threshold: AtomicU64,
 }
@@ -25,7 +25,7 @@ impl Default for StallDetector {
 
 impl StallDetector {
     pub(super) fn new(clock: Clock) -> Self {
-        Self { created: clock.now(), clock, began: AtomicU64::new(0), threshold: AtomicU64::new(0) }
+        Self { created: clock.now(), clock, started: AtomicU64::new(0), threshold: AtomicU64::new(0) }
     }
 
     pub(super) fn clock(&self) -> &Clock {
@@ -40,22 +40,22 @@ impl StallDetector {
     }
 
     /// Begins an iteration.
-    pub(super) fn begin(&self, now: Instant) {
-        self.began.store(self.milliseconds(now), Ordering::Release);
+    pub(super) fn start(&self, now: Instant) {
+        self.started.store(self.milliseconds(now), Ordering::Release);
     }
 
     /// Ends the iteration. Returns its length if it was a stall.
     pub(super) fn end(&self) -> Option<Duration> {
         let stalled = self.stalled_for();
-        self.began.store(0, Ordering::Release);
+        self.started.store(0, Ordering::Release);
         stalled
     }
 
     /// The length of the present iteration so far, also for a single voter.
     pub(super) fn busy_for(&self) -> Duration {
-        match self.began.load(Ordering::Acquire) {
+        match self.started.load(Ordering::Acquire) {
             0 => Duration::ZERO,
-            began => Duration::from_millis(self.milliseconds(self.clock.now()).saturating_sub(began)),
+            started => Duration::from_millis(self.milliseconds(self.clock.now()).saturating_sub(started)),
         }
     }
 
@@ -82,7 +82,7 @@ mod tests {
         stall_detector.set_threshold(Some(Duration::from_millis(5)));
         clock.advance(Duration::from_secs(1));
         assert_eq!(stall_detector.stalled_for(), None);
-        stall_detector.begin(clock.now());
+        stall_detector.start(clock.now());
         clock.advance(Duration::from_millis(5));
         assert_eq!(stall_detector.stalled_for(), None);
         clock.advance(Duration::from_millis(1));

@@ -29,8 +29,8 @@ struct BarrierTimes {
 
 impl StandbyState {
     /// Called once, before the stages run.
-    pub fn enable(&self, own: MemberId) {
-        self.member.get_or_init(|| own);
+    pub fn enable(&self, local_id: MemberId) {
+        self.member.get_or_init(|| local_id);
     }
 
     /// Whether a majority of the voters has other data. This lasts until the member is wiped.
@@ -55,7 +55,7 @@ impl StandbyState {
         found.clone().unwrap_or_default()
     }
 
-    pub fn barrier_began(&self, now: Instant) {
+    pub fn barrier_started(&self, now: Instant) {
         self.barriers.lock().waiting_since.get_or_insert(now);
     }
 

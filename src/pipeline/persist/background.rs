@@ -9,17 +9,17 @@ use crate::storage;
 
 impl Persist {
     /// Whether there is work that frees space, and that no reader blocks.
-    pub(super) fn has_slices(&self) -> bool {
+    pub(super) fn has_background_work(&self) -> bool {
         self.is_removing() || self.is_cleaning || self.is_defragment_requested()
     }
 
     fn is_defragment_requested(&self) -> bool {
-        !self.defragmenting.is_empty() || !self.next_defragmenting.is_empty()
+        !self.defrag_callers.is_empty() || !self.queued_defrags.is_empty()
     }
 
     /// The options for the next slice. As in etcd, the operator's compaction pace must not slow a defragmentation. That
     /// waits for a sweep, so pacing is automatic until it has finished.
-    pub(super) fn pace(&self, options: &PersistOptions) -> PersistOptions {
+    pub(super) fn paced_options(&self, options: &PersistOptions) -> PersistOptions {
         if !self.is_defragment_requested() {
             return *options;
         }
@@ -36,15 +36,18 @@ impl Persist {
     }
 
     /// Runs one slice of the work between batches. A compaction continues for `turn`, unless the operator sets its pace.
-    pub(super) fn run_background_turn(
+    pub(super) fn run_background_burst(
         &mut self,
         mailbox: &Mailbox,
         options: &PersistOptions,
-        turn: Duration,
+        duration: Duration,
     ) -> Result<(), Error> {
-        let end = Instant::now() + turn;
+        let end = Instant::now() + duration;
         self.run_background_slice(mailbox, options)?;
-        while self.pace(options).compaction_pause.is_zero() && self.is_removing() && Instant::now() < end {
+        while self.paced_options(options).compaction_pause.is_zero()
+            && self.is_removing()
+            && Instant::now() < end
+        {
             mailbox.pause(MIN_COMPACTION_PAUSE);
             self.run_background_slice(mailbox, options)?;
         }
@@ -53,8 +56,9 @@ impl Persist {
 
     pub(crate) fn begin_next_compaction(&mut self) {
         // A resumed sweep copies much and frees little, so it must not delay the compaction that relieves a full disk.
-        let gives_way = || self.is_resumed && self.next_compaction.is_some() && self.store.is_nearly_full();
-        if (self.compaction.is_none() || gives_way())
+        let is_preempted =
+            || self.is_resumed && self.next_compaction.is_some() && self.store.is_nearly_full();
+        if (self.compaction.is_none() || is_preempted())
             && let Some(revision) = self.next_compaction.take().or_else(|| self.due_sweep())
         {
             self.begin_compaction(revision);
@@ -70,18 +74,18 @@ impl Persist {
         let end = Instant::now() + FULL_DISK_PAUSE;
         while Instant::now() < end && !mailbox.is_closed() {
             self.run_background_slice(mailbox, options)?;
-            let rest = end.saturating_duration_since(Instant::now());
-            mailbox.pause(if self.has_slices() { MIN_COMPACTION_PAUSE } else { rest });
+            let remaining = end.saturating_duration_since(Instant::now());
+            mailbox.pause(if self.has_background_work() { MIN_COMPACTION_PAUSE } else { remaining });
         }
         Ok(())
     }
 
     /// Runs one slice of the work between batches.
     fn run_background_slice(&mut self, mailbox: &Mailbox, options: &PersistOptions) -> Result<(), Error> {
-        self.progress.store_thread.begin_piece();
+        self.progress.store_thread.start_task();
         self.store.check_reads()?;
         self.slice_pause = Duration::ZERO;
-        match self.step_compaction(self.pace(options).compaction_batch) {
+        match self.step_compaction(self.paced_options(options).compaction_batch) {
             Err(
                 Error::Store(storage::Error::Full { .. })
                 | Error::Compaction(mvcc::Error::Storage(storage::Error::Full { .. })),
@@ -94,14 +98,14 @@ impl Persist {
         }
         // The cleaner waits for the verification, so that gets a step even if one compaction follows another.
         if !self.is_compacting() && !self.progress.disk_full() {
-            self.step_verifying()?;
+            self.step_verification()?;
         }
         self.begin_next_compaction();
         self.step_defragment()?;
         self.step_cleaner()?;
-        let is_idle = !self.is_compacting() && self.defragmenting.is_empty() && !self.progress.disk_full();
+        let is_idle = !self.is_compacting() && self.defrag_callers.is_empty() && !self.progress.disk_full();
         if is_idle && self.scrub.due <= Instant::now() {
-            self.scrub.step(&*self.store, &|| self.progress.store_thread.begin_piece())?;
+            self.scrub.step(&*self.store, &|| self.progress.store_thread.start_task())?;
         }
         Ok(())
     }
@@ -109,15 +113,15 @@ impl Persist {
     /// Compactions and defragmentations run the cleaner themselves. Otherwise it takes half of the time while clients write.
     fn step_cleaner(&mut self) -> Result<(), storage::Error> {
         self.is_cleaning = false;
-        if self.is_removing() || !self.defragmenting.is_empty() {
+        if self.is_removing() || !self.defrag_callers.is_empty() {
             return Ok(());
         }
-        let began = Instant::now();
+        let started = Instant::now();
         self.is_cleaning = match self.store.clean() {
             Err(storage::Error::Full { .. }) => false,
             cleaned => cleaned?,
         };
-        self.slice_pause = if self.has_recent_writes() { began.elapsed() } else { MIN_COMPACTION_PAUSE };
+        self.slice_pause = if self.has_recent_writes() { started.elapsed() } else { MIN_COMPACTION_PAUSE };
         Ok(())
     }
 }

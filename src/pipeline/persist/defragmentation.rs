@@ -24,14 +24,14 @@ impl Persist {
     /// A caller expects that all values are gone afterwards which were compacted before. So it does not join a running
     /// defragmentation, and its own waits for that compaction, unless a reader blocks it.
     pub(super) fn request_defragment(&mut self, replies: Vec<DefragmentReply>) {
-        self.next_defragmenting.extend(replies.into_iter().map(|reply| (self.reader.compacted(), reply)));
+        self.queued_defrags.extend(replies.into_iter().map(|reply| (self.reader.compacted(), reply)));
     }
 
     /// Begins a defragmentation for the callers that wait for no compaction after `removed`, unless one is running.
     pub(super) fn begin_defragment(&mut self, removed: Revision) {
-        if self.defragmenting.is_empty() {
-            let due = self.next_defragmenting.extract_if(.., |(compacted, _)| *compacted <= removed);
-            self.defragmenting.extend(due.map(|(_, reply)| reply));
+        if self.defrag_callers.is_empty() {
+            let due = self.queued_defrags.extract_if(.., |(compacted, _)| *compacted <= removed);
+            self.defrag_callers.extend(due.map(|(_, reply)| reply));
         }
     }
 
@@ -43,39 +43,39 @@ impl Persist {
         // A sweep cannot begin between the publication of a newer compaction and the write of its batch.
         let awaits_sweep = self.leftovers.is_some() && !self.is_compacting() && !self.progress.disk_full();
         let removed = if self.is_removing() || awaits_sweep {
-            *self.removed_through.borrow()
+            *self.swept_through.borrow()
         } else {
             Revision(i64::MAX)
         };
         self.begin_defragment(removed);
-        self.metrics.defragment_in_flight.set(i64::from(!self.defragmenting.is_empty()));
-        if self.defragmenting.is_empty() {
+        self.metrics.defragment_in_flight.set(i64::from(!self.defrag_callers.is_empty()));
+        if self.defrag_callers.is_empty() {
             return Ok(());
         }
         let pace = if self.has_recent_writes() { PACE_DURING_WRITES } else { PACE };
-        let began = Instant::now();
-        let done = match self.store.defragment(pace.bytes) {
+        let started = Instant::now();
+        let result = match self.store.defragment(pace.bytes) {
             Ok(true) => {
-                self.slice_pause = (began.elapsed() * pace.pause_factor).max(MIN_DEFRAGMENT_PAUSE);
+                self.slice_pause = (started.elapsed() * pace.pause_factor).max(MIN_DEFRAGMENT_PAUSE);
                 return Ok(());
             }
             Ok(false) => Ok(()),
-            Err(fault @ storage::Error::Io { .. }) => return Err(fault),
+            Err(io_error @ storage::Error::Io { .. }) => return Err(io_error),
             Err(error) => {
                 tracing::error!(%error, "defragmentation stopped");
                 Err(error.to_string())
             }
         };
-        self.answer_defragment(&done);
+        self.finish_defragment(&result);
         Ok(())
     }
 
-    pub(super) fn answer_defragment(&mut self, done: &Result<(), String>) {
+    pub(super) fn finish_defragment(&mut self, result: &Result<(), String>) {
         // Reset before the callers get the result.
         self.metrics.defragment_in_flight.set(0);
-        for waiting in self.defragmenting.drain(..) {
+        for caller in self.defrag_callers.drain(..) {
             // The caller may have gone away.
-            drop(waiting.send(done.clone()));
+            drop(caller.send(result.clone()));
         }
     }
 }

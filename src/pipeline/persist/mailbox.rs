@@ -45,7 +45,7 @@ struct Queued {
     /// last of each is written.
     rows: usize,
     /// Arrival of the oldest waiting batch.
-    since: Option<Instant>,
+    oldest_arrival: Option<Instant>,
     compact: Option<Revision>,
     defragment: Vec<DefragmentReply>,
     /// The disk is nearly full.
@@ -68,10 +68,10 @@ impl Queued {
     }
 
     fn exceeds(&self, memory_bytes: usize) -> bool {
-        let of_rows = self.rows * WRITTEN_ROW_BYTES;
+        let row_bytes = self.rows * WRITTEN_ROW_BYTES;
         match self.is_nearly_full {
-            true => self.bytes > REDUCED_LIMIT_BYTES || of_rows > memory_bytes,
-            false => self.bytes + of_rows > memory_bytes,
+            true => self.bytes > REDUCED_LIMIT_BYTES || row_bytes > memory_bytes,
+            false => self.bytes + row_bytes > memory_bytes,
         }
     }
 }
@@ -109,7 +109,7 @@ impl Mailbox {
             }
             None => {
                 waiting.batch = Some(batch);
-                waiting.since = Some(Instant::now());
+                waiting.oldest_arrival = Some(Instant::now());
                 self.filled.notify_one();
             }
         }
@@ -125,10 +125,10 @@ impl Mailbox {
     /// If another one is waiting. The next snapshot is received only after the previous one is installed.
     pub fn install(&self, store_swap: StoreSwap) {
         let mut waiting = self.waiting.lock();
-        (waiting.batch, waiting.since, waiting.compact) = (None, None, None);
+        (waiting.batch, waiting.oldest_arrival, waiting.compact) = (None, None, None);
         (waiting.bytes, waiting.rows) = (0, 0);
-        let before = waiting.install.replace(store_swap);
-        assert!(before.is_none(), "snapshots are installed one after the other");
+        let previous = waiting.install.replace(store_swap);
+        assert!(previous.is_none(), "snapshots are installed one after the other");
         self.emptied.notify_all();
         self.filled.notify_one();
     }
@@ -139,10 +139,10 @@ impl Mailbox {
 
     /// Requests a defragmentation. The receiver gets its result.
     pub fn defragment(&self) -> oneshot::Receiver<Result<(), String>> {
-        let (done, told) = oneshot::channel();
-        self.waiting.lock().defragment.push(done);
+        let (sender, receiver) = oneshot::channel();
+        self.waiting.lock().defragment.push(sender);
         self.filled.notify_one();
-        told
+        receiver
     }
 
     /// On a nearly full disk, lower limits apply. The waiting changes are already committed, so they must fit into the
@@ -175,15 +175,15 @@ impl Mailbox {
         loop {
             if waiting.closed {
                 let is_empty = waiting.batch.is_none() && waiting.install.is_none();
-                return (!is_empty).then(|| self.empty(&mut waiting));
+                return (!is_empty).then(|| self.take_all(&mut waiting));
             }
             let now = Instant::now();
             let interval =
                 if waiting.is_small() { options.small_batch_interval } else { options.batch_interval };
-            let due = waiting.since.map(|since| since + interval);
+            let due = waiting.oldest_arrival.map(|since| since + interval);
             let is_due = due.is_some_and(|due| due <= now) || waiting.is_large();
             if is_due || waiting.install.is_some() || !waiting.defragment.is_empty() {
-                return Some(self.empty(&mut waiting));
+                return Some(self.take_all(&mut waiting));
             }
             if deadline <= now {
                 return Some(StoreWork::default());
@@ -195,7 +195,7 @@ impl Mailbox {
 
     /// Takes all work without waiting, so that a simulation can drive the store.
     pub fn take_now(&self) -> StoreWork {
-        self.empty(&mut self.waiting.lock())
+        self.take_all(&mut self.waiting.lock())
     }
 
     /// Waits until the time is over or the mailbox is closed.
@@ -205,10 +205,10 @@ impl Mailbox {
         while !waiting.closed && !self.filled.wait_until(&mut waiting, until).timed_out() {}
     }
 
-    fn empty(&self, waiting: &mut Queued) -> StoreWork {
+    fn take_all(&self, waiting: &mut Queued) -> StoreWork {
         self.emptied.notify_all();
         (waiting.bytes, waiting.rows) = (0, 0);
-        waiting.since = None;
+        waiting.oldest_arrival = None;
         StoreWork {
             install: waiting.install.take(),
             batch: waiting.batch.take(),

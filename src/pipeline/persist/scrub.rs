@@ -14,7 +14,7 @@ use crate::storage::device::SECOND_READ_DELAY;
 use crate::storage::wal::scrub_segment;
 use crate::storage::{Error, Store};
 
-const ROUND: Duration = Duration::from_secs(24 * 60 * 60);
+const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 /// The pause after a verification of the rows that had no room.
 const RETRY_PAUSE: Duration = Duration::from_secs(60 * 60);
 const STEP_BYTES: u64 = 1 << 20;
@@ -29,17 +29,17 @@ pub(crate) struct Scrub {
     rows_due: Instant,
     row_check: Option<JoinHandle<Result<bool, Error>>>,
     /// The directory of the log.
-    log: Option<PathBuf>,
+    wal_dir: Option<PathBuf>,
     next_segment: Option<u64>,
     /// The place of damage in the log that the previous step has found.
-    log_damage: Option<String>,
+    wal_damage: Option<String>,
     pub due: Instant,
 }
 
 impl Persist {
     /// Includes the log in this directory in the daily verification.
-    pub(crate) fn with_log(mut self, directory: &Path) -> Self {
-        self.scrub.log = Some(directory.to_owned());
+    pub(crate) fn with_wal_dir(mut self, directory: &Path) -> Self {
+        self.scrub.wal_dir = Some(directory.to_owned());
         self
     }
 }
@@ -50,11 +50,11 @@ impl Scrub {
             next_value: FullRevision::default(),
             values_failed: false,
             // Batches wait for the copy, so members that start together make it at different times.
-            rows_due: Instant::now() + ROUND.mul_f64(rand::random()),
+            rows_due: Instant::now() + SCRUB_INTERVAL.mul_f64(rand::random()),
             row_check: None,
-            log: None,
+            wal_dir: None,
             next_segment: None,
-            log_damage: None,
+            wal_damage: None,
             due: Instant::now() + MAX_PAUSE,
         }
     }
@@ -73,24 +73,25 @@ impl Scrub {
             }
             next => self.next_value = next?.unwrap_or_default(),
         }
-        match self.step_in_rows(store, on_progress) {
+        match self.step_rows(store, on_progress) {
             Ok(true) => {}
             Ok(false) | Err(Error::Full { .. }) => {
                 tracing::warn!("not enough space to verify the store's rows; retrying in an hour");
                 self.rows_due = Instant::now() + RETRY_PAUSE;
             }
-            Err(fault) => return Err(fault),
+            Err(error) => return Err(error),
         }
-        self.step_in_log()?;
+        self.step_wal()?;
         let steps = u32::try_from(store.sizes().in_use / STEP_BYTES).unwrap_or(u32::MAX);
-        let pause = if self.log_damage.is_some() { MAX_PAUSE } else { MAX_PAUSE.min(ROUND / steps.max(1)) };
+        let pause =
+            if self.wal_damage.is_some() { MAX_PAUSE } else { MAX_PAUSE.min(SCRUB_INTERVAL / steps.max(1)) };
         self.due = Instant::now() + pause;
         Ok(())
     }
 
     /// Batches wait only while the rows are copied. Another thread verifies the copy, and a later step takes its result.
     /// Returns `false` if there was no room.
-    fn step_in_rows(&mut self, store: &dyn Store, on_progress: &dyn Fn()) -> Result<bool, Error> {
+    fn step_rows(&mut self, store: &dyn Store, on_progress: &dyn Fn()) -> Result<bool, Error> {
         if let Some(check) = self.row_check.take_if(|check| check.is_finished()) {
             let is_verified =
                 check.join().expect("panics of the database become errors").or_else(|damage| {
@@ -103,7 +104,7 @@ impl Scrub {
             return Ok(is_verified);
         }
         if self.rows_due <= Instant::now() && self.row_check.is_none() {
-            (self.rows_due, self.next_segment) = (Instant::now() + ROUND, Some(0));
+            (self.rows_due, self.next_segment) = (Instant::now() + SCRUB_INTERVAL, Some(0));
             let check =
                 thread::Builder::new().name("store-check".to_owned()).spawn(store.copy_rows(on_progress)?);
             self.row_check = check.inspect_err(|error| tracing::warn!(%error, "cannot start a thread")).ok();
@@ -113,17 +114,17 @@ impl Scrub {
     }
 
     /// A busy member soon drops a damaged segment, whereas a start would refuse it. So only lasting damage is an error.
-    fn step_in_log(&mut self) -> Result<(), Error> {
-        let (Some(log), Some(from)) = (&self.log, self.next_segment) else { return Ok(()) };
-        let known = self.log_damage.take();
-        match scrub_segment(log, from) {
-            Err(Error::Damaged { place, detail }) if known.as_ref() != Some(&place) => {
+    fn step_wal(&mut self) -> Result<(), Error> {
+        let (Some(wal_dir), Some(from)) = (&self.wal_dir, self.next_segment) else { return Ok(()) };
+        let previous_damage = self.wal_damage.take();
+        match scrub_segment(wal_dir, from) {
+            Err(Error::Damaged { place, detail }) if previous_damage.as_ref() != Some(&place) => {
                 tracing::error!(
                     place,
                     detail,
                     "the WAL is damaged; this member will stop unless that segment is purged soon"
                 );
-                self.log_damage = Some(place);
+                self.wal_damage = Some(place);
             }
             Err(error @ Error::Io { .. }) => {
                 tracing::warn!(%error, "cannot verify the WAL");

@@ -23,37 +23,39 @@ pub(super) struct Leftovers {
 impl Persist {
     /// Allows partial compactions below half of the quota. Leftovers count as bytes in use, and must not raise an alarm.
     pub(crate) fn with_partial_compactions(mut self, quota_bytes: Option<u64>) -> Self {
-        self.sweep_from_bytes = quota_bytes.map_or(u64::MAX, |bytes| bytes / 2);
+        self.sweep_threshold_bytes = quota_bytes.map_or(u64::MAX, |bytes| bytes / 2);
         self
     }
 
     pub(super) fn plan_compaction(&mut self, compaction: &mut Compaction) {
-        let (revision, leftovers_of) = (compaction.revision(), self.leftovers.map(|left| left.through));
-        self.is_resumed = leftovers_of == Some(revision);
-        compaction.plan(!self.is_resumed && !self.must_sweep(revision), leftovers_of);
+        let (revision, previous_partial) =
+            (compaction.revision(), self.leftovers.map(|leftovers| leftovers.through));
+        self.is_resumed = previous_partial == Some(revision);
+        compaction.plan(!self.is_resumed && !self.must_sweep(revision), previous_partial);
     }
 
     /// The revision of the last compaction, if it was partial and a sweep cannot wait for the next one.
     pub(super) fn due_sweep(&self) -> Option<Revision> {
-        self.leftovers.map(|left| left.through).filter(|through| self.must_sweep(*through))
+        self.leftovers.map(|leftovers| leftovers.through).filter(|through| self.must_sweep(*through))
     }
 
     fn must_sweep(&self, through: Revision) -> bool {
-        let swept = *self.removed_through.borrow();
+        let swept = *self.swept_through.borrow();
         // A revision can have many changes, but their number is known only after a compaction has read them.
-        let changes = through.0.abs_diff(swept.0).max(self.leftovers.map_or(0, |left| left.changes));
+        let changes =
+            through.0.abs_diff(swept.0).max(self.leftovers.map_or(0, |leftovers| leftovers.changes));
         changes >= self.reader.live_keys() / KEYS_PER_CHANGE
             || self.reader.physical_compaction() > swept
-            || !self.next_defragmenting.is_empty()
-            || self.store.sizes().in_use >= self.sweep_from_bytes
+            || !self.queued_defrags.is_empty()
+            || self.store.sizes().in_use >= self.sweep_threshold_bytes
             || self.store.is_nearly_full()
     }
 
     pub(super) fn record_removal(&mut self, through: Revision, changes: u64, is_partial: bool) {
-        let changes = changes + self.leftovers.map_or(0, |left| left.changes);
+        let changes = changes + self.leftovers.map_or(0, |leftovers| leftovers.changes);
         self.leftovers = is_partial.then_some(Leftovers { through, changes });
         if !is_partial {
-            self.removed_through.send_replace(through);
+            self.swept_through.send_replace(through);
         }
     }
 }

@@ -45,7 +45,7 @@ impl CollectedEvents {
         };
         let (mut joined, mut joined_bytes) = (Events::new(), 0);
         for (_, events) in revisions {
-            let bytes = bytes_of(&events);
+            let bytes = encoded_bytes(&events);
             if !joined.is_empty() && joined_bytes + bytes > MAX_JOINED_BYTES {
                 respond(current, std::mem::take(&mut joined));
                 joined_bytes = 0;
@@ -58,6 +58,6 @@ impl CollectedEvents {
 }
 
 /// The bytes of events in a response, each with the number and length of its field.
-pub(super) fn bytes_of(events: &Events) -> usize {
+pub(super) fn encoded_bytes(events: &Events) -> usize {
     events.iter().map(|event| event.as_bytes().len() + 8).sum()
 }

@@ -66,17 +66,17 @@ pub struct Hub {
     outbox: Outbox,
     /// The boxes keep an empty slot small. One watcher that stays can keep the slots of a whole burst.
     watchers: Vec<Option<Box<Watcher>>>,
-    free: Vec<WatcherId>,
+    free_slots: Vec<WatcherId>,
     index: WatcherIndex,
     /// Streams with watchers that read the store.
-    lagging: BTreeSet<StreamId>,
+    lagging_streams: BTreeSet<StreamId>,
     /// Whether the last slice went to the watcher closest to the present, and the stream that last had its turn.
     last_slices: (bool, StreamId),
     /// Watchers of closed streams. They get no events. Removing a great many at once would delay the events of all
     /// other streams, so each tick removes some.
     closing: Vec<WatcherId>,
     /// Streams with responses that found no room.
-    waiting: BTreeSet<StreamId>,
+    blocked_streams: BTreeSet<StreamId>,
     wants_progress: BTreeSet<WatcherId>,
     /// Requests for progress, by the revision that must be delivered before the response.
     progress_requests: BTreeMap<Revision, Vec<Request>>,
@@ -97,12 +97,12 @@ impl Hub {
             streams: HashMap::new(),
             outbox: Outbox::default(),
             watchers: Vec::new(),
-            free: Vec::new(),
+            free_slots: Vec::new(),
             index: WatcherIndex::default(),
-            lagging: BTreeSet::new(),
+            lagging_streams: BTreeSet::new(),
             last_slices: (true, StreamId(0)),
             closing: Vec::new(),
-            waiting: BTreeSet::new(),
+            blocked_streams: BTreeSet::new(),
             wants_progress: BTreeSet::new(),
             progress_requests: BTreeMap::new(),
             next_progress: now + options.progress_interval,
@@ -113,19 +113,19 @@ impl Hub {
 
     /// Whether a watcher that is behind can read its next slice now.
     pub fn can_catch_up(&self) -> bool {
-        self.lagging.iter().any(|stream| self.streams[stream].can_catch_up())
+        self.lagging_streams.iter().any(|stream| self.streams[stream].can_catch_up())
     }
 
     /// Whether there are watchers, but none of them is in sync.
     pub fn all_are_behind(&self) -> bool {
-        !self.lagging.is_empty()
+        !self.lagging_streams.is_empty()
             && self.stats.slow_watchers.load(Ordering::Relaxed)
-                == (self.watchers.len() - self.free.len()) as u64
+                == (self.watchers.len() - self.free_slots.len()) as u64
     }
 
     /// Whether a watcher or a response waits for room in the queue of a stream.
     pub fn is_waiting_for_room(&self) -> bool {
-        !self.lagging.is_empty() || !self.waiting.is_empty()
+        !self.lagging_streams.is_empty() || !self.blocked_streams.is_empty()
     }
 
     /// Whether the next tick has watchers to remove.
@@ -170,7 +170,7 @@ impl Hub {
             }
         }
         self.revision = batch.revision;
-        self.answer_progress();
+        self.respond_to_progress_requests();
         Ok(())
     }
 
@@ -182,11 +182,11 @@ impl Hub {
         });
         for id in in_sync.collect::<Vec<_>>() {
             let watcher = self.watcher_mut(id);
-            watcher.first = watcher.next.max(next);
+            watcher.first_unsent = watcher.next.max(next);
             self.fall_behind(id);
         }
         self.revision = self.reader.revision();
-        self.answer_progress();
+        self.respond_to_progress_requests();
     }
 
     /// Sends the collected responses to the streams.
@@ -202,8 +202,8 @@ impl Hub {
 
     /// Handles a request of a stream.
     pub fn request(&mut self, request: Request) {
-        let Request { stream, command, slot, _inbox_permit } = request;
-        if self.watchers.len() == self.free.len() + self.closing.len() {
+        let Request { stream, command, stream_permit, _inbox_permit } = request;
+        if self.watchers.len() == self.free_slots.len() + self.closing.len() {
             // `apply` sends no batches while there is no stream, so the hub's revision may be old. Without watchers,
             // this call only brings it up to date.
             self.handle_missed_changes();
@@ -216,27 +216,31 @@ impl Hub {
                 fence(Ordering::SeqCst);
             }
             StreamCommand::Create(create) => {
-                let answer = self.create(stream, &create);
-                self.push(stream, QueuedResponse::new(answer, slot));
+                let response = self.create(stream, &create);
+                self.push(stream, QueuedResponse::new(response, stream_permit));
             }
             StreamCommand::Refuse(reason) => {
-                let answer = HubResponse::Refused { reason, revision: self.reader.revision() };
-                self.push(stream, QueuedResponse::new(answer, slot));
+                let response = HubResponse::Refused { reason, revision: self.reader.revision() };
+                self.push(stream, QueuedResponse::new(response, stream_permit));
             }
             StreamCommand::Cancel(id) => {
-                let had_ended = self.streams.get_mut(&stream).is_some_and(|owner| owner.ended.remove(&id));
-                if had_ended || self.remove(stream, id) {
-                    let answer = HubResponse::Canceled { id, revision: self.reader.revision() };
-                    self.push(stream, QueuedResponse::new(answer, slot));
+                let was_compacted = self
+                    .streams
+                    .get_mut(&stream)
+                    .is_some_and(|stream_state| stream_state.compacted_ids.remove(&id));
+                if was_compacted || self.remove(stream, id) {
+                    let response = HubResponse::Canceled { id, revision: self.reader.revision() };
+                    self.push(stream, QueuedResponse::new(response, stream_permit));
                 }
             }
             StreamCommand::Progress => {
                 // The client may have read a revision whose batch is still on its way here. The response waits for that
                 // batch, so that it is not older than what the client knows.
                 let revision = self.reader.revision().max(self.revision);
-                let asked = Request { stream, command: StreamCommand::Progress, slot, _inbox_permit: None };
-                self.progress_requests.entry(revision).or_default().push(asked);
-                self.answer_progress();
+                let pending =
+                    Request { stream, command: StreamCommand::Progress, stream_permit, _inbox_permit: None };
+                self.progress_requests.entry(revision).or_default().push(pending);
+                self.respond_to_progress_requests();
             }
             StreamCommand::Close => self.close(stream),
         }
@@ -245,40 +249,41 @@ impl Hub {
     /// Tries streams that had no room again, and sends periodic progress notifications.
     pub fn tick(&mut self, now: Instant) {
         self.remove_some_closing();
-        for stream in std::mem::take(&mut self.waiting) {
+        for stream in std::mem::take(&mut self.blocked_streams) {
             self.flush(stream);
         }
-        let begins = std::mem::take(&mut self.restarts_progress);
-        if now < self.next_progress && !begins {
+        let is_first_interval = std::mem::take(&mut self.restarts_progress);
+        if now < self.next_progress && !is_first_interval {
             return;
         }
         // Adds up to a tenth, so that many servers do not send at the same time.
         let jitter = rand::random_range(0.0..0.1);
         self.next_progress = now + self.options.progress_interval.mul_f64(1.0 + jitter);
         // Streams whose close request found no room in the inbox.
-        let gone = self.streams.iter().filter(|(_, stream)| stream.is_gone()).map(|(id, _)| *id);
-        for stream in gone.collect::<Vec<_>>() {
+        let disconnected =
+            self.streams.iter().filter(|(_, stream)| stream.is_disconnected()).map(|(id, _)| *id);
+        for stream in disconnected.collect::<Vec<_>>() {
             self.close(stream);
         }
-        if begins {
+        if is_first_interval {
             return;
         }
-        let mut told: BTreeMap<StreamId, Vec<QueuedResponse>> = BTreeMap::new();
+        let mut notifications: BTreeMap<StreamId, Vec<QueuedResponse>> = BTreeMap::new();
         for id in self.wants_progress.clone() {
             let revision = self.revision;
             let watcher = self.watcher_mut(id);
-            let quiet = !std::mem::take(&mut watcher.fed);
-            let (stream, answer) = (watcher.stream, HubResponse::Progress { id: watcher.id, revision });
+            let quiet = !std::mem::take(&mut watcher.got_events);
+            let (stream, response) = (watcher.stream, HubResponse::Progress { id: watcher.id, revision });
             if quiet && self.is_up_to_date(id) {
-                told.entry(stream).or_default().push(QueuedResponse::new(answer, None));
+                notifications.entry(stream).or_default().push(QueuedResponse::new(response, None));
             }
         }
         // One send per stream, because a stream may have more watchers than its queue has room for sends.
-        for (stream, answers) in told {
+        for (stream, responses) in notifications {
             if let Some(stream) = self.streams.get_mut(&stream) {
                 // If the stream has no room, the notification is dropped. Its client has responses to read, and the
                 // next interval brings another.
-                drop(stream.try_send(answers, 0, &mut self.outbox));
+                drop(stream.try_send(responses, 0, &mut self.outbox));
             }
         }
     }
@@ -286,27 +291,27 @@ impl Hub {
     /// Responds to requests for progress whose revision has been delivered. The response speaks for all watchers of the
     /// stream, and a client resumes them after its revision. So the request is dropped if one of them is not up to
     /// date, as in etcd, or if the stream has no room.
-    fn answer_progress(&mut self) {
+    fn respond_to_progress_requests(&mut self) {
         while let Some(entry) = self.progress_requests.first_entry()
             && *entry.key() <= self.revision
         {
-            for asked in entry.remove() {
-                let Some(owner) = self.streams.get(&asked.stream) else {
+            for pending in entry.remove() {
+                let Some(stream_state) = self.streams.get(&pending.stream) else {
                     continue;
                 };
                 // A watcher was created while the request waited, and the response would set it back.
-                if owner.latest_created > self.revision {
-                    self.progress_requests.entry(owner.latest_created).or_default().push(asked);
+                if stream_state.latest_created > self.revision {
+                    self.progress_requests.entry(stream_state.latest_created).or_default().push(pending);
                     continue;
                 }
-                let Request { stream, slot, .. } = asked;
+                let Request { stream, stream_permit, .. } = pending;
                 // `latest_start` mostly spares a visit to each watcher of the stream.
-                let have_started = owner.latest_start <= self.revision
-                    || owner.watchers.values().all(|id| self.is_up_to_date(*id));
-                let complete = owner.behind.is_empty() && have_started;
-                if complete && !owner.watchers.is_empty() && owner.has_room() {
-                    let answer = HubResponse::Progress { id: ALL_WATCHERS, revision: self.revision };
-                    self.push(stream, QueuedResponse::new(answer, slot));
+                let have_started = stream_state.latest_start <= self.revision
+                    || stream_state.watchers.values().all(|id| self.is_up_to_date(*id));
+                let all_up_to_date = stream_state.behind.is_empty() && have_started;
+                if all_up_to_date && !stream_state.watchers.is_empty() && stream_state.has_capacity() {
+                    let response = HubResponse::Progress { id: ALL_WATCHERS, revision: self.revision };
+                    self.push(stream, QueuedResponse::new(response, stream_permit));
                 }
             }
         }
@@ -323,21 +328,21 @@ impl Hub {
     }
 
     fn push(&mut self, stream: StreamId, queued: QueuedResponse) {
-        if let Some(owner) = self.streams.get_mut(&stream) {
-            owner.push(queued, &mut self.outbox);
+        if let Some(stream_state) = self.streams.get_mut(&stream) {
+            stream_state.push(queued, &mut self.outbox);
             self.flush(stream);
         }
     }
 
     fn flush(&mut self, stream: StreamId) {
-        let Some(owner) = self.streams.get_mut(&stream) else {
+        let Some(stream_state) = self.streams.get_mut(&stream) else {
             return;
         };
-        owner.flush(&mut self.outbox);
-        if owner.is_gone() {
+        stream_state.flush(&mut self.outbox);
+        if stream_state.is_disconnected() {
             self.close(stream);
-        } else if owner.has_pending() {
-            self.waiting.insert(stream);
+        } else if stream_state.has_pending() {
+            self.blocked_streams.insert(stream);
         }
     }
 }

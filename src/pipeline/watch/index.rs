@@ -20,7 +20,7 @@ pub(super) struct WatcherIndex {
     spans: BTreeMap<Span, BTreeSet<WatcherId>>,
     unused_spans: usize,
     /// The next lookup makes a tree of these.
-    new: Vec<Span>,
+    new_spans: Vec<Span>,
     /// Each tree is less than half as large as the one before it. So a lookup visits few trees, and a new span mostly
     /// rebuilds only small ones.
     trees: Vec<IntervalTree>,
@@ -40,9 +40,9 @@ impl WatcherIndex {
                     self.unused_spans -= usize::from(known.get().is_empty());
                     known.into_mut()
                 }
-                Entry::Vacant(place) => {
-                    self.new.push(place.key().clone());
-                    place.insert(BTreeSet::new())
+                Entry::Vacant(vacant) => {
+                    self.new_spans.push(vacant.key().clone());
+                    vacant.insert(BTreeSet::new())
                 }
             },
         };
@@ -64,7 +64,7 @@ impl WatcherIndex {
                     usize::from(self.spans.get_mut(&(from.clone(), to.clone())).is_some_and(was_last));
                 if self.unused_spans > self.spans.len() / 2 {
                     self.spans.retain(|_, watchers| !watchers.is_empty());
-                    (self.unused_spans, self.trees, self.new) =
+                    (self.unused_spans, self.trees, self.new_spans) =
                         (0, Vec::new(), self.spans.keys().cloned().collect());
                 }
             }
@@ -76,7 +76,7 @@ impl WatcherIndex {
         for watcher in self.keys.get(key).into_iter().flatten() {
             visit(*watcher);
         }
-        if !self.new.is_empty() {
+        if !self.new_spans.is_empty() {
             self.build_tree();
         }
         for tree in &self.trees {
@@ -89,7 +89,7 @@ impl WatcherIndex {
     }
 
     fn build_tree(&mut self) {
-        let mut spans = std::mem::take(&mut self.new);
+        let mut spans = std::mem::take(&mut self.new_spans);
         while let Some(smaller) = self.trees.pop_if(|last| last.spans.len() <= 2 * spans.len()) {
             spans.extend(smaller.spans);
         }

@@ -3,7 +3,7 @@
 use std::sync::OnceLock;
 
 use super::Events;
-use super::collected::bytes_of;
+use super::collected::encoded_bytes;
 use crate::wire::WatchPiece;
 
 #[derive(Debug)]
@@ -15,7 +15,7 @@ pub(crate) struct SharedEvents {
 
 impl SharedEvents {
     pub(super) fn new(events: Events) -> Self {
-        Self { bytes: bytes_of(&events), events, fields: OnceLock::new() }
+        Self { bytes: encoded_bytes(&events), events, fields: OnceLock::new() }
     }
 
     /// The events as the fields of a response.

@@ -17,7 +17,7 @@ use crate::base::reply_queue::ReplyQueue;
 /// Requests of one stream whose responses the client has not taken yet.
 const MAX_OPEN_REQUESTS: usize = 64;
 /// Bytes that may leave the queue of a stream before the counter is updated.
-const UNCOUNTED_BYTES: usize = 64 << 10;
+const MAX_UNRELEASED_BYTES: usize = 64 << 10;
 
 /// The services' handle to the hub. Cheap to clone.
 #[derive(Clone)]
@@ -52,13 +52,16 @@ impl HubHandle {
         let id = StreamId(self.next_stream.fetch_add(1, Ordering::Relaxed));
         let (sender, receiver) = mpsc::channel(self.queued_sends);
         let unread = Arc::new(Unread::default());
-        let open = Arc::new(Semaphore::new(MAX_OPEN_REQUESTS));
-        let requests = StreamRequests { hub: self.clone(), stream: id, open };
+        let open_requests = Arc::new(Semaphore::new(MAX_OPEN_REQUESTS));
+        let requests = StreamRequests { hub: self.clone(), stream: id, open_requests };
         let state = StreamState::new(sender, unread.clone(), ReplyQueue::current(), account.clone());
         let command = StreamCommand::Open(Box::new(state));
         self.send(id, command, None).await?;
-        let taken = Vec::new().into_iter();
-        Ok((requests, StreamResponses { receiver, taken, permit: None, uncounted_bytes: 0, unread }))
+        let buffered_responses = Vec::new().into_iter();
+        Ok((
+            requests,
+            StreamResponses { receiver, buffered_responses, permit: None, unreleased_bytes: 0, unread },
+        ))
     }
 
     pub fn stats(&self) -> &HubStats {
@@ -69,14 +72,14 @@ impl HubHandle {
         &self,
         stream: StreamId,
         command: StreamCommand,
-        slot: Option<OwnedSemaphorePermit>,
+        stream_permit: Option<OwnedSemaphorePermit>,
     ) -> Result<(), HubStopped> {
-        let Ok(room) = self.request_permits.clone().acquire_owned().await else {
+        let Ok(inbox_permit) = self.request_permits.clone().acquire_owned().await else {
             return Err(HubStopped);
         };
-        let request = Request { stream, command, slot, _inbox_permit: Some(room) };
-        self.events.try_send(HubEvent::Request(request)).map_err(|refused| {
-            tracing::debug!(%refused, "the hub does not accept the request");
+        let request = Request { stream, command, stream_permit, _inbox_permit: Some(inbox_permit) };
+        self.events.try_send(HubEvent::Request(request)).map_err(|error| {
+            tracing::debug!(refused = %error, "the hub does not accept the request");
             HubStopped
         })
     }
@@ -86,7 +89,7 @@ impl HubHandle {
 pub struct StreamRequests {
     hub: HubHandle,
     stream: StreamId,
-    open: Arc<Semaphore>,
+    open_requests: Arc<Semaphore>,
 }
 
 impl StreamRequests {
@@ -118,20 +121,24 @@ impl StreamRequests {
 
     /// Waits while the stream has too many open requests.
     async fn request(&self, command: StreamCommand) -> Result<(), HubStopped> {
-        let Ok(slot) = self.open.clone().acquire_owned().await else {
+        let Ok(stream_permit) = self.open_requests.clone().acquire_owned().await else {
             return Err(HubStopped);
         };
-        self.hub.send(self.stream, command, Some(slot)).await
+        self.hub.send(self.stream, command, Some(stream_permit)).await
     }
 }
 
 impl Drop for StreamRequests {
     /// If the inbox is full, this close request is lost. The hub then closes the stream at a later tick.
     fn drop(&mut self) {
-        let close =
-            Request { stream: self.stream, command: StreamCommand::Close, slot: None, _inbox_permit: None };
-        if let Err(refused) = self.hub.events.try_send(HubEvent::Request(close)) {
-            tracing::debug!(%refused, "cannot tell the hub that a watch stream has closed");
+        let close = Request {
+            stream: self.stream,
+            command: StreamCommand::Close,
+            stream_permit: None,
+            _inbox_permit: None,
+        };
+        if let Err(error) = self.hub.events.try_send(HubEvent::Request(close)) {
+            tracing::debug!(refused = %error, "cannot tell the hub that a watch stream has closed");
         }
     }
 }
@@ -139,19 +146,19 @@ impl Drop for StreamRequests {
 /// The responses of one stream, in order.
 pub struct StreamResponses {
     receiver: mpsc::Receiver<Delivery>,
-    taken: std::vec::IntoIter<QueuedResponse>,
+    buffered_responses: std::vec::IntoIter<QueuedResponse>,
     /// The memory of `taken`.
     permit: Option<Permit>,
     /// Bytes of taken responses that still count as queued. Updating the shared counter for each response would be
     /// slow.
-    uncounted_bytes: usize,
+    unreleased_bytes: usize,
     unread: Arc<Unread>,
 }
 
 impl StreamResponses {
     /// The number of responses that `poll_next` returns without polling the queue.
     pub fn buffered(&self) -> usize {
-        self.taken.len()
+        self.buffered_responses.len()
     }
 
     /// The next response; `None` when the hub has closed the stream.
@@ -162,10 +169,11 @@ impl StreamResponses {
     /// Like `poll_next`, but events may be shared with other responses.
     pub(crate) fn poll_shared(&mut self, context: &mut Context<'_>) -> Poll<Option<QueuedResponse>> {
         loop {
-            let next = self.taken.next();
-            self.uncounted_bytes += next.as_ref().map_or(0, QueuedResponse::bytes);
-            if self.uncounted_bytes >= UNCOUNTED_BYTES || (next.is_none() && self.uncounted_bytes > 0) {
-                self.unread.bytes.fetch_sub(std::mem::take(&mut self.uncounted_bytes), Ordering::Relaxed);
+            let next = self.buffered_responses.next();
+            self.unreleased_bytes += next.as_ref().map_or(0, QueuedResponse::bytes);
+            if self.unreleased_bytes >= MAX_UNRELEASED_BYTES || (next.is_none() && self.unreleased_bytes > 0)
+            {
+                self.unread.bytes.fetch_sub(std::mem::take(&mut self.unreleased_bytes), Ordering::Relaxed);
             }
             if next.is_some() {
                 return Poll::Ready(next);
@@ -174,7 +182,7 @@ impl StreamResponses {
             match Pin::new(&mut self.receiver).poll_recv(context) {
                 Poll::Ready(Some(Delivery { responses, permit })) => {
                     self.unread.responses.fetch_sub(responses.len(), Ordering::Relaxed);
-                    (self.taken, self.permit) = (responses.into_iter(), permit)
+                    (self.buffered_responses, self.permit) = (responses.into_iter(), permit)
                 }
                 Poll::Ready(None) => return Poll::Ready(None),
                 Poll::Pending => return Poll::Pending,

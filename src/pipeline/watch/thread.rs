@@ -22,8 +22,8 @@ const MAX_QUEUED_REQUESTS: usize = 4096;
 /// The most bytes of changes that wait for the hub, unless a single batch is larger.
 const MAX_QUEUED_BYTES: usize = 64 << 20;
 /// Interval at which full streams are tried again.
-const RETRY: Duration = Duration::from_millis(10);
-const IDLE: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Changes that were published together.
 #[derive(Debug)]
@@ -39,7 +39,7 @@ pub struct Request {
     pub(super) stream: StreamId,
     pub(super) command: StreamCommand,
     /// One of the stream's open requests. Released when the client takes the response.
-    pub(super) slot: Option<OwnedSemaphorePermit>,
+    pub(super) stream_permit: Option<OwnedSemaphorePermit>,
     /// One of the queued requests of all streams. Released when the hub has handled the request.
     pub(super) _inbox_permit: Option<OwnedSemaphorePermit>,
 }
@@ -52,9 +52,9 @@ pub(super) enum HubEvent {
     SnapshotInstalled,
     /// Only wakes the thread. Either `apply` has delivered a batch itself and left watchers behind, or it has dropped a
     /// batch because the inbox was full.
-    WorkLeft,
+    Wake,
     /// `apply` has ended, so no more changes will come.
-    End,
+    Stop,
 }
 
 pub(super) enum StreamCommand {
@@ -82,14 +82,14 @@ pub struct HubInput {
     backlog: Arc<Backlog>,
     stats: Arc<HubStats>,
     queued_batches: usize,
-    last: Revision,
+    last_revision: Revision,
 }
 
 impl HubInput {
     /// Sends changes that readers can already see. If the hub is far behind, it does not get them and reads them from
     /// the store. Without any stream the hub is not woken.
     pub fn publish(&mut self, revision: Revision, changes: Vec<Change>) {
-        let after = std::mem::replace(&mut self.last, revision);
+        let after = std::mem::replace(&mut self.last_revision, revision);
         // The hub counts a new stream before it reads the start revision of the stream's watchers. So either the stream
         // is visible here, or its watchers start after these changes.
         fence(Ordering::SeqCst);
@@ -97,13 +97,14 @@ impl HubInput {
             return;
         }
         let bytes = changes.iter().map(|change| change.pair.as_bytes().len()).sum();
-        let has_room =
+        let is_below_limit =
             self.backlog.bytes.fetch_add(bytes, Ordering::Relaxed) < memory::part(128, MAX_QUEUED_BYTES);
         let batch = HubEvent::Batch(WatchBatch { after, revision, changes });
-        let is_sent = has_room && self.events.try_send_quietly_below(self.queued_batches, batch).is_ok();
+        let is_sent =
+            is_below_limit && self.events.try_send_quietly_below(self.queued_batches, batch).is_ok();
         // The next batch would reveal the gap, but there may never be one. So the hub is told, once for each turn.
         if !is_sent && !self.backlog.has_gap.swap(true, Ordering::AcqRel) {
-            self.events.send_unbounded(HubEvent::WorkLeft);
+            self.events.send_unbounded(HubEvent::Wake);
         }
     }
 
@@ -129,11 +130,11 @@ impl HubInput {
             && self.events.is_empty()
             && hub.is_idle()
         {
-            let after = std::mem::replace(&mut self.last, revision);
+            let after = std::mem::replace(&mut self.last_revision, revision);
             hub.batch(&WatchBatch { after, revision, changes })?;
             hub.send_after(replies);
             if hub.is_waiting_for_room() {
-                self.events.send_unbounded(HubEvent::WorkLeft);
+                self.events.send_unbounded(HubEvent::Wake);
             }
             return Ok(());
         }
@@ -144,17 +145,17 @@ impl HubInput {
 
     /// A received snapshot is visible. Every watcher continues from its next revision by reading the store.
     pub fn installed(&mut self, revision: Revision) {
-        self.last = revision;
+        self.last_revision = revision;
         // This rare event must not be lost, so it ignores the limit of the inbox.
-        if let Err(refused) = self.events.try_send_below(usize::MAX, HubEvent::SnapshotInstalled) {
-            tracing::debug!(%refused, "the hub has ended before a received snapshot");
+        if let Err(error) = self.events.try_send_below(usize::MAX, HubEvent::SnapshotInstalled) {
+            tracing::debug!(refused = %error, "the hub has ended before a received snapshot");
         }
     }
 }
 
 impl Drop for HubInput {
     fn drop(&mut self) {
-        self.events.send_unbounded(HubEvent::End);
+        self.events.send_unbounded(HubEvent::Stop);
     }
 }
 
@@ -164,7 +165,7 @@ pub struct HubThread {
     events: Receiver<HubEvent>,
     /// Events from the inbox that are not handled yet. Empty between two turns.
     taken: VecDeque<HubEvent>,
-    has_ended: bool,
+    is_stopped: bool,
     backlog: Arc<Backlog>,
     stats: Arc<HubStats>,
 }
@@ -183,7 +184,7 @@ pub fn connect(reader: Reader, options: HubOptions) -> (HubThread, HubInput, Hub
         backlog: backlog.clone(),
         stats: stats.clone(),
         queued_batches,
-        last: reader.revision(),
+        last_revision: reader.revision(),
     };
     let handle = HubHandle {
         events: sender,
@@ -192,7 +193,7 @@ pub fn connect(reader: Reader, options: HubOptions) -> (HubThread, HubInput, Hub
         queued_sends: options.limits.queued_sends,
         stats: stats.clone(),
     };
-    let thread = HubThread { hub, events, taken: VecDeque::new(), has_ended: false, backlog, stats };
+    let thread = HubThread { hub, events, taken: VecDeque::new(), is_stopped: false, backlog, stats };
     (thread, input, handle)
 }
 
@@ -203,26 +204,26 @@ impl HubThread {
     /// A disk error.
     pub fn run(&mut self) -> Result<(), mvcc::Error> {
         loop {
-            let (until, can_wait) = self.next_turn();
+            let (until, can_wait) = self.next_wakeup();
             if self.events.wait_for_item(until, can_wait) == WaitResult::Closed {
                 return Ok(());
             }
             self.turn(Instant::now())?;
-            if self.has_ended {
+            if self.is_stopped {
                 return Ok(());
             }
         }
     }
 
     /// The time of the next turn if no event comes, and whether changes can wait until then.
-    fn next_turn(&self) -> (Instant, bool) {
+    fn next_wakeup(&self) -> (Instant, bool) {
         let hub = self.hub.lock();
         let wait = if hub.is_closing() || hub.can_catch_up() {
             Duration::ZERO
         } else if hub.is_waiting_for_room() {
-            RETRY
+            RETRY_INTERVAL
         } else {
-            IDLE
+            IDLE_INTERVAL
         };
         let retry = Instant::now() + wait;
         (hub.next_progress_time().map_or(retry, |due| due.min(retry)), hub.all_are_behind())
@@ -243,8 +244,8 @@ impl HubThread {
                 HubEvent::Batch(batch) => hub.batch(&batch)?,
                 HubEvent::Request(request) => hub.request(request),
                 HubEvent::SnapshotInstalled => hub.handle_missed_changes(),
-                HubEvent::WorkLeft => {}
-                HubEvent::End => self.has_ended = true,
+                HubEvent::Wake => {}
+                HubEvent::Stop => self.is_stopped = true,
             }
         }
         self.stats.waiting_batches.store(0, Ordering::Relaxed);

@@ -8,7 +8,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::mpsc::Sender;
 use tokio::sync::mpsc::error::TrySendError;
 
-use super::collected::{CollectedEvents, Grouping, bytes_of};
+use super::collected::{CollectedEvents, Grouping, encoded_bytes};
 use super::{Delivery, Events, HubResponse, QueuedResponse, SharedEvents, WatchOptions};
 use crate::base::budget::{Account, Lane, Permit};
 use crate::base::ids::Revision;
@@ -24,7 +24,7 @@ const MAX_QUEUED_RESPONSES: usize = 1024;
 /// A stream with at most this many bytes of events is light.
 const LIGHT_BYTES: usize = 64 << 10;
 /// Watchers share the bytes of an event. Their stream holds at most this many copies at once.
-const COPIES: usize = 3;
+const MAX_COPIES: usize = 3;
 
 /// The index of a watcher in the hub.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -39,7 +39,7 @@ pub(super) struct Watcher {
     /// The id on the stream.
     pub id: i64,
     pub range: KeyRange,
-    pub wants: WatchOptions,
+    pub options: WatchOptions,
     /// The requested start revision, or else the revision of `Created`. No progress notification names a lower one.
     pub start: Revision,
     /// Changes below this revision are delivered or not wanted. For a watcher in sync this is only a lower bound: it
@@ -47,37 +47,37 @@ pub(super) struct Watcher {
     pub next: Revision,
     pub in_sync: bool,
     /// The watcher got events since the last periodic progress notification.
-    pub fed: bool,
+    pub got_events: bool,
     /// Events of the current batch.
     pub events: CollectedEvents,
     /// The revision of the first of these events.
-    pub first: Revision,
+    pub first_unsent: Revision,
     pub _permit: Permit,
 }
 
 impl Watcher {
     pub fn wants(&self, kind: ChangeKind, revision: Revision) -> bool {
         let filtered = match kind {
-            ChangeKind::Put => self.wants.no_put,
-            ChangeKind::Delete => self.wants.no_delete,
+            ChangeKind::Put => self.options.no_put,
+            ChangeKind::Delete => self.options.no_delete,
         };
         !filtered && revision >= self.next
     }
 
     /// Moves the collected events into responses.
-    pub fn take_events(&mut self, grouping: Grouping, answers: &mut Vec<QueuedResponse>) {
-        let (id, fragments) = (self.id, self.wants.fragments);
+    pub fn take_events(&mut self, grouping: Grouping, responses: &mut Vec<QueuedResponse>) {
+        let (id, fragments) = (self.id, self.options.fragments);
         self.events.take(grouping, |revision, events| {
-            let answer = HubResponse::Events { id, revision, events, fragments };
-            answers.push(QueuedResponse::new(answer, None));
+            let response = HubResponse::Events { id, revision, events, fragments };
+            responses.push(QueuedResponse::new(response, None));
         });
     }
 
     /// A response with events that other watchers get, too.
-    pub fn share(&self, revision: Revision, events: &Arc<SharedEvents>) -> QueuedResponse {
-        let (id, fragments) = (self.id, self.wants.fragments);
-        let answer = HubResponse::Events { id, revision, events: Events::new(), fragments };
-        QueuedResponse { answer, shared: Some(events.clone()), _permit: None }
+    pub fn shared_response(&self, revision: Revision, events: &Arc<SharedEvents>) -> QueuedResponse {
+        let (id, fragments) = (self.id, self.options.fragments);
+        let response = HubResponse::Events { id, revision, events: Events::new(), fragments };
+        QueuedResponse { answer: response, shared: Some(events.clone()), _permit: None }
     }
 }
 
@@ -90,12 +90,12 @@ pub(super) struct Unread {
 }
 
 /// Limit for the ids of ended watchers that a stream remembers.
-const MAX_ENDED: usize = 1 << 16;
+const MAX_COMPACTED_IDS: usize = 1 << 16;
 
 pub(super) struct StreamState {
     pub watchers: BTreeMap<i64, WatcherId>,
     /// Ids of watchers that a compaction has ended. As in etcd, an id stays in use until the client cancels it.
-    pub ended: BTreeSet<i64>,
+    pub compacted_ids: BTreeSet<i64>,
     pub next_id: i64,
     /// Watchers that read the store, by the revision they need next.
     pub behind: BTreeSet<(Revision, WatcherId)>,
@@ -125,7 +125,7 @@ impl StreamState {
     ) -> Self {
         Self {
             watchers: BTreeMap::new(),
-            ended: BTreeSet::new(),
+            compacted_ids: BTreeSet::new(),
             next_id: 0,
             behind: BTreeSet::new(),
             latest_start: Revision(0),
@@ -139,15 +139,15 @@ impl StreamState {
         }
     }
 
-    pub fn is_taken(&self, id: i64) -> bool {
-        self.watchers.contains_key(&id) || self.ended.contains(&id)
+    pub fn is_id_in_use(&self, id: i64) -> bool {
+        self.watchers.contains_key(&id) || self.compacted_ids.contains(&id)
     }
 
     /// Remembers a watcher that a compaction has ended. Above the limit the smallest id is dropped.
-    pub fn ended(&mut self, id: i64) {
-        self.ended.insert(id);
-        if self.ended.len() > MAX_ENDED {
-            self.ended.pop_first();
+    pub fn record_compacted(&mut self, id: i64) {
+        self.compacted_ids.insert(id);
+        if self.compacted_ids.len() > MAX_COMPACTED_IDS {
+            self.compacted_ids.pop_first();
         }
     }
 
@@ -155,7 +155,7 @@ impl StreamState {
         !self.pending.is_empty()
     }
 
-    pub fn is_gone(&self) -> bool {
+    pub fn is_disconnected(&self) -> bool {
         self.sender.is_closed()
     }
 
@@ -184,7 +184,7 @@ impl StreamState {
 
     /// Whether the queue has room for events. It has none while responses are pending, because a watcher's events must
     /// not overtake its `Created`.
-    pub fn has_room(&self) -> bool {
+    pub fn has_capacity(&self) -> bool {
         let max_bytes = MAX_QUEUED_BYTES.min(self.account.share_bytes(Lane::Events));
         self.pending.is_empty()
             && self.sender.capacity() > 0
@@ -194,7 +194,7 @@ impl StreamState {
 
     /// Whether there is room for a slice of changes, in the queue and in memory.
     pub fn can_catch_up(&self) -> bool {
-        self.has_room() && (self.is_light || self.account.has_room_for_events())
+        self.has_capacity() && (self.is_light || self.account.has_capacity_for_events())
     }
 
     /// Sends events if there is room, and returns their number. All of them together share `shared_bytes`.
@@ -204,19 +204,19 @@ impl StreamState {
         shared_bytes: usize,
         outbox: &mut Outbox,
     ) -> Result<usize, Full> {
-        if !self.has_room() {
+        if !self.has_capacity() {
             return Err(Full);
         }
-        let (mut events, mut own_events, mut bytes) = (0, 0, 0);
+        let (mut events, mut unshared_events, mut bytes) = (0, 0, 0);
         for response in &responses {
-            if let HubResponse::Events { events: own, .. } = &response.answer {
-                events += response.shared.as_ref().map_or(own.len(), |shared| shared.events.len());
-                own_events += own.len();
+            if let HubResponse::Events { events: unshared, .. } = &response.answer {
+                events += response.shared.as_ref().map_or(unshared.len(), |shared| shared.events.len());
+                unshared_events += unshared.len();
                 bytes += response.bytes();
             }
         }
-        let memory = bytes.min(COPIES * shared_bytes)
-            + own_events * size_of::<EncodedEvent>()
+        let memory = bytes.min(MAX_COPIES * shared_bytes)
+            + unshared_events * size_of::<EncodedEvent>()
             + size_of_val(&responses[..]);
         let is_light = memory + self.unread.bytes.load(Ordering::Relaxed) <= LIGHT_BYTES;
         let permit = self.account.take_for_events(memory, is_light);
@@ -239,8 +239,8 @@ impl StreamState {
 pub(super) struct Full;
 
 impl QueuedResponse {
-    pub(super) fn new(answer: HubResponse, permit: Option<OwnedSemaphorePermit>) -> Self {
-        Self { answer, shared: None, _permit: permit }
+    pub(super) fn new(response: HubResponse, permit: Option<OwnedSemaphorePermit>) -> Self {
+        Self { answer: response, shared: None, _permit: permit }
     }
 
     /// Puts the shared events into the answer.
@@ -255,7 +255,7 @@ impl QueuedResponse {
     pub(super) fn bytes(&self) -> usize {
         match (&self.shared, &self.answer) {
             (Some(shared), _) => shared.bytes,
-            (None, HubResponse::Events { events, .. }) => bytes_of(events),
+            (None, HubResponse::Events { events, .. }) => encoded_bytes(events),
             _ => 0,
         }
     }

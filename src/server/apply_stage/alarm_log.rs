@@ -33,9 +33,9 @@ impl AlarmLog {
                 "an alarm is active"
             );
         }
-        for lowered in before.iter().filter(|alarm| !active.contains(alarm)) {
-            let member = format!("{:x}", lowered.member_id);
-            tracing::info!(alarm = lowered.alarm().as_str_name(), member, "an alarm is no longer active");
+        for cleared in before.iter().filter(|alarm| !active.contains(alarm)) {
+            let member = format!("{:x}", cleared.member_id);
+            tracing::info!(alarm = cleared.alarm().as_str_name(), member, "an alarm is no longer active");
         }
     }
 }

@@ -7,11 +7,11 @@ use super::ApplyStage;
 use crate::backup::Archive;
 use crate::base::memory;
 use crate::cluster::backup_writer::{
-    BackupNoteFile, BackupWriter, BackupWriterParts, RecorderStart, ServerHost, UnsavedFile,
+    BackupStateFile, BackupWriter, BackupWriterParts, RecorderStart, ServerHost, UnsavedFile,
 };
 use crate::config::{BackupConfig, BackupLocation, Config};
 use crate::server::Error;
-use crate::storage::datadir::{self, DataDir, PathUse, Places};
+use crate::storage::datadir::{self, DataDir, DataDirPaths, PathUse};
 
 /// At 30 MB of writes a second, the buffer then bridges a target that stalls for some seconds.
 const MAX_MEMORY_BYTES: usize = 256 << 20;
@@ -21,7 +21,7 @@ pub struct CheckedBackup {
     archive: Archive,
     config: BackupConfig,
     /// See `TimelineOrigin::founders`.
-    founders: u64,
+    initial_cluster_hash: u64,
     peer_urls: String,
 }
 
@@ -33,14 +33,15 @@ impl CheckedBackup {
     pub fn of(server: &Config) -> Result<Option<Self>, Error> {
         let Some(config) = &server.member.features.backup else { return Ok(None) };
         check_shell_syntax(config, &server.data_dir)?;
-        if let BackupLocation::Folder(folder) = &config.location
-            && let (Ok(folder), Ok(data_dir)) = (absolute(folder), absolute(&server.data_dir))
-            && folder.starts_with(data_dir)
+        if let BackupLocation::Directory(directory) = &config.location
+            && let (Ok(directory), Ok(data_dir)) = (absolute(directory), absolute(&server.data_dir))
+            && directory.starts_with(data_dir)
         {
             tracing::warn!("the backup is inside the data directory and will be lost with it");
         }
         let opened = Archive::open(&config.location, config.key_file.as_deref(), &config.variables);
-        let archive = opened.map_err(|error| Error::of_start(format!("cannot use the backup: {error}")))?;
+        let archive =
+            opened.map_err(|error| Error::startup_refused(format!("cannot use the backup: {error}")))?;
         // Turning peer TLS on makes no copy.
         let mut urls: Vec<String> = server
             .member
@@ -52,7 +53,7 @@ impl CheckedBackup {
         Ok(Some(Self {
             archive,
             config: config.clone(),
-            founders: server.member.cluster_id.0,
+            initial_cluster_hash: server.member.cluster_id.0,
             peer_urls: urls.join(","),
         }))
     }
@@ -64,29 +65,29 @@ impl ApplyStage {
     /// # Errors
     /// `Thread`.
     pub fn with_backup(mut self, backup: Option<CheckedBackup>, data_dir: &DataDir) -> Result<Self, Error> {
-        let home = Places::of(data_dir.root(), None).home;
-        let unsaved = UnsavedFile::new(&home, data_dir.incarnation().0);
-        let Some(CheckedBackup { archive, config, founders, peer_urls }) = backup else {
+        let member_dir = DataDirPaths::of(data_dir.root(), None).member_dir;
+        let unsaved = UnsavedFile::new(&member_dir, data_dir.incarnation().0);
+        let Some(CheckedBackup { archive, config, initial_cluster_hash, peer_urls }) = backup else {
             unsaved.remove();
             return Ok(self);
         };
         let key = archive.key_id().unwrap_or("none");
-        tracing::info!(to = %config.location, keep = ?config.keep, key, "starting the continuous backup");
+        tracing::info!(to = %config.location, keep = ?config.retention, key, "starting the continuous backup");
         self.metrics.internal().backup_path_has_shell_syntax.set(config.shell_syntax.is_some().into());
         let host = ServerHost {
             consensus: self.consensus.clone(),
             member: data_dir.member(),
             incarnation: data_dir.incarnation(),
             known: data_dir.known().clone(),
-            note: BackupNoteFile::new(&home, &config.location.to_string(), &peer_urls),
+            state_file: BackupStateFile::new(&member_dir, &config.location.to_string(), &peer_urls),
         };
         let (position, revision) = (self.applier.position(), self.applier.revision());
-        self.applier.keep_effects();
+        self.applier.start_recording_effects();
         let parts = BackupWriterParts {
             archive,
-            keep: config.keep,
+            retention: config.retention,
             cluster: data_dir.cluster(),
-            lineage: host.note.lineage(founders, data_dir.remembered().len()),
+            lineage: host.state_file.lineage(initial_cluster_hash, data_dir.remembered().len()),
             host: Arc::new(host),
             reader: self.applier.reader(),
             metrics: self.metrics.clone(),
@@ -101,14 +102,16 @@ impl ApplyStage {
 /// A value such as `"/backup"` or `$HOME/backup` is a relative path, so in a container the backup would be on the data
 /// volume. Only a first start is refused, because an existing member or backup may already depend on that path.
 fn check_shell_syntax(config: &BackupConfig, data_dir: &Path) -> Result<(), Error> {
-    let (BackupLocation::Folder(folder), Some(syntax)) = (&config.location, config.shell_syntax) else {
+    let (BackupLocation::Directory(directory), Some(syntax)) = (&config.location, config.shell_syntax) else {
         return Ok(());
     };
-    let path = datadir::full_path(folder);
-    let escape = if folder.is_relative() { "./" } else { "file://" };
+    let path = datadir::full_path(directory);
+    let escape = if directory.is_relative() { "./" } else { "file://" };
     let remedy = format!("correct the value, or prefix it with {escape} if this directory is intended");
-    if PathUse::of(Path::new("."), data_dir) < PathUse::Remains && matches!(folder.try_exists(), Ok(false)) {
-        return Err(Error::of_start(format!(
+    if PathUse::of(Path::new("."), data_dir) < PathUse::Leftovers
+        && matches!(directory.try_exists(), Ok(false))
+    {
+        return Err(Error::startup_refused(format!(
             "--backup-to includes {syntax}, so the backup would be written to {path}; {remedy}"
         )));
     }

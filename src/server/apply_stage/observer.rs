@@ -7,7 +7,7 @@ use prometheus::{Histogram, HistogramVec};
 
 use super::AlarmLog;
 use crate::base::ids::{LogIndex, MemberId, Revision};
-use crate::cluster::backup_writer::{BackupWriter, TurnStamp};
+use crate::cluster::backup_writer::{BackupWriter, BatchStamp};
 use crate::pipeline::apply::{Applier, CommandObserver};
 use crate::state::command::{self, Command, CommandResult};
 use crate::telemetry::audit::AppliedChanges;
@@ -18,12 +18,12 @@ pub struct StageObserver {
     alarm_log: AlarmLog,
     apply_seconds: HistogramVec,
     /// The end of the previous command, or the beginning of the turn.
-    last: Instant,
+    command_started: Instant,
     /// The name and the success of the turn's previous command. Most commands are like it, so its histogram is reused.
     previous: Option<((&'static str, bool), Histogram)>,
-    has_alarms: bool,
+    has_alarm_command: bool,
     /// The time of the turn, for the backup.
-    stamp: Option<TurnStamp>,
+    stamp: Option<BatchStamp>,
 }
 
 impl StageObserver {
@@ -34,9 +34,9 @@ impl StageObserver {
             audit: None,
             alarm_log,
             apply_seconds,
-            last: Instant::now(),
+            command_started: Instant::now(),
             previous: None,
-            has_alarms: false,
+            has_alarm_command: false,
             stamp: None,
         }
     }
@@ -46,8 +46,8 @@ impl StageObserver {
         self.alarm_log.log_changes();
     }
 
-    pub(super) fn begin_turn(&mut self, now: Instant, applier: &Applier) {
-        (self.last, self.previous, self.has_alarms) = (now, None, false);
+    pub(super) fn start_batch(&mut self, now: Instant, applier: &Applier) {
+        (self.command_started, self.previous, self.has_alarm_command) = (now, None, false);
         if let Some(writer) = &self.backup {
             self.stamp = Some(writer.recorder.stamp());
         }
@@ -57,7 +57,7 @@ impl StageObserver {
     }
 
     /// The entries of the turn are published by now.
-    pub(super) fn end_turn(&mut self, applier: &mut Applier) {
+    pub(super) fn finish_batch(&mut self, applier: &mut Applier) {
         if self.backup.is_some() || self.audit.is_some() {
             let effects = applier.take_effects();
             if let (Some(writer), Some(stamp)) = (&self.backup, self.stamp.take()) {
@@ -67,7 +67,7 @@ impl StageObserver {
                 audit.end(&effects.changes);
             }
         }
-        if self.has_alarms {
+        if self.has_alarm_command {
             self.alarm_log.log_changes();
         }
     }
@@ -75,7 +75,7 @@ impl StageObserver {
     /// A snapshot has replaced the state that had the revision `before`.
     pub(super) fn installed(&mut self, before: Revision, applier: &Applier) {
         if let Some(audit) = &self.audit {
-            audit.log.skip(before, applier.revision());
+            audit.log.record_snapshot_gap(before, applier.revision());
         }
         if let Some(writer) = &self.backup {
             writer.recorder.skip_to(applier.position(), applier.revision());
@@ -93,7 +93,7 @@ impl CommandObserver for StageObserver {
     #[inline]
     fn before(&mut self, index: LogIndex, proposer: MemberId, command: &Command) {
         if let Some(audit) = &mut self.audit {
-            audit.keep(index, proposer, command);
+            audit.save_command(index, proposer, command);
         }
     }
 
@@ -103,13 +103,13 @@ impl CommandObserver for StageObserver {
         let seconds = match &mut self.previous {
             Some((previous, seconds)) if *previous == kind => seconds,
             other => {
-                self.has_alarms |= name == command::ALARM;
+                self.has_alarm_command |= name == command::ALARM;
                 let success = if kind.1 { "true" } else { "false" };
                 &mut other.insert((kind, self.apply_seconds.with_label_values(&["v3", name, success]))).1
             }
         };
-        seconds.observe((now - self.last).as_secs_f64());
-        self.last = now;
+        seconds.observe((now - self.command_started).as_secs_f64());
+        self.command_started = now;
         if let Some(audit) = &mut self.audit {
             audit.add(result);
         }

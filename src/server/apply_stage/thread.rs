@@ -7,16 +7,16 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::{ApplyStage, capture, give_snapshot};
+use super::{ApplyStage, capture, send_snapshot};
 use crate::base::inbox::{Receiver, WaitResult};
 use crate::pipeline::consensus::{Committed, CommittedEntry, DirectApply};
 use crate::server::turn::Error;
 
 /// A turn takes further batches while it has fewer entries than this.
-const MAX_ENTRIES_PER_TURN: usize = 512;
+const MAX_ENTRIES_PER_BATCH: usize = 512;
 /// It takes none that would bring it above this size. The mailbox accepts a turn of any size, so the backlog of a member
 /// that catches up would otherwise be in memory once more for each later stage.
-const MAX_BYTES_PER_TURN: usize = 2 << 20;
+const MAX_BYTES_PER_BATCH: usize = 2 << 20;
 /// Pause between turns without entries, while the index is pruned for a compaction.
 const PRUNE_PAUSE: Duration = Duration::from_millis(1);
 
@@ -42,7 +42,7 @@ impl ApplyThread {
     pub fn direct_apply(&self) -> DirectApply {
         let shared = Arc::downgrade(&self.shared);
         Box::new(move |entries| match shared.upgrade().as_deref().and_then(Mutex::try_lock) {
-            Some(mut shared) => shared.try_turn(entries),
+            Some(mut shared) => shared.try_apply_batch(entries),
             None => Some(entries),
         })
     }
@@ -52,20 +52,20 @@ impl ApplyThread {
     /// # Errors
     /// See `Error`.
     pub fn run(&mut self) -> Result<(), Error> {
-        let (mut batches, mut shared) = (VecDeque::new(), self.shared.lock());
+        let (mut deliveries, mut shared) = (VecDeque::new(), self.shared.lock());
         shared.stage.observer.start();
         shared.stage.progress.apply_thread.register();
         loop {
             let until = shared.stage.applier.is_pruning().then(|| Instant::now() + PRUNE_PAUSE);
             shared.is_idle = until.is_none();
             drop(shared);
-            let taken = self.committed.take(&mut batches, until);
+            let result = self.committed.take(&mut deliveries, until);
             shared = self.shared.lock();
             shared.is_idle = false;
             shared.failure.take().map_or(Ok(()), Err)?;
-            match taken {
-                WaitResult::Items => self.run_batches(&mut shared.stage, &mut batches)?,
-                WaitResult::TimedOut => shared.stage.turn(Vec::new(), false)?,
+            match result {
+                WaitResult::Items => self.process_deliveries(&mut shared.stage, &mut deliveries)?,
+                WaitResult::TimedOut => shared.stage.apply_batch(Vec::new(), false)?,
                 WaitResult::Closed => break,
             }
         }
@@ -73,18 +73,22 @@ impl ApplyThread {
         Ok(())
     }
 
-    fn run_batches(&self, stage: &mut ApplyStage, batches: &mut VecDeque<Committed>) -> Result<(), Error> {
-        while let Some(first) = batches.pop_front() {
+    fn process_deliveries(
+        &self,
+        stage: &mut ApplyStage,
+        deliveries: &mut VecDeque<Committed>,
+    ) -> Result<(), Error> {
+        while let Some(first) = deliveries.pop_front() {
             match first {
                 Committed::Entries(entries) => {
-                    let entries = fill_turn(entries, batches);
-                    stage.turn(entries, !batches.is_empty() || !self.committed.is_empty())?;
+                    let entries = fill_batch(entries, deliveries);
+                    stage.apply_batch(entries, !deliveries.is_empty() || !self.committed.is_empty())?;
                 }
                 Committed::Install(install) => stage.install(install),
                 Committed::TakeSnapshot(member) => {
                     stage.peers.offer_snapshot(&stage.consensus, member, capture(&stage.applier));
                 }
-                Committed::ProvideSnapshot(reply) => give_snapshot(reply, || capture(&stage.applier)),
+                Committed::ProvideSnapshot(reply) => send_snapshot(reply, || capture(&stage.applier)),
             }
         }
         Ok(())
@@ -93,31 +97,31 @@ impl ApplyThread {
 
 impl SharedStage {
     /// See `DirectApply`. Earlier entries may still be in the thread's queue, and a full mailbox would be a wait.
-    fn try_turn(&mut self, entries: Vec<CommittedEntry>) -> Option<Vec<CommittedEntry>> {
+    fn try_apply_batch(&mut self, entries: Vec<CommittedEntry>) -> Option<Vec<CommittedEntry>> {
         let next = self.stage.applier.position().index.0 + 1;
         let is_next = entries.first().is_some_and(|entry| entry.position.index.0 == next);
         if !self.is_idle || !is_next || self.stage.mailbox.is_full() {
             return Some(entries);
         }
-        self.failure = self.stage.turn(entries, false).err();
+        self.failure = self.stage.apply_batch(entries, false).err();
         self.is_idle = self.failure.is_none() && !self.stage.applier.is_pruning();
         (!self.is_idle).then(Vec::new)
     }
 }
 
 /// Adds the entries of the following batches until the turn is full.
-fn fill_turn(mut entries: Vec<CommittedEntry>, batches: &mut VecDeque<Committed>) -> Vec<CommittedEntry> {
+fn fill_batch(mut entries: Vec<CommittedEntry>, deliveries: &mut VecDeque<Committed>) -> Vec<CommittedEntry> {
     let bytes_of = |entries: &[CommittedEntry]| entries.iter().map(|entry| entry.data.len()).sum::<usize>();
     let mut bytes = bytes_of(&entries);
-    while entries.len() < MAX_ENTRIES_PER_TURN
-        && let Some(Committed::Entries(more)) = batches.front_mut()
+    while entries.len() < MAX_ENTRIES_PER_BATCH
+        && let Some(Committed::Entries(more)) = deliveries.front_mut()
     {
         bytes += bytes_of(more);
-        if bytes > MAX_BYTES_PER_TURN {
+        if bytes > MAX_BYTES_PER_BATCH {
             break;
         }
         entries.append(more);
-        batches.pop_front();
+        deliveries.pop_front();
     }
     entries
 }
@@ -129,14 +133,18 @@ mod tests {
     use crate::pipeline::consensus::Replies;
 
     #[test]
-    fn a_turn_is_limited_by_entries_and_bytes() {
+    fn a_batch_is_limited_by_entries_and_bytes() {
         for (bytes, taken) in
-            [(1, MAX_ENTRIES_PER_TURN), (MAX_BYTES_PER_TURN / 4, 4), (MAX_BYTES_PER_TURN + 1, 1)]
+            [(1, MAX_ENTRIES_PER_BATCH), (MAX_BYTES_PER_BATCH / 4, 4), (MAX_BYTES_PER_BATCH + 1, 1)]
         {
             let (position, data) = (LogPosition::default(), bytes::Bytes::from(vec![0; bytes]));
-            let batch = || vec![CommittedEntry { position, data: data.clone(), replies: Replies::default() }];
-            let mut batches = (1..1000).map(|_| Committed::Entries(batch())).collect();
-            assert_eq!((fill_turn(batch(), &mut batches).len(), batches.len()), (taken, 1000 - taken));
+            let delivery =
+                || vec![CommittedEntry { position, data: data.clone(), replies: Replies::default() }];
+            let mut deliveries = (1..1000).map(|_| Committed::Entries(delivery())).collect();
+            assert_eq!(
+                (fill_batch(delivery(), &mut deliveries).len(), deliveries.len()),
+                (taken, 1000 - taken)
+            );
         }
     }
 }

@@ -20,8 +20,8 @@ use crate::wire::peer as wire;
 use crate::wire::peer::peer_server::{Peer, PeerServer};
 
 /// No server listens here.
-const OWN_URL: &str = "http://127.0.0.1:1";
-const OWN_ID: u64 = 1;
+const LOCAL_URL: &str = "http://127.0.0.1:1";
+const LOCAL_ID: u64 = 1;
 const LEADER: u64 = 2;
 const FOLLOWER: u64 = 3;
 
@@ -33,7 +33,7 @@ struct Cluster {
 
 /// A fake member. The leader makes every change, but its answers are lost.
 #[derive(Clone)]
-struct Fake {
+struct FakePeer {
     id: u64,
     cluster: Arc<Mutex<Cluster>>,
 }
@@ -43,7 +43,7 @@ fn unexpected_call<T>() -> Result<Response<T>, Status> {
 }
 
 #[tonic::async_trait]
-impl Peer for Fake {
+impl Peer for FakePeer {
     type StateStream = Pin<Box<dyn Stream<Item = Result<wire::SnapshotPiece, Status>> + Send>>;
 
     async fn snapshot(
@@ -65,7 +65,7 @@ impl Peer for Fake {
         _request: Request<wire::MembersRequest>,
     ) -> Result<Response<wire::MembersReply>, Status> {
         let members = self.cluster.lock().members.clone();
-        let (removed, begun) = (Vec::new(), vec![OWN_ID, LEADER, FOLLOWER]);
+        let (removed, begun) = (Vec::new(), vec![LOCAL_ID, LEADER, FOLLOWER]);
         Ok(Response::new(wire::MembersReply { cluster_id: 9, members, removed, begun }))
     }
 
@@ -113,7 +113,7 @@ impl Peer for Fake {
 async fn serve(id: u64, cluster: &Arc<Mutex<Cluster>>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
     let url = format!("http://{}", listener.local_addr().expect("a bound socket has an address"));
-    let fake = PeerServer::new(Fake { id, cluster: cluster.clone() });
+    let fake = PeerServer::new(FakePeer { id, cluster: cluster.clone() });
     tokio::spawn(async move {
         loop {
             let (stream, _) = listener.accept().await.expect("a connection arrives");
@@ -139,7 +139,7 @@ fn config(data_dir: &std::path::Path, initial: &str) -> Config {
         "--rejoin",
         &format!("--data-dir={}", data_dir.display()),
         &format!("--initial-cluster={initial}"),
-        &format!("--initial-advertise-peer-urls={OWN_URL}"),
+        &format!("--initial-advertise-peer-urls={LOCAL_URL}"),
     ];
     match config::load(args.iter().map(Into::into).collect(), &[], &|_| false).expect("a configuration") {
         Invocation::Serve(config) => *config,
@@ -152,17 +152,17 @@ fn config(data_dir: &std::path::Path, initial: &str) -> Config {
 async fn a_member_rejoins_despite_lost_responses() {
     let cluster = Arc::new(Mutex::new(Cluster::default()));
     let (leader, follower) = (serve(LEADER, &cluster).await, serve(FOLLOWER, &cluster).await);
-    let members = vec![member(OWN_ID, OWN_URL), member(FOLLOWER, &follower), member(LEADER, &leader)];
+    let members = vec![member(LOCAL_ID, LOCAL_URL), member(FOLLOWER, &follower), member(LEADER, &leader)];
     cluster.lock().members = members;
-    let folder = tempfile::tempdir().expect("a folder");
-    let config = config(&folder.path().join("data"), &format!("own={OWN_URL},other={follower}"));
-    let first = new_identity(&config, FirstStart::Rejoin, &no_tls()).await.expect("it rejoins");
-    assert!(first.joins && first.member != MemberId(OWN_ID));
-    let ids: Vec<_> = first.members.iter().map(|member| member.id.0).collect();
-    assert_eq!(ids, [FOLLOWER, LEADER, first.member.0]);
+    let dir = tempfile::tempdir().expect("a folder");
+    let config = config(&dir.path().join("data"), &format!("own={LOCAL_URL},other={follower}"));
+    let identity = new_identity(&config, FixedClusterState::Rejoin, &no_tls()).await.expect("it rejoins");
+    assert!(identity.joins && identity.member != MemberId(LOCAL_ID));
+    let ids: Vec<_> = identity.members.iter().map(|member| member.id.0).collect();
+    assert_eq!(ids, [FOLLOWER, LEADER, identity.member.0]);
     let cluster = cluster.lock();
     assert_eq!(cluster.changes.len(), 2, "{:?}", cluster.changes);
-    assert_eq!(cluster.changes[0], Change::Remove(OWN_ID));
+    assert_eq!(cluster.changes[0], Change::Remove(LOCAL_ID));
 }
 
 #[tokio::test]
@@ -171,8 +171,8 @@ async fn a_refused_membership_change_is_reported() {
     let follower = serve(FOLLOWER, &cluster).await;
     cluster.lock().members = vec![member(FOLLOWER, &follower)];
     let known = peers::ask_members(&[follower], &no_tls()).await.expect("it answers");
-    let change = MemberChange { kind: Some(Change::Remove(OWN_ID)), ..MemberChange::default() };
-    let refused = peers::request_change((&known, &BTreeSet::from([OWN_URL])), &change, &no_tls()).await;
+    let change = MemberChange { kind: Some(Change::Remove(LOCAL_ID)), ..MemberChange::default() };
+    let refused = peers::request_change((&known, &BTreeSet::from([LOCAL_URL])), &change, &no_tls()).await;
     let error = refused.expect_err("it does not lead").to_string();
     assert!(error.starts_with("no member could change the membership: http://"), "{error}");
     assert!(error.ends_with("not leader"), "{error}");

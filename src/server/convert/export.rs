@@ -11,15 +11,15 @@ use crate::config::Config;
 use crate::pipeline::apply::{self, Applier, Unobserved};
 use crate::pipeline::consensus;
 use crate::server::open::OpenedLog;
-use crate::state::etcd_files::{self, EtcdLog, Export, StoppedEtcd, minor_version};
+use crate::state::etcd_files::{self, EtcdWal, Export, StoppedEtcd, minor_version};
 use crate::state::members::Membership;
 use crate::state::mvcc::Reader;
-use crate::storage::datadir::{self, Exchange, Program};
+use crate::storage::datadir::{self, Exchange, ServerKind};
 use crate::storage::wal::{HardState, Owner, WalEntry};
 use crate::wire::etcdserverpb::RangeRequest;
 
 /// etcd keeps a second segment ready.
-const EMPTY_LOG_BYTES: u64 = 128 * MEBIBYTE;
+const EMPTY_WAL_BYTES: u64 = 128 * MEBIBYTE;
 /// Decklog's v2 API keeps its data in this range of keys.
 const V2_KEYS: [&str; 2] = ["/v2/", "/v20"];
 /// No compaction runs during an export, so the time for reading the state is not limited.
@@ -36,7 +36,7 @@ pub(crate) fn export(conversion: &Conversion<'_>, version: Option<&str>) -> Resu
     }
     // Holds the lock of the server until the old files have their final place.
     let mut opened = None;
-    conversion.run(Program::Decklog, |exchange| {
+    conversion.run(ServerKind::Decklog, |exchange| {
         (conversion.report)("opening the WAL and the store");
         convert(conversion, exchange, opened.insert(OpenedLog::open(conversion.config, None)?), version)
     })
@@ -44,13 +44,13 @@ pub(crate) fn export(conversion: &Conversion<'_>, version: Option<&str>) -> Resu
 
 /// A repeated export only finishes the first one, so it cannot change the version.
 fn check_earlier_export(config: &Config, version: &str) -> Result<(), Error> {
-    if Program::of(&config.data_dir)? != Some(Program::Etcd) {
+    if ServerKind::of(&config.data_dir)? != Some(ServerKind::Etcd) {
         return Ok(());
     }
-    let mut exchange = Exchange::lock(&config.data_dir, config.wal_dir.as_deref(), Program::Etcd)?;
+    let mut exchange = Exchange::lock(&config.data_dir, config.wal_dir.as_deref(), ServerKind::Etcd)?;
     exchange.lock_etcd()?;
-    let (member, log) = exchange.folders();
-    let etcd = StoppedEtcd::read(member, EtcdLog::read(log)?)?;
+    let (member, log) = exchange.dirs();
+    let etcd = StoppedEtcd::read(member, EtcdWal::read(log)?)?;
     match etcd.committed_members.mixed().filter(|cluster| minor_version(cluster) > minor_version(version)) {
         Some(cluster) => Err(Error::AlreadyExported { cluster: cluster.to_owned() }),
         None => Ok(()),
@@ -65,7 +65,7 @@ fn convert(
 ) -> Result<(), Error> {
     let opened = log.open_store()?;
     let (applied, content) = (opened.store.applied(), &log.content);
-    consensus::check_fit(content, applied)?;
+    consensus::check_wal_matches_store(content, applied)?;
     let owner = Owner { member: log.data_dir.member(), cluster: log.data_dir.cluster() };
     let (reader, members) = (opened.state.keyspace.reader(), opened.state.tables.members.clone());
     let settings = conversion.etcd_settings(&log.data_dir.store());
@@ -76,21 +76,21 @@ fn convert(
     if !members.now().contains(owner.member) {
         return Err(Error::NotAMember);
     }
-    let is_alone = is_complete
+    let is_single_member = is_complete
         && members.list().len() == 1
         && consensus::changes_after(content, LogIndex(committed))?.is_empty();
-    if is_alone {
+    if is_single_member {
         apply(conversion, &mut applier, &content.entries[after(committed)..])?;
     }
-    let tail = content.entries[after(applier.position().index.0)..].iter().map(etcd_files::unwrapped);
+    let tail = content.entries[after(applier.position().index.0)..].iter().map(etcd_files::unwrap_entry);
     let tail: Vec<_> = tail.collect::<Option<_>>().ok_or(Error::Native)?;
-    let now = Membership::clone(&members.now());
-    let version = match is_alone {
-        true => version.or(now.mixed()),
-        false => Some(version_of_cluster(&now, version)?),
+    let membership = Membership::clone(&members.now());
+    let version = match is_single_member {
+        true => version.or(membership.mixed()),
+        false => Some(cluster_version(&membership, version)?),
     };
-    check_members(&now)?;
-    members.replace(now.clone().with_mixed(version.map(str::to_owned)));
+    check_members(&membership)?;
+    members.replace(membership.clone().with_mixed(version.map(str::to_owned)));
     applier.publish();
 
     let (position, bytes) = (applier.position(), applier.bytes_in_use());
@@ -99,7 +99,11 @@ fn convert(
         commit: committed.max(position.index.0),
         ..content.hard_state
     };
-    (conversion.report)(&format!("found {owner} in term {}; members: {}", hard_state.term, now.list().len()));
+    (conversion.report)(&format!(
+        "found {owner} in term {}; members: {}",
+        hard_state.term,
+        membership.list().len()
+    ));
     (conversion.report)(&format!(
         "entries: {} in the database, {} more in the WAL",
         position.index,
@@ -108,19 +112,19 @@ fn convert(
     report_v2_keys(conversion, &reader)?;
     let tail_bytes: usize = tail.iter().map(|entry| entry.data.len()).sum();
     // Each pair also has its revision and its place in a page. That can double the size of small pairs.
-    exchange.check(2 * bytes + MEBIBYTE, tail_bytes as u64 + EMPTY_LOG_BYTES)?;
+    exchange.check(2 * bytes + MEBIBYTE, tail_bytes as u64 + EMPTY_WAL_BYTES)?;
     let state = applier.capture(Instant::now() + READING_TIME);
     if conversion.is_dry_run {
-        report_size(conversion, Export::of_member(state).layout()?.bytes());
+        report_size(conversion, Export::for_member(state).layout()?.bytes());
         return Ok(());
     }
-    conversion.replace(exchange, |places| {
-        let (folders, mut copied) = ((&*places.home, &*places.log), conversion.copying(bytes));
+    conversion.replace(exchange, |paths| {
+        let (dirs, mut copied) = ((&*paths.member_dir, &*paths.wal_dir), conversion.report_copy(bytes));
         let (database, size) =
-            etcd_files::write_member(folders, (owner, hard_state), (state, &tail), &mut copied)?;
+            etcd_files::write_member(dirs, (owner, hard_state), (state, &tail), &mut copied)?;
         report_size(conversion, size);
-        datadir::keep_incarnation(&places.home, owner, log.data_dir.incarnation())?;
-        conversion.compare(reader.hash_kv(0)?, etcd_files::hash_kv(&database, 0)?)
+        datadir::keep_incarnation(&paths.member_dir, owner, log.data_dir.incarnation())?;
+        conversion.check_hashes(reader.hash_kv(0)?, etcd_files::hash_kv(&database, 0)?)
     })
 }
 
@@ -129,7 +133,7 @@ fn apply(conversion: &Conversion<'_>, applier: &mut Applier, entries: &[WalEntry
     for entry in entries {
         let position = LogPosition { index: LogIndex(entry.index), term: Term(entry.term) };
         match applier.apply_without_caller(position, &entry.data, &mut Unobserved) {
-            Err(apply::Error::Entry(_)) if etcd_files::unwrapped(entry).is_some() => {
+            Err(apply::Error::Entry(_)) if etcd_files::unwrap_entry(entry).is_some() => {
                 (conversion.report)(&format!(
                     "entry {} and later entries are left for etcd to apply",
                     entry.index
@@ -173,7 +177,7 @@ fn report_size(conversion: &Conversion<'_>, bytes: u64) {
 }
 
 /// All members of a cluster must store the same version.
-fn version_of_cluster<'a>(members: &'a Membership, wanted: Option<&str>) -> Result<&'a str, Error> {
+fn cluster_version<'a>(members: &'a Membership, wanted: Option<&str>) -> Result<&'a str, Error> {
     let cluster = members.mixed().ok_or(Error::Native)?;
     if wanted.is_some_and(|wanted| minor_version(wanted) != minor_version(cluster)) {
         return Err(Error::OtherVersion { cluster: cluster.to_owned() });

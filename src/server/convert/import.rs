@@ -14,10 +14,10 @@ use crate::server::open::importer_at;
 use crate::server::restore::RESTORED;
 use crate::state::Tables;
 use crate::state::command::MemberChange;
-use crate::state::etcd_files::{self, EtcdLog, StoppedEtcd, minor_version};
+use crate::state::etcd_files::{self, EtcdWal, StoppedEtcd, minor_version};
 use crate::state::snapshot::{ReceivedSnapshot, StoreSwap};
 use crate::storage::EtcdVersions;
-use crate::storage::datadir::{self, Incarnation, MemberIdentity, Places, Program};
+use crate::storage::datadir::{self, DataDirPaths, Incarnation, MemberIdentity, ServerKind};
 use crate::storage::disk::RealDisk;
 use crate::storage::wal::{HardState, Wal, WalOptions};
 use crate::wire::log::member_change::Kind as Change;
@@ -29,11 +29,11 @@ const CATCH_UP_BYTES: u64 = 32 * MEBIBYTE;
 const BATCH_BYTES: usize = 1 << 20;
 /// The space of an empty store with its ballast, and of an empty log with its spare segments.
 const EMPTY_STORE_BYTES: u64 = 72 * MEBIBYTE;
-const EMPTY_LOG_BYTES: u64 = 48 * MEBIBYTE;
+const EMPTY_WAL_BYTES: u64 = 48 * MEBIBYTE;
 /// The version of a cluster of etcd before its members have agreed on one.
-const FIRST_VERSION: &str = "3.0.0";
+const INITIAL_CLUSTER_VERSION: &str = "3.0.0";
 /// The files do not tell the patch version of etcd, so every member with authentication gets this line.
-const LOGINS: &str = "authentication is enabled, so clients must log in again. Unlike in etcd before \
+const AUTH_NOTICE: &str = "authentication is enabled, so clients must log in again. Unlike in etcd before \
      3.4.42, 3.5.28 and 3.6.9, member list, alarm list, status and all lease requests \
      require authentication, and compactions, alarm changes, leadership transfers and \
      downgrades require the root role. For Patroni before 4.1.1, see \
@@ -47,51 +47,51 @@ const LOGINS: &str = "authentication is enabled, so clients must log in again. U
 pub(crate) fn import(conversion: &Conversion<'_>, version: Option<&str>) -> Result<Converted, Error> {
     let converted = convert(conversion, version)?;
     if let Some(version) = version.filter(|_| !conversion.is_dry_run) {
-        let places = Places::of(&conversion.config.data_dir, conversion.config.wal_dir.as_deref());
-        EtcdVersions::next_to(&places.store()).set(version)?;
+        let paths = DataDirPaths::of(&conversion.config.data_dir, conversion.config.wal_dir.as_deref());
+        EtcdVersions::next_to(&paths.store()).set(version)?;
     }
     Ok(converted)
 }
 
 fn convert(conversion: &Conversion<'_>, version: Option<&str>) -> Result<Converted, Error> {
-    conversion.run(Program::Etcd, |exchange| {
+    conversion.run(ServerKind::Etcd, |exchange| {
         exchange.lock_etcd()?;
         (conversion.report)("reading the etcd WAL and database");
-        let (member, log) = exchange.folders();
-        let etcd = StoppedEtcd::read(member, EtcdLog::read(log)?)?;
+        let (member, log) = exchange.dirs();
+        let etcd = StoppedEtcd::read(member, EtcdWal::read(log)?)?;
         let import = Import::of(conversion, &etcd);
         if let Some(version) = version {
             check_version(version, &etcd)?;
         }
         import.describe(&etcd);
         let bytes_after =
-            |after: LogIndex| (after.0 + 1..=etcd.log.last()).map(|index| etcd.log.bytes_of(index));
+            |after: LogIndex| (after.0 + 1..=etcd.wal.last()).map(|index| etcd.wal.entry_bytes(index));
         let pair_bytes = etcd.database.pair_bytes() + bytes_after(etcd.applied.index).sum::<u64>();
-        let log_bytes: u64 = bytes_after(import.log_after.index).sum();
-        exchange.check(pair_bytes + pair_bytes / 4 + EMPTY_STORE_BYTES, log_bytes + EMPTY_LOG_BYTES)?;
+        let log_bytes: u64 = bytes_after(import.wal_after.index).sum();
+        exchange.check(pair_bytes + pair_bytes / 4 + EMPTY_STORE_BYTES, log_bytes + EMPTY_WAL_BYTES)?;
         if conversion.is_dry_run {
             let found = etcd_files::hash_kv(&etcd.database_path, 0)?;
             (conversion.report)(&format!(
                 "the data has HashKV {} at revision {}",
                 found.hash, found.revision
             ));
-            if etcd.applied.index.0 < etcd.log.last() {
+            if etcd.applied.index.0 < etcd.wal.last() {
                 (conversion.report)(
                     "only a real import verifies the WAL entries that are not yet applied to the database",
                 );
             }
             return Ok(());
         }
-        let incarnation = datadir::kept_incarnation(member, etcd.log.owner).unwrap_or_else(new_incarnation);
-        conversion.replace(exchange, |places| {
-            version.map(|version| EtcdVersions::next_to(&places.store()).add(version)).transpose()?;
-            import.write(etcd, incarnation, places)
+        let incarnation = datadir::kept_incarnation(member, etcd.wal.owner).unwrap_or_else(new_incarnation);
+        conversion.replace(exchange, |paths| {
+            version.map(|version| EtcdVersions::next_to(&paths.store()).add(version)).transpose()?;
+            import.write(etcd, incarnation, paths)
         })
     })
 }
 
 fn check_version(version: &str, etcd: &StoppedEtcd) -> Result<(), Error> {
-    let cluster = etcd.committed_members.mixed().filter(|cluster| *cluster != FIRST_VERSION);
+    let cluster = etcd.committed_members.mixed().filter(|cluster| *cluster != INITIAL_CLUSTER_VERSION);
     match cluster.filter(|cluster| minor_version(cluster) != minor_version(version)) {
         Some(cluster) => Err(Error::OtherEtcd { cluster: cluster.to_owned() }),
         None => Ok(()),
@@ -106,28 +106,28 @@ struct Import<'a> {
     /// The last entry in the new store.
     state: LogPosition,
     /// The new log continues this entry.
-    log_after: LogPosition,
+    wal_after: LogPosition,
 }
 
 impl<'a> Import<'a> {
     fn of(conversion: &'a Conversion<'a>, etcd: &StoppedEtcd) -> Self {
-        let StoppedEtcd { log, committed, committed_members, .. } = etcd;
+        let StoppedEtcd { wal: log, committed, committed_members, .. } = etcd;
         if etcd.is_alone || log.is_fresh_from_restore() {
             let state = LogPosition { index: committed.index.max(RESTORED.index), ..*committed };
-            return Self { conversion, mixed: None, state, log_after: state };
+            return Self { conversion, mixed: None, state, wal_after: state };
         }
         let mut bytes = 0;
         let earlier = (RESTORED.index.0..committed.index.0).rev().take(CATCH_UP_ENTRIES as usize);
         let earlier = earlier.map_while(|index| {
-            bytes += log.bytes_of(index + 1);
+            bytes += log.entry_bytes(index + 1);
             log.position(index).filter(|_| bytes <= CATCH_UP_BYTES)
         });
-        let mixed = Some(committed_members.mixed().unwrap_or(FIRST_VERSION).to_owned());
-        Self { conversion, mixed, state: *committed, log_after: earlier.last().unwrap_or(*committed) }
+        let mixed = Some(committed_members.mixed().unwrap_or(INITIAL_CLUSTER_VERSION).to_owned());
+        Self { conversion, mixed, state: *committed, wal_after: earlier.last().unwrap_or(*committed) }
     }
 
     fn describe(&self, etcd: &StoppedEtcd) {
-        let (report, log) = (self.conversion.report, &etcd.log);
+        let (report, log) = (self.conversion.report, &etcd.wal);
         let (members, term) = (etcd.committed_members.list().len(), log.hard_state.term);
         report(&format!("found {} in term {term}; members: {members}", log.owner));
         let (applied, committed, last) = (etcd.applied.index, etcd.committed.index, log.last());
@@ -136,7 +136,7 @@ impl<'a> Import<'a> {
             report("discarding an incomplete write at the end of the WAL");
         }
         if etcd.database.has_auth() {
-            report(LOGINS);
+            report(AUTH_NOTICE);
         }
         for lease in etcd.database.missing_leases() {
             report(&format!(
@@ -151,22 +151,22 @@ impl<'a> Import<'a> {
         }
     }
 
-    fn write(&self, etcd: StoppedEtcd, incarnation: Incarnation, places: &Places) -> Result<(), Error> {
-        let StoppedEtcd { log, database, database_path, applied, members, committed, .. } = etcd;
-        places.keep_etcd_out()?;
+    fn write(&self, etcd: StoppedEtcd, incarnation: Incarnation, paths: &DataDirPaths) -> Result<(), Error> {
+        let StoppedEtcd { wal: log, database, database_path, applied, members, committed, .. } = etcd;
+        paths.keep_etcd_out()?;
         // The entries of a lone member also follow the rules of its version.
-        let version = self.mixed.as_deref().or(members.mixed()).unwrap_or(FIRST_VERSION).to_owned();
-        let (incoming, members) = (importer_at(&places.store())?.begin()?, members.with_mixed(Some(version)));
-        let mut copied = self.conversion.copying(database.pair_bytes());
+        let version = self.mixed.as_deref().or(members.mixed()).unwrap_or(INITIAL_CLUSTER_VERSION).to_owned();
+        let (incoming, members) = (importer_at(&paths.store())?.begin()?, members.with_mixed(Some(version)));
+        let mut copied = self.conversion.report_copy(database.pair_bytes());
         let (received, old) = std::thread::scope(|threads| {
             let hashing = threads.spawn(|| etcd_files::hash_kv(&database_path, 0));
             let received = database.fill_with_progress(incoming, (applied, &members), &mut copied);
             (received, hashing.join().expect("hashing does not panic"))
         });
         let received = received?;
-        self.conversion.compare(old?, received.state.keyspace.reader().hash_kv(0)?)?;
-        let (mut applier, tables) = self.apply_committed(received, (&log, committed.index), places)?;
-        self.write_log(&log, self.first_kept(&applier, &log)?, places)?;
+        self.conversion.check_hashes(old?, received.state.keyspace.reader().hash_kv(0)?)?;
+        let (mut applier, tables) = self.apply_committed(received, (&log, committed.index), paths)?;
+        self.write_wal(&log, self.wal_start_position(&applier, &log)?, paths)?;
         let release = tables.needed_release();
         let identity = MemberIdentity {
             member: log.owner.member,
@@ -179,27 +179,27 @@ impl<'a> Import<'a> {
         // This is only a check. The store does not get these entries.
         (committed.index.0 + 1..=log.last())
             .try_for_each(|index| apply(&mut applier, &log, index).map(drop))?;
-        Ok(datadir::complete_for(&places.home, &identity, release)?)
+        Ok(datadir::complete_for(&paths.member_dir, &identity, release)?)
     }
 
     /// The entry after which the new log begins. A lagging member could not apply an entry in doubt, so it gets a
     /// snapshot instead.
-    fn first_kept(&self, applier: &Applier, log: &EtcdLog) -> Result<LogPosition, Error> {
-        for index in (self.log_after.index.0 + 1..=self.state.index.0).rev() {
-            let entry = log.wrapped(index)?;
-            if applier.may_be_in_doubt(&entry.data) {
+    fn wal_start_position(&self, applier: &Applier, log: &EtcdWal) -> Result<LogPosition, Error> {
+        for index in (self.wal_after.index.0 + 1..=self.state.index.0).rev() {
+            let entry = log.wrapped_entry(index)?;
+            if applier.may_be_ambiguous(&entry.data) {
                 return Ok(LogPosition { index: LogIndex(index), term: Term(entry.term) });
             }
         }
-        Ok(self.log_after)
+        Ok(self.wal_after)
     }
 
     /// Brings the store up to date, and makes it durable. The next start finishes a compaction among the entries.
     fn apply_committed(
         &self,
         received: ReceivedSnapshot,
-        (log, last): (&EtcdLog, LogIndex),
-        places: &Places,
+        (log, last): (&EtcdWal, LogIndex),
+        paths: &DataDirPaths,
     ) -> Result<(Applier, Tables), Error> {
         let ReceivedSnapshot { state, store_swap: StoreSwap { staged_store, write_buffer, position, .. } } =
             received;
@@ -212,7 +212,7 @@ impl<'a> Import<'a> {
             batch.changes.last().inspect(|last| write_buffer.remove_written(last.at));
             Ok::<_, Error>(())
         };
-        let settings = self.conversion.etcd_settings(&places.store());
+        let settings = self.conversion.etcd_settings(&paths.store());
         let (mut applier, mut bytes) = (Applier::new(state, position).with_etcd(settings), 0);
         for index in position.index.0 + 1..=last.0 {
             bytes += apply(&mut applier, log, index)?;
@@ -230,9 +230,9 @@ impl<'a> Import<'a> {
         Ok((applier, tables))
     }
 
-    fn write_log(&self, log: &EtcdLog, after: LogPosition, places: &Places) -> Result<(), Error> {
+    fn write_wal(&self, log: &EtcdWal, after: LogPosition, paths: &DataDirPaths) -> Result<(), Error> {
         let (mut wal, _) =
-            Wal::open(Arc::new(RealDisk::new(&places.log)?), log.owner, WalOptions::default())?;
+            Wal::open(Arc::new(RealDisk::new(&paths.wal_dir)?), log.owner, WalOptions::default())?;
         // A crash may have cut off the record with the term of the last entries. The member has not voted in that term.
         let last_term = log.position(log.last()).map_or(0, |last| last.term.0);
         let HardState { term, vote, .. } = log.hard_state;
@@ -240,7 +240,7 @@ impl<'a> Import<'a> {
         wal.begin_after(HardState { term, vote, commit: self.state.index.0 }, after)?;
         let (mut batch, mut bytes) = (Vec::new(), 0);
         for index in after.index.0 + 1..=log.last() {
-            let entry = log.wrapped(index)?;
+            let entry = log.wrapped_entry(index)?;
             bytes += entry.data.len();
             batch.push(entry);
             if bytes >= BATCH_BYTES || index == log.last() {
@@ -253,8 +253,8 @@ impl<'a> Import<'a> {
 }
 
 /// Applies an entry of the log, and returns its size.
-fn apply(applier: &mut Applier, log: &EtcdLog, index: u64) -> Result<usize, Error> {
-    let entry = log.wrapped(index)?;
+fn apply(applier: &mut Applier, log: &EtcdWal, index: u64) -> Result<usize, Error> {
+    let entry = log.wrapped_entry(index)?;
     let position = LogPosition { index: LogIndex(index), term: Term(entry.term) };
     applier.apply_without_caller(position, &entry.data, &mut Unobserved)?;
     Ok(entry.data.len())

@@ -10,7 +10,7 @@ use crate::server::bootstrap::{new_incarnation, to_initial_member};
 use crate::server::convert::etcd_settings;
 use crate::state::command::MemberChange;
 use crate::state::members::{Membership, SIZE_KEY};
-use crate::state::mvcc::{bump_mark, meta_rows};
+use crate::state::mvcc::{bump_marker, meta_rows};
 use crate::storage::datadir::{self, DataDir};
 use crate::storage::wal::HardState;
 use crate::storage::{DiskStore, DiskStoreOptions, Store, StoreBatch, Table, TableWrite};
@@ -22,10 +22,11 @@ use crate::wire::log::member_change::Kind as Change;
 ///
 /// # Errors
 /// `DataDir` when the store is empty; `Store`.
-pub fn check_without_log(data_dir: &DataDir) -> Result<(), Error> {
-    let place = data_dir.store();
-    let open = || DiskStore::open_unchanged(&place, &DiskStoreOptions::for_this_machine(), None, &mut |_| {});
-    let has_state = place.exists() && open()?.applied().index > LogIndex(0);
+pub fn check_store_has_data(data_dir: &DataDir) -> Result<(), Error> {
+    let store_path = data_dir.store();
+    let open =
+        || DiskStore::open_unchanged(&store_path, &DiskStoreOptions::for_this_machine(), None, &mut |_| {});
+    let has_state = store_path.exists() && open()?.applied().index > LogIndex(0);
     let path = data_dir.log().display().to_string();
     if has_state { Ok(()) } else { Err(datadir::Error::LogGone { path }.into()) }
 }
@@ -39,8 +40,8 @@ impl OpenedLog {
         tracing::warn!(
             "removing all other members, because --force-new-cluster is set; remove the flag before the next start"
         );
-        let (own, applied, members) = self.prepare_to_be_alone(opened)?;
-        Ok(consensus::force_new_cluster(&mut self.wal, &mut self.content, applied, members, own)?)
+        let (local_id, applied, members) = self.prepare_single_member(opened)?;
+        Ok(consensus::force_new_cluster(&mut self.wal, &mut self.content, applied, members, local_id)?)
     }
 
     /// The same with `auto`, where the member also gets these peer URLs, and continues at this revision. All earlier ones
@@ -50,11 +51,11 @@ impl OpenedLog {
         &mut self,
         config: &Config,
         opened: OpenedStore,
-        (raised, urls): (Revision, Vec<String>),
+        (start_revision, urls): (Revision, Vec<String>),
     ) -> Result<(), Error> {
-        tracing::warn!(revision = raised.0, "removing all other members and bumping the revision");
-        let (own, applied, members) = self.prepare_to_be_alone(&opened)?;
-        consensus::continue_alone(&mut self.wal, &mut self.content, applied, members, own)?;
+        tracing::warn!(revision = start_revision.0, "removing all other members and bumping the revision");
+        let (local, applied, members) = self.prepare_single_member(&opened)?;
+        consensus::continue_alone(&mut self.wal, &mut self.content, applied, members, local)?;
         let failed = |reason| Error::Stage { stage: "continuing as a single-member cluster", reason };
         let (store, members) = (opened.store, opened.state.tables.members.clone());
         let mut applier =
@@ -68,35 +69,36 @@ impl OpenedLog {
         store.write(&applier.publish().store_batch)?;
 
         let mut members = Membership::clone(&members.now());
-        let kind = Some(Change::Update(Member { id: own.0, peer_ur_ls: urls, ..Member::default() }));
+        let kind = Some(Change::Update(Member { id: local.0, peer_ur_ls: urls, ..Member::default() }));
         members.apply(&MemberChange { kind, max_learners: None }).map_err(|why| failed(why.to_string()))?;
         let applied = applier.position();
-        if applier.revision() < raised {
-            let mut tables = [meta_rows(raised, Some(raised), None), members.rows()].concat();
+        if applier.revision() < start_revision {
+            let mut tables = [meta_rows(start_revision, Some(start_revision), None), members.rows()].concat();
             // Only a former standby has a name and no client URL. The wanted size was for the names of the lost voters.
             // It could remove this member, and keep the new ones of its site out.
-            if members.get(own).is_some_and(|own| !own.name.is_empty() && own.client_ur_ls.is_empty()) {
+            if members.get(local).is_some_and(|local| !local.name.is_empty() && local.client_ur_ls.is_empty())
+            {
                 tables.retain(|row| row.table != Table::Member || row.key != SIZE_KEY);
                 tables.push(TableWrite { table: Table::Member, key: SIZE_KEY.into(), value: None });
             }
             store.write(&StoreBatch {
                 applied,
-                changes: vec![bump_mark(FullRevision::start_of(raised))],
+                changes: vec![bump_marker(FullRevision::start_of(start_revision))],
                 tables,
             })?;
         }
         store.flush()?;
-        consensus::begin_after(&mut self.wal, &mut self.content, applied).map_err(Error::of_log)?;
+        consensus::begin_after(&mut self.wal, &mut self.content, applied).map_err(Error::from_wal)?;
         Ok(self.data_dir.known().set_members(members.list().iter().map(to_initial_member).collect())?)
     }
 
-    fn prepare_to_be_alone(
+    fn prepare_single_member(
         &mut self,
         opened: &OpenedStore,
     ) -> Result<(MemberId, LogPosition, Membership), Error> {
-        let own = self.data_dir.member();
+        let local_id = self.data_dir.member();
         // From now on, the data of the other members may differ. So no later start may ask them for a snapshot.
-        let remembered = self.data_dir.remembered().into_iter().filter(|member| member.id == own);
+        let remembered = self.data_dir.remembered().into_iter().filter(|member| member.id == local_id);
         self.data_dir.known().set_members(remembered.collect())?;
         // A vote that the log has lost was for the election of a cluster that ends here.
         let votes = self.data_dir.vote_file();
@@ -105,16 +107,17 @@ impl OpenedLog {
         }
         let applied = opened.store.applied();
         if self.content.hard_state == HardState::default() && applied.index > LogIndex(0) {
-            self.begin_log_after_store(opened)?;
+            self.start_wal_after_store(opened)?;
         }
-        Ok((own, applied, Membership::clone(&opened.state.tables.members.now())))
+        Ok((local_id, applied, Membership::clone(&opened.state.tables.members.now())))
     }
 
     /// The member's votes were lost with the log. A new incarnation number tells the others not to rely on them.
-    fn begin_log_after_store(&mut self, opened: &OpenedStore) -> Result<(), Error> {
+    fn start_wal_after_store(&mut self, opened: &OpenedStore) -> Result<(), Error> {
         let applied = opened.store.applied();
         self.data_dir.set_incarnation(new_incarnation())?;
-        consensus::restart_after(&mut self.wal, &mut self.content, applied, || ()).map_err(Error::of_log)?;
+        consensus::restart_after(&mut self.wal, &mut self.content, applied, || ())
+            .map_err(Error::from_wal)?;
         tracing::warn!(
             index = applied.index.0,
             revision = opened.state.keyspace.revision().0,

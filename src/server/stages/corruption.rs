@@ -6,7 +6,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
 
 use super::super::Error;
-use super::super::stop::StageEnd;
+use super::super::stop::StageExit;
 use super::{Stages, standby};
 use crate::cluster::corruption::CorruptionChecks;
 use crate::config::Config;
@@ -14,7 +14,7 @@ use crate::storage::datadir::DivergedMark;
 
 impl Stages {
     /// Returns when this member may serve clients. The receiver gets the error if a later check stops it.
-    pub(super) async fn begin_corruption_checks(
+    pub(super) async fn start_corruption_checks(
         &mut self,
         config: &Config,
         jobs: &mut JoinSet<()>,
@@ -22,7 +22,7 @@ impl Stages {
         let checks = CorruptionChecks {
             config: config.corruption,
             cluster: self.data_dir.cluster(),
-            own: self.data_dir.member(),
+            local_id: self.data_dir.member(),
             consensus: self.consensus.clone(),
             reader: self.reader.clone(),
             members: self.tables.members.clone(),
@@ -32,32 +32,32 @@ impl Stages {
             tls: self.server_tls.peers.clone(),
             metrics: self.metrics.clone(),
         };
-        let (may_serve, (tell, mut differs)) = (Arc::new(Notify::new()), mpsc::channel(1));
-        let (passed, mark) = (may_serve.clone(), DivergedMark::of(self.data_dir.root()));
+        let (may_serve, (sender, mut errors)) = (Arc::new(Notify::new()), mpsc::channel(1));
+        let (passed, marker) = (may_serve.clone(), DivergedMark::of(self.data_dir.root()));
         jobs.spawn(async move {
-            let reason = run_until_stop(&checks, mark, &may_serve).await;
+            let reason = run_until_stop(&checks, marker, &may_serve).await;
             // The receiver is gone when the process ends.
-            drop(tell.try_send(Error::Stage { stage: "this member", reason }));
+            drop(sender.try_send(Error::Stage { stage: "this member", reason }));
         });
         tokio::select! {
             biased;
-            end = self.ended.recv() => Err(StageEnd::why(end)),
-            Some(error) = differs.recv() => Err(error),
-            () = passed.notified() => Ok(differs),
+            exit = self.exits.recv() => Err(StageExit::error_for(exit)),
+            Some(error) = errors.recv() => Err(error),
+            () = passed.notified() => Ok(errors),
         }
     }
 }
 
 /// Returns why this member must stop. A standby with wrong data keeps running, so that its metrics report that. If it
 /// is promoted later, it stops like any such voter.
-async fn run_until_stop(checks: &CorruptionChecks, mark: DivergedMark, may_serve: &Notify) -> String {
+async fn run_until_stop(checks: &CorruptionChecks, marker: DivergedMark, may_serve: &Notify) -> String {
     let progress = checks.consensus.progress();
-    let reason = match mark.reason() {
+    let reason = match marker.reason() {
         Some(reason) => reason,
         None => tokio::select! {
             biased;
             conflict = progress.standby.conflict() => conflict,
-            differs = checks.run(may_serve) => differs.to_string(),
+            mismatch = checks.run(may_serve) => mismatch.to_string(),
         },
     };
     if !progress.is_standby() {
@@ -65,7 +65,7 @@ async fn run_until_stop(checks: &CorruptionChecks, mark: DivergedMark, may_serve
     }
     if !progress.standby.has_diverged() {
         progress.standby.mark_diverged();
-        if let Err(error) = mark.set(&reason) {
+        if let Err(error) = marker.set(&reason) {
             tracing::error!(%error, "cannot record that this standby has diverged; wipe it before its next start");
         }
     }

@@ -17,7 +17,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(60);
 
 /// The members to check, and the connections to them.
 pub struct MissingMembers {
-    own: MemberId,
+    local_id: MemberId,
     consensus: Handle,
     members: Members,
     /// The members that the data directory lists. It has names that they have not announced yet.
@@ -27,7 +27,7 @@ pub struct MissingMembers {
 impl MissingMembers {
     pub fn of(stages: &Stages) -> Self {
         Self {
-            own: stages.data_dir.member(),
+            local_id: stages.data_dir.member(),
             consensus: stages.consensus.clone(),
             members: stages.tables.members.clone(),
             remembered: stages.data_dir.remembered(),
@@ -62,7 +62,7 @@ impl MissingMembers {
             none if none.is_empty() => membership_of(&self.remembered).list(),
             members => members,
         };
-        let is_missing = |id| id != self.own && connections.since(id).is_none();
+        let is_missing = |id| id != self.local_id && connections.since(id).is_none();
         let missing = members.iter().filter(|member| is_missing(MemberId(member.id))).map(|member| {
             let remembered = self.remembered.iter().find(|known| known.id.0 == member.id);
             let name = remembered.map_or(member.name.as_str(), |known| known.name.as_str());

@@ -3,7 +3,7 @@
 
 use super::super::Error;
 use super::super::bootstrap::already_bootstrapped;
-use super::super::stop::StageEnd;
+use super::super::stop::StageExit;
 use super::Stages;
 use super::root_user::RootSetup;
 use crate::base::ids::MemberId;
@@ -16,7 +16,7 @@ use crate::wire::membershippb::{Attributes, ClusterMemberAttrSetRequest};
 
 /// The handles that the wait needs.
 pub(super) struct ReadinessCheck {
-    own: MemberId,
+    local_id: MemberId,
     consensus: Handle,
     members: Members,
     attributes: Attributes,
@@ -29,7 +29,7 @@ impl Stages {
     /// `Stage`, `Removed`, `FirstStart`, `NotReady`.
     pub(super) async fn become_ready(&mut self, config: &Config) -> Result<(), Error> {
         let (mut removed, mut lost_data) = (self.peers.removed(), self.peers.lost_data());
-        let own = self.data_dir.member();
+        let local_id = self.data_dir.member();
         let check = ReadinessCheck::of(self, config);
         let root = RootSetup::of(self, config);
         let prepare = async {
@@ -38,17 +38,19 @@ impl Stages {
         };
         let ready = tokio::select! {
             biased;
-            end = self.ended.recv() => return Err(StageEnd::why(end)),
-            Ok(_) = lost_data.wait_for(|reborn| *reborn) => return Err(Error::FirstStart(already_bootstrapped(own.0))),
+            exit = self.exits.recv() => return Err(StageExit::error_for(exit)),
+            Ok(_) = lost_data.wait_for(|is_lost| *is_lost) => return Err(Error::FirstStart(already_bootstrapped(local_id.0))),
             // A member that was removed while it was down finds no leader. Only the others know the reason.
-            Ok(_) = removed.wait_for(|removed| *removed) => return Err(Error::Removed(own)),
+            Ok(_) = removed.wait_for(|removed| *removed) => return Err(Error::Removed(local_id)),
             // This standby will never catch up. It must serve, so that probes and tools see its divergence.
             _ = self.consensus.progress().standby.conflict() => Ok(()),
             ready = prepare => ready,
         };
         match ready {
             // The stage that stopped reports its reason a moment later.
-            Err(Error::NotReady(ConsensusError::Stopped)) => Err(StageEnd::why(self.ended.recv().await)),
+            Err(Error::NotReady(ConsensusError::Stopped)) => {
+                Err(StageExit::error_for(self.exits.recv().await))
+            }
             ready => ready,
         }
     }
@@ -61,7 +63,7 @@ impl ReadinessCheck {
         // etcd lists them in this order.
         client_urls.sort_unstable();
         Self {
-            own: stages.data_dir.member(),
+            local_id: stages.data_dir.member(),
             consensus: stages.consensus.clone(),
             members: stages.tables.members.clone(),
             attributes: Attributes { name: config.name.clone(), client_urls },
@@ -76,18 +78,18 @@ impl ReadinessCheck {
                 return Err(error);
             }
         }
-        self.announce().await
+        self.publish_attributes().await
     }
 
     /// Proposes the name and the client URLs, so that every member knows them. Does nothing when they have not changed.
-    async fn announce(&self) -> Result<(), ConsensusError> {
+    async fn publish_attributes(&self) -> Result<(), ConsensusError> {
         loop {
             let mut attributes = self.attributes.clone();
             if self.consensus.progress().is_standby() {
                 // Clients such as Patroni use every listed URL, and a learner refuses their requests.
                 attributes.client_urls.clear();
             }
-            let known = self.members.get(self.own);
+            let known = self.members.get(self.local_id);
             let is_known = |known: &pb::Member| {
                 known.name == attributes.name && known.client_ur_ls == attributes.client_urls
             };
@@ -95,7 +97,7 @@ impl ReadinessCheck {
                 return Ok(());
             }
             let member_attributes = Some(attributes);
-            let request = ClusterMemberAttrSetRequest { member_id: self.own.0, member_attributes };
+            let request = ClusterMemberAttrSetRequest { member_id: self.local_id.0, member_attributes };
             match self.consensus.propose(Kind::MemberAttributes(request).into()).await {
                 Ok(_) => return Ok(()),
                 // A repeated proposal does no harm.

@@ -18,7 +18,7 @@ use crate::pipeline::consensus::{ConsensusError, Handle};
 use crate::state::Tables;
 use crate::state::auth::{Passwords, ROOT, UserDirectory};
 use crate::state::command::{AuthChange, Kind};
-use crate::storage::datadir::Places;
+use crate::storage::datadir::DataDirPaths;
 use crate::wire::etcdserverpb as pb;
 use crate::wire::log::auth_change::Kind as Change;
 
@@ -37,7 +37,8 @@ pub(super) struct RootSetup {
 /// Refuses a bad file before the first start touches anything. Later the file is read only if it is needed, so it may be
 /// deleted after its use.
 pub(in crate::server) fn check_root_password_file(config: &Config) -> Result<(), Error> {
-    let is_first_start = || !Places::of(&config.data_dir, config.wal_dir.as_deref()).identity().exists();
+    let is_first_start =
+        || !DataDirPaths::of(&config.data_dir, config.wal_dir.as_deref()).identity().exists();
     match &config.member.features.root_password_file {
         Some(file) if is_first_start() => read(file).map(drop),
         _ => Ok(()),
@@ -111,13 +112,13 @@ impl RootSetup {
     /// Checks that the other members can store users. An old one that connects later is refused until its upgrade.
     async fn check_members(&self) -> Result<(), Error> {
         if self.tables.members.now().mixed().is_some() {
-            let why = "authentication cannot be enabled while members may be running etcd; start without \
+            let cause = "authentication cannot be enabled while members may be running etcd; start without \
                  this setting, and run decklog move finish first";
-            return Err(refusal(&self.file, why));
+            return Err(refusal(&self.file, cause));
         }
         let deadline = Instant::now() + RELEASES_TIMEOUT;
         loop {
-            match self.peers.all_know(RELEASE_OF_USERS) {
+            match self.peers.check_all_support(RELEASE_OF_USERS) {
                 Err(old) if old.code() == Code::FailedPrecondition => {
                     return Err(refusal(&self.file, old.message().trim_start_matches("decklog: ")));
                 }
@@ -152,7 +153,7 @@ fn read(file: &NamedFile) -> Result<String, Error> {
     read_password_file(&file.path).map_err(|error| refusal(file, error))
 }
 
-fn refusal(file: &NamedFile, why: impl std::fmt::Display) -> Error {
-    let reason = format!("cannot use {} {}: {why}", file.setting, file.path.display());
-    Error::of_start(reason)
+fn refusal(file: &NamedFile, cause: impl std::fmt::Display) -> Error {
+    let reason = format!("cannot use {} {}: {cause}", file.setting, file.path.display());
+    Error::startup_refused(reason)
 }

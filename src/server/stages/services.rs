@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use http::Extensions;
 
-use super::{PerThread, Stages, StopSignals};
+use super::{PerThread, Stages, StreamSignals};
 use crate::api::front::dispatch::Dispatcher;
 use crate::api::front::handlers::Services;
 use crate::api::front::http::{HttpAccess, HttpEndpoints};
@@ -20,10 +20,15 @@ use crate::telemetry::metrics::{GaugeSources, Metrics};
 const MEBIBYTE: usize = 1 << 20;
 
 impl Stages {
-    pub(super) fn dispatcher(&self, config: &Config, own: PerThread, ends: StopSignals) -> Dispatcher {
+    pub(super) fn dispatcher(
+        &self,
+        config: &Config,
+        handles: PerThread,
+        signals: StreamSignals,
+    ) -> Dispatcher {
         let sample = GaugeSources {
             member: self.data_dir.member(),
-            consensus: own.consensus.clone(),
+            consensus: handles.consensus.clone(),
             reader: self.reader.clone(),
             alarms: self.tables.alarms.clone(),
             auth: self.tables.auth.clone(),
@@ -31,7 +36,7 @@ impl Stages {
             quota_bytes: config.limits.quota_bytes,
         };
         let http = HttpEndpoints {
-            consensus: own.consensus.clone(),
+            consensus: handles.consensus.clone(),
             reader: self.reader.clone(),
             alarms: self.tables.alarms.clone(),
             metrics: self.metrics.clone(),
@@ -41,12 +46,12 @@ impl Stages {
         let peer = PeerService {
             peers: self.peers.clone(),
             consensus_runtime: self.consensus_runtime.clone(),
-            consensus: own.consensus.clone(),
+            consensus: handles.consensus.clone(),
             members: self.tables.members.clone(),
             importer: self.importer.clone(),
-            leader: self.leader(config, (&own.consensus, &own.metrics)),
+            leader: self.leader(config, (&handles.consensus, &handles.metrics)),
         };
-        let services = self.services(config, &own);
+        let services = self.services(config, &handles);
         Dispatcher {
             peer: peer.clone().server(),
             members: peer,
@@ -54,7 +59,7 @@ impl Stages {
             v2: config.listen.v2.then(|| Arc::new(services.v2_api())),
             services,
             http,
-            reporter: self.reporter(config, &own.consensus),
+            reporter: self.reporter(config, &handles.consensus),
             serves_ui: config.member.features.serves_ui,
             copy: config.member.features.copy,
             takes_json: config.listen.json,
@@ -62,15 +67,15 @@ impl Stages {
                 cluster: self.data_dir.cluster(),
                 members: self.tables.members.clone(),
             },
-            metrics: own.metrics,
+            metrics: handles.metrics,
             observers: self.observers.clone(),
-            consensus: own.consensus,
+            consensus: handles.consensus,
             connections: Arc::default(),
-            in_flight: own.in_flight,
+            in_flight: handles.in_flight,
             max_request_bytes: config.limits.max_request_bytes,
-            stopping: ends.stopping,
-            leaderless: ends.leaderless,
-            presence: ends.presence,
+            stopping: signals.stopping,
+            leaderless: signals.leaderless,
+            serving_state: signals.serving_state,
         }
     }
 
@@ -99,8 +104,8 @@ impl Stages {
         }
     }
 
-    pub(super) fn leader_client(&self, config: &Config, own: (&Handle, &Metrics)) -> rpc::LeaderClient {
-        rpc::LeaderClient { own: self.leader(config, own), peers: self.peers.clone() }
+    pub(super) fn leader_client(&self, config: &Config, handles: (&Handle, &Metrics)) -> rpc::LeaderClient {
+        rpc::LeaderClient { own: self.leader(config, handles), peers: self.peers.clone() }
     }
 
     fn guard(&self, config: &Config, consensus: &Handle) -> rpc::Guard {
@@ -116,10 +121,10 @@ impl Stages {
     fn maintenance(
         &self,
         config: &Config,
-        own: &PerThread,
+        handles: &PerThread,
         (headers, guard): (rpc::Headers, rpc::Guard),
     ) -> rpc::MaintenanceService {
-        let (consensus, reader, metrics) = (&own.consensus, &self.reader, &own.metrics);
+        let (consensus, reader, metrics) = (&handles.consensus, &self.reader, &handles.metrics);
         rpc::MaintenanceService {
             consensus: consensus.clone(),
             headers,
@@ -135,8 +140,8 @@ impl Stages {
         }
     }
 
-    pub(super) fn services(&self, config: &Config, own: &PerThread) -> Services {
-        let (consensus, reader, metrics) = (&own.consensus, &self.reader, &own.metrics);
+    pub(super) fn services(&self, config: &Config, handles: &PerThread) -> Services {
+        let (consensus, reader, metrics) = (&handles.consensus, &self.reader, &handles.metrics);
         let headers = rpc::Headers {
             cluster: self.data_dir.cluster(),
             member: self.data_dir.member(),
@@ -156,7 +161,7 @@ impl Stages {
             reader: reader.clone().with_prefix_quotas(config.member.features.prefix_quotas.clone()),
             headers: headers.clone(),
             quota: quota.clone(),
-            removed_through: self.removed_through.clone(),
+            removed_through: self.swept_through.clone(),
             max_txn_ops: config.limits.max_txn_ops,
             max_request_bytes: config.limits.max_request_bytes,
             metrics: metrics.clone(),
@@ -193,7 +198,7 @@ impl Stages {
             watch,
             lease,
             cluster,
-            maintenance: self.maintenance(config, own, (headers.clone(), guard.clone())),
+            maintenance: self.maintenance(config, handles, (headers.clone(), guard.clone())),
             auth: rpc::AuthService {
                 headers,
                 guard,

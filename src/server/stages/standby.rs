@@ -15,10 +15,10 @@ pub(super) async fn run(consensus: Handle, metrics: Metrics, readiness: Readines
     while progress.is_standby() {
         // While this member waits for a leader at startup, a scrape of its client URL samples no gauge.
         metrics.sample_standby(progress);
-        let began = Instant::now();
-        progress.standby.barrier_began(began);
+        let started = Instant::now();
+        progress.standby.barrier_started(started);
         if consensus.read_barrier().await.is_ok() {
-            progress.standby.barrier_succeeded(began.elapsed());
+            progress.standby.barrier_succeeded(started.elapsed());
         }
         ticks.tick().await;
     }

@@ -17,7 +17,7 @@ const MAX_UNSAVED_SECONDS: i64 = 60;
 /// A working backup saves at least once a minute. Failures meanwhile are transient, or only affect pruning.
 const MAX_SECONDS_SINCE_SAVE: u64 = 70;
 /// Longer than the pause between two attempts of the backup writer.
-const FAILURE_MEMORY: Duration = Duration::from_secs(10);
+const RECENT_FAILURE_WINDOW: Duration = Duration::from_secs(10);
 
 pub(super) struct StandbyFaults {
     consensus: Handle,
@@ -63,8 +63,8 @@ impl StandbyFaults {
         }
         let mut faults = vec![("standby", self.peers.unmet_etcd_requirement(&self.consensus))];
         if progress.mixed().is_some() && self.metrics.internal().backup_enabled.get() > 0 {
-            let mark = self.v2_data.clone();
-            let v2_data = tokio::task::spawn_blocking(move || mark.reason()).await.unwrap_or_default();
+            let marker = self.v2_data.clone();
+            let v2_data = tokio::task::spawn_blocking(move || marker.reason()).await.unwrap_or_default();
             faults.extend([("standby", v2_data), ("backup", self.backup_fault())]);
         }
         faults
@@ -80,7 +80,7 @@ impl StandbyFaults {
         }
         let last_save = self.metrics.internal().backup_last_save.get().unsigned_abs();
         let is_saving = (unix_millis() / 1000).saturating_sub(last_save) <= MAX_SECONDS_SINCE_SAVE;
-        let cause = if !is_saving && self.failures.1.is_some_and(|at| at.elapsed() < FAILURE_MEMORY) {
+        let cause = if !is_saving && self.failures.1.is_some_and(|at| at.elapsed() < RECENT_FAILURE_WINDOW) {
             "the backup cannot be written"
         } else if self.metrics.backup_unsaved_seconds.get() > MAX_UNSAVED_SECONDS {
             "writes from over a minute ago cannot be restored yet, which is normal while a full backup is written"

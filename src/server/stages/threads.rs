@@ -6,12 +6,12 @@ use std::thread::{Builder, JoinHandle};
 use tokio::sync::mpsc;
 
 use crate::pipeline::{apply, consensus, persist};
-use crate::server::stop::StageEnd;
+use crate::server::stop::StageExit;
 use crate::server::{CHECK_DISK, Error, turn};
 use crate::state::mvcc;
 
 pub(super) struct StageThreads {
-    pub ends: mpsc::Sender<StageEnd>,
+    pub exits: mpsc::Sender<StageExit>,
     /// Damage keeps its type then, because the next start heals it. Other errors are text, with the name of their stage.
     pub is_auto: bool,
 }
@@ -19,7 +19,7 @@ pub(super) struct StageThreads {
 /// The error of a stage.
 pub(super) trait StageError: std::error::Error {
     /// The error of the server, if this one is about the member's data.
-    fn into_damage(self) -> Option<Error>;
+    fn into_corruption(self) -> Option<Error>;
 
     fn remedy(&self) -> &'static str {
         CHECK_DISK
@@ -35,11 +35,11 @@ impl StageThreads {
         mut stage: S,
         run: impl FnOnce(&mut S) -> Result<(), E> + Send + 'static,
     ) -> Result<JoinHandle<()>, Error> {
-        let (ends, is_auto) = (self.ends.clone(), self.is_auto);
+        let (exits, is_auto) = (self.exits.clone(), self.is_auto);
         let body = move || {
             let convert = |error: E| {
                 let as_text = Error::Stage { stage: name, reason: format!("{error}{}", error.remedy()) };
-                error.into_damage().filter(|_| is_auto).unwrap_or(as_text)
+                error.into_corruption().filter(|_| is_auto).unwrap_or(as_text)
             };
             // The program ends at a panic, but the host of an embedded member continues.
             let result = match catch_unwind(AssertUnwindSafe(|| run(&mut stage))) {
@@ -47,14 +47,14 @@ impl StageThreads {
                 Err(_printed) => Err(Error::Stage { stage: name, reason: "it panicked".to_owned() }),
             };
             // The receiver is gone when the process ends.
-            drop(ends.try_send(StageEnd { stage: name, result }));
+            drop(exits.try_send(StageExit { stage: name, result }));
         };
         Ok(Builder::new().name(name.to_owned()).spawn(body)?)
     }
 }
 
 impl StageError for consensus::Error {
-    fn into_damage(self) -> Option<Error> {
+    fn into_corruption(self) -> Option<Error> {
         matches!(self, Self::LostEntries { .. }).then(|| self.into())
     }
 
@@ -64,19 +64,19 @@ impl StageError for consensus::Error {
 }
 
 impl StageError for mvcc::Error {
-    fn into_damage(self) -> Option<Error> {
+    fn into_corruption(self) -> Option<Error> {
         Some(Error::Keyspace(self)).filter(Error::is_lost_store)
     }
 }
 
 impl StageError for turn::Error {
-    fn into_damage(self) -> Option<Error> {
+    fn into_corruption(self) -> Option<Error> {
         let Self::Apply(apply::Error::Store(fault)) = self else { return None };
-        fault.into_damage()
+        fault.into_corruption()
     }
 
     fn remedy(&self) -> &'static str {
-        if matches!(self, Self::Apply(apply::Error::Entry(entry)) if entry.is_of_etcd()) {
+        if matches!(self, Self::Apply(apply::Error::Entry(entry)) if entry.is_etcd_entry()) {
             ""
         } else {
             CHECK_DISK
@@ -85,10 +85,10 @@ impl StageError for turn::Error {
 }
 
 impl StageError for persist::Error {
-    fn into_damage(self) -> Option<Error> {
+    fn into_corruption(self) -> Option<Error> {
         match self {
             Self::Store(fault) => Some(Error::Store(fault)).filter(Error::is_lost_store),
-            Self::Compaction(fault) => fault.into_damage(),
+            Self::Compaction(fault) => fault.into_corruption(),
         }
     }
 }

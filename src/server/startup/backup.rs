@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use tokio::task::spawn_blocking;
 
 use crate::backup::{
-    self, Archive, BackupSummary, RestoreCandidate, RestoreChoice, RestorePoint, Timeline, TimelineEnd,
-    described, distance, records, shown_time,
+    self, Archive, BackupSummary, RestoreCandidate, RestoreChoice, RestoreTarget, Timeline, TimelineEnd,
+    describe_point, format_interval, format_time, records,
 };
 use crate::base::hex::hex;
 use crate::cluster::start::{BackupContent, BackupEnd, unix_millis};
@@ -21,7 +21,7 @@ use crate::storage::datadir::MemberIdentity;
 /// The backup is read again after this time.
 const MAX_AGE: Duration = Duration::from_secs(5);
 /// An obstacle may last for days, so reading takes only one of this many parts of that time.
-const READING_SHARE: u32 = 5;
+const RETRY_FACTOR: u32 = 5;
 
 #[derive(Debug, thiserror::Error)]
 pub(in crate::server) enum Error {
@@ -42,7 +42,7 @@ pub(in crate::server) enum Error {
     #[error("--restore-point is not one of its restore points; copy one from decklog restore --dry-run")]
     WrongPoint,
     #[error("{0}")]
-    Doubt(String),
+    Ambiguous(String),
 }
 
 pub(in crate::server) struct BackupReader {
@@ -54,9 +54,9 @@ pub(in crate::server) struct BackupReader {
 }
 
 /// The data that founders agree on, by its text.
-enum Beginning {
-    Own(RestorePoint),
-    Source(RestorePoint),
+enum InitialData {
+    OwnBackup(RestoreTarget),
+    Source(RestoreTarget),
     Snapshot { digest: String, raised: i64 },
 }
 
@@ -77,7 +77,7 @@ impl BackupReader {
         let member = &self.config.member;
         match &self.last {
             _ if member.features.backup.is_none() && member.features.restore.source.is_none() => {
-                Some(BackupContent::Nothing)
+                Some(BackupContent::Empty)
             }
             Some((_, until)) if Instant::now() > *until => self.last.take().map(|(content, _)| content),
             last => last.as_ref().map(|(content, _)| content.clone()),
@@ -85,23 +85,23 @@ impl BackupReader {
     }
 
     pub async fn read(&mut self) {
-        let (config, began) = (self.config.clone(), Instant::now());
-        let found = spawn_blocking(move || examine(&config)).await;
+        let (config, started_at) = (self.config.clone(), Instant::now());
+        let found = spawn_blocking(move || choose_initial_data(&config)).await;
         let (content, age) = match found.unwrap_or_else(|error| Err(error.to_string())) {
-            Ok(None) => (BackupContent::Nothing, MAX_AGE),
-            Ok(Some(beginning)) => {
-                let text = beginning.to_string();
+            Ok(None) => (BackupContent::Empty, MAX_AGE),
+            Ok(Some(initial_data)) => {
+                let text = initial_data.to_string();
                 if self.previous.replace(text.clone()).is_some_and(|previous| previous != text)
-                    && let Beginning::Source(point) = beginning
+                    && let InitialData::Source(point) = initial_data
                 {
                     tracing::warn!(
                         "the backup in --restore-from is still growing; if the initial members do not agree, \
                          start them all with --restore-point={point}"
                     );
                 }
-                (BackupContent::Point(text), MAX_AGE)
+                (BackupContent::Restorable(text), MAX_AGE)
             }
-            Err(why) => (BackupContent::Obstacle(why), MAX_AGE.max(began.elapsed() * READING_SHARE)),
+            Err(why) => (BackupContent::Blocked(why), MAX_AGE.max(started_at.elapsed() * RETRY_FACTOR)),
         };
         self.last = Some((content, Instant::now() + age));
     }
@@ -110,10 +110,15 @@ impl BackupReader {
     ///
     /// # Errors
     /// See `Error`. The directory then has the mark of an unfinished restore.
-    pub async fn restore(&self, config: &Config, own: MemberIdentity, point: String) -> Result<(), Error> {
+    pub async fn restore(
+        &self,
+        config: &Config,
+        identity: MemberIdentity,
+        point: String,
+    ) -> Result<(), Error> {
         let mut config = config.clone();
         (config.member.id, config.member.cluster_id, config.member.initial) =
-            (own.member, own.cluster, own.members);
+            (identity.member, identity.cluster, identity.members);
         spawn_blocking(move || restore(&config, &point)).await?
     }
 }
@@ -134,55 +139,58 @@ pub(in crate::server) fn end_of(config: &Config, cluster: u64) -> Result<BackupE
 }
 
 /// `None` if the founders begin empty. The error is the reason to wait, with its remedy.
-fn examine(config: &Config) -> Result<Option<Beginning>, String> {
-    let (flags, founders) = (&config.member.features.restore, config.member.cluster_id.0);
-    let place =
+fn choose_initial_data(config: &Config) -> Result<Option<InitialData>, String> {
+    let (flags, configured_id) = (&config.member.features.restore, config.member.cluster_id.0);
+    let location =
         config.member.features.backup.as_ref().map(|backup| backup.location.to_string()).unwrap_or_default();
-    let unusable = |error: Error| format!("the backup in {place} cannot be used: {error}. Fix this error");
+    let unusable = |error: Error| format!("the backup in {location} cannot be used: {error}. Fix this error");
     let (own, code) = (Listing::own(config).map_err(unusable)?, flags.code.as_deref());
     let summary = own.as_ref().map(|own| own.summary.clone()).unwrap_or_default();
-    if let (Some(own), Some(point)) = (&own, summary.accepted(code)) {
+    if let (Some(own), Some(point)) = (&own, summary.accepted_target(code)) {
         let failed = |error: backup::Error| unusable(error.into()) + ", or remove --accept-restore";
-        return own.archive.replay_point(point).map(|_| Some(Beginning::Own(point))).map_err(failed);
+        return own.archive.replay_to(point).map(|_| Some(InitialData::OwnBackup(point))).map_err(failed);
     }
     if let Some(source) = &flags.source {
         let from = &source.location;
-        let (beginning, what) = examine_source(source, founders, &summary).map_err(|error| match error {
-            Error::Doubt(doubt) => format!("the backup in {from} is in doubt: {doubt}"),
-            error => {
-                format!("--restore-from={from} cannot be used: {error}. Fix this error, or remove the flag")
-            }
-        })?;
-        let needed = format!("source:{}", summary.seal(&beginning.to_string()));
+        let (initial_data, what) =
+            choose_from_source(source, configured_id, &summary).map_err(|error| match error {
+                Error::Ambiguous(doubt) => format!("the backup in {from} is in doubt: {doubt}"),
+                error => {
+                    format!(
+                        "--restore-from={from} cannot be used: {error}. Fix this error, or remove the flag"
+                    )
+                }
+            })?;
+        let needed = format!("source:{}", summary.fingerprint(&initial_data.to_string()));
         if summary.timelines.is_empty() || code == Some(&needed) {
-            return Ok(Some(beginning));
+            return Ok(Some(initial_data));
         }
         return Err(format!(
-            "both {from} and the backup in {place} have data. To restore that backup, start all initial \
+            "both {from} and the backup in {location} have data. To restore that backup, start all initial \
              members with --restore-from-backup and without --restore-from. Or start them with \
              --accept-restore={needed} for {what}, which loses {}",
-            summary.losses(None)
+            summary.describe_losses(None)
         ));
     }
     let Some(mut own) = own else { return Ok(None) };
-    match own.choose(founders, code).map_err(unusable)? {
-        RestoreChoice::Nothing if flags.takes_newest => {
-            tracing::warn!(backup = place, "the backup is empty, so there is nothing to restore");
+    match own.choose(configured_id, code).map_err(unusable)? {
+        RestoreChoice::Nothing if flags.restores_latest => {
+            tracing::warn!(backup = location, "the backup is empty, so there is nothing to restore");
             Ok(None)
         }
         RestoreChoice::Nothing => Ok(None),
-        RestoreChoice::Point(point) if flags.takes_newest => Ok(Some(Beginning::Own(point))),
-        RestoreChoice::Point(point) => Err(format!(
-            "the backup in {place} has data. To restore {}, start all initial members with \
+        RestoreChoice::Target(point) if flags.restores_latest => Ok(Some(InitialData::OwnBackup(point))),
+        RestoreChoice::Target(point) => Err(format!(
+            "the backup in {location} has data. To restore {}, start all initial members with \
              --restore-from-backup --expect-data. To start empty, use a different --backup-to",
             own.describe(point).map_err(unusable)?
         )),
         RestoreChoice::Doubt { .. } if own.timelines.is_empty() => Err(format!(
-            "the backup in {place} is empty, although --accept-restore specifies a restore point. Mount the \
+            "the backup in {location} is empty, although --accept-restore specifies a restore point. Mount the \
              backup; to start empty instead, see docs/restore.md#server-restore-flags"
         )),
         RestoreChoice::Doubt { reasons, candidates } => Err(format!(
-            "the backup in {place} is in doubt: {}. {}. A code is valid only until the backup changes, so \
+            "the backup in {location} is in doubt: {}. {}. A code is valid only until the backup changes, so \
              first stop any cluster that writes to it. For alternatives, see docs/restore.md",
             reasons.join("; "),
             own.offer(&candidates, |it| format!("--accept-restore={}", it.code))
@@ -191,47 +199,49 @@ fn examine(config: &Config) -> Result<Option<Beginning>, String> {
 }
 
 /// The data in `--restore-from`, and its description. Its revision is also raised above those in the `own` backup.
-fn examine_source(
+fn choose_from_source(
     source: &RestoreSource,
-    founders: u64,
+    configured_id: u64,
     own: &BackupSummary,
-) -> Result<(Beginning, String), Error> {
-    let raised_above = |revision| own.raised_above(revision) + own.blind_bump();
+) -> Result<(InitialData, String), Error> {
+    let raised_above = |revision| own.start_revision_above(revision) + own.unknown_revision_bump();
     if let Some(file) = snapshot_file(source) {
         if source.point.is_some() {
             return Err(Error::WrongPoint);
         }
         let (digest, revision) = identify(file)?;
-        let beginning = Beginning::Snapshot { digest, raised: raised_above(revision) };
-        return Ok((beginning, format!("revision {revision} of that snapshot")));
+        let initial_data = InitialData::Snapshot { digest, raised: raised_above(revision) };
+        return Ok((initial_data, format!("revision {revision} of that snapshot")));
     }
     let mut listing = Listing::of(open_source(source)?)?;
     let point = match &source.point {
         Some(text) => text.parse().or(Err(Error::WrongPoint))?,
-        None => match listing.choose(founders, None)? {
+        None => match listing.choose(configured_id, None)? {
             RestoreChoice::Nothing => return Err(Error::EmptySource),
-            RestoreChoice::Point(point) => point,
+            RestoreChoice::Target(point) => point,
             RestoreChoice::Doubt { reasons, candidates } => {
-                let offer = listing.offer(&candidates, |it| format!("--restore-point={}", it.point));
-                return Err(Error::Doubt(format!("{}. {offer}", reasons.join("; "))));
+                let offer = listing.offer(&candidates, |it| format!("--restore-point={}", it.target));
+                return Err(Error::Ambiguous(format!("{}. {offer}", reasons.join("; "))));
             }
         },
     };
-    let what = described(&listing.archive.replay_point(point)?.moment);
-    let raised = point.raised.max(listing.summary.raised_above(0)).max(raised_above(0));
-    Ok((Beginning::Source(RestorePoint { raised, ..point }), what))
+    let what = describe_point(&listing.archive.replay_to(point)?.point);
+    let raised = point.start_revision.max(listing.summary.start_revision_above(0)).max(raised_above(0));
+    Ok((InitialData::Source(RestoreTarget { start_revision: raised, ..point }), what))
 }
 
 fn restore(config: &Config, text: &str) -> Result<(), Error> {
     let (own, source) = (Listing::own(config)?, config.member.features.restore.source.as_ref());
-    let replaces = own.as_ref().map(|own| own.summary.ends()).unwrap_or_default();
+    let replaces = own.as_ref().map(|own| own.summary.timeline_ends()).unwrap_or_default();
     let other = || Error::OtherSource(text.to_owned());
-    let raised = match Beginning::parse(text).ok_or_else(other)? {
-        Beginning::Own(point) => restore_point(config, own.as_ref().ok_or_else(other)?, point, &replaces)?,
-        Beginning::Source(point) => {
+    let raised = match InitialData::parse(text).ok_or_else(other)? {
+        InitialData::OwnBackup(point) => {
+            restore_point(config, own.as_ref().ok_or_else(other)?, point, &replaces)?
+        }
+        InitialData::Source(point) => {
             restore_point(config, &Listing::of(open_source(source.ok_or_else(other)?)?)?, point, &replaces)?
         }
-        Beginning::Snapshot { digest, raised } => {
+        InitialData::Snapshot { digest, raised } => {
             let file = source.and_then(snapshot_file).ok_or_else(other)?;
             let (_, revision) =
                 Some(identify(file)?).filter(|it| it.0 == digest && it.1 < raised).ok_or_else(other)?;
@@ -248,7 +258,7 @@ fn restore(config: &Config, text: &str) -> Result<(), Error> {
             raised
         }
     };
-    if let Some(Err(error)) = own.map(|own| own.archive.note_restore(raised)) {
+    if let Some(Err(error)) = own.map(|own| own.archive.record_restore(raised)) {
         tracing::warn!(%error, "cannot record the restore in the backup; another restore could reuse its revisions");
     }
     Ok(())
@@ -258,17 +268,17 @@ fn restore(config: &Config, text: &str) -> Result<(), Error> {
 fn restore_point(
     config: &Config,
     Listing { archive, .. }: &Listing,
-    point: RestorePoint,
+    point: RestoreTarget,
     replaces: &[TimelineEnd],
 ) -> Result<i64, Error> {
-    let replay = archive.replay_point(point)?;
-    let (date, age) = (shown_time(replay.moment.time), distance(replay.moment.time, records::now()));
+    let replay = archive.replay_to(point)?;
+    let (date, age) = (format_time(replay.point.time), format_interval(replay.point.time, records::now()));
     tracing::warn!(%point, date, age, keys = replay.keys(), "restoring from the backup");
     server::restore_replacing(config, replaces, |store, position, members| {
-        let state = (archive, &replay, point.raised);
+        let state = (archive, &replay, point.start_revision);
         server::fill_from_backup(state, store, position, members, &|_| {}).map_err(Error::from)
     })?;
-    Ok(point.raised)
+    Ok(point.start_revision)
 }
 
 fn open_source(source: &RestoreSource) -> Result<Archive, backup::Error> {
@@ -277,7 +287,7 @@ fn open_source(source: &RestoreSource) -> Result<Archive, backup::Error> {
 
 fn snapshot_file(source: &RestoreSource) -> Option<&Path> {
     match &source.location {
-        BackupLocation::Folder(path) if path.is_file() => Some(path),
+        BackupLocation::Directory(path) if path.is_file() => Some(path),
         _ => None,
     }
 }
@@ -300,23 +310,24 @@ impl Listing {
     }
 
     /// Reads the earlier timelines only if they become candidates.
-    fn choose(&mut self, founders: u64, code: Option<&str>) -> Result<RestoreChoice, Error> {
-        for (place, timeline) in self.timelines.iter().enumerate().rev() {
-            self.summary.timelines[place] = self.archive.prove(timeline)?;
-            if let sure @ RestoreChoice::Point(_) = self.summary.choose(founders, code) {
-                return Ok(sure);
+    fn choose(&mut self, configured_id: u64, code: Option<&str>) -> Result<RestoreChoice, Error> {
+        for (index, timeline) in self.timelines.iter().enumerate().rev() {
+            self.summary.timelines[index] = self.archive.verified_summary(timeline)?;
+            if let chosen @ RestoreChoice::Target(_) = self.summary.choose(configured_id, code) {
+                return Ok(chosen);
             }
         }
-        Ok(self.summary.choose(founders, code))
+        Ok(self.summary.choose(configured_id, code))
     }
 
-    fn describe(&self, point: RestorePoint) -> Result<String, Error> {
+    fn describe(&self, point: RestoreTarget) -> Result<String, Error> {
         let timeline = self.summary.timelines.iter().find(|it| it.number == point.timeline);
-        let moment = match timeline.and_then(|it| it.restorable).filter(|moment| point.is_at(moment)) {
-            Some(moment) => moment,
-            None => self.archive.replay_point(point)?.moment,
-        };
-        Ok(format!("timeline {}, {}", point.timeline, described(&moment)))
+        let restore_point =
+            match timeline.and_then(|it| it.restorable).filter(|restore_point| point.is_at(restore_point)) {
+                Some(restore_point) => restore_point,
+                None => self.archive.replay_to(point)?.point,
+            };
+        Ok(format!("timeline {}, {}", point.timeline, describe_point(&restore_point)))
     }
 
     fn offer(&self, candidates: &[RestoreCandidate], flag: fn(&RestoreCandidate) -> String) -> String {
@@ -325,17 +336,21 @@ impl Listing {
                  --rescue, see docs/restore.md#a-damaged-backup"
                 .to_owned();
         }
-        let offers = candidates.iter().map(|it| match self.describe(it.point) {
+        let offers = candidates.iter().map(|it| match self.describe(it.target) {
             Ok(what) => {
-                format!("{} for {what}, which loses {}", flag(it), self.summary.losses(Some(it.point)))
+                format!(
+                    "{} for {what}, which loses {}",
+                    flag(it),
+                    self.summary.describe_losses(Some(it.target))
+                )
             }
-            Err(error) => format!("restore point {} is unusable because {error}", it.point),
+            Err(error) => format!("restore point {} is unusable because {error}", it.target),
         });
         format!("Start all initial members with one of these: {}", offers.collect::<Vec<_>>().join("; "))
     }
 }
 
-impl Beginning {
+impl InitialData {
     fn parse(text: &str) -> Option<Self> {
         Some(match text.split_once('-')? {
             ("source", point) => Self::Source(point.parse().ok()?),
@@ -343,15 +358,15 @@ impl Beginning {
                 let (digest, raised) = rest.split_once('-')?;
                 Self::Snapshot { digest: digest.to_owned(), raised: raised.parse().ok()? }
             }
-            _ => Self::Own(text.parse().ok()?),
+            _ => Self::OwnBackup(text.parse().ok()?),
         })
     }
 }
 
-impl fmt::Display for Beginning {
+impl fmt::Display for InitialData {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Own(point) => point.fmt(f),
+            Self::OwnBackup(point) => point.fmt(f),
             Self::Source(point) => write!(f, "source-{point}"),
             Self::Snapshot { digest, raised } => write!(f, "snapshot-{digest}-{raised}"),
         }

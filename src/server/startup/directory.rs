@@ -4,10 +4,10 @@ use std::time::UNIX_EPOCH;
 
 use tokio::task::spawn_blocking;
 
-use super::notes_file::{read_notes, read_notes_of, write_notes};
+use super::state_file::{read_member_state, read_state, write_state};
 use super::{Startup, new_id};
 use crate::cluster::start::{
-    AsideFolder, ClusterView, DataState, Directory, DiskRoom, LastWrite, NextStep, OwnMember, stored_view,
+    ClusterView, DataState, Directory, DiskSpace, LastWrite, LocalMember, NextStep, SetAsideDir, stored_view,
     unix_millis,
 };
 use crate::config::Config;
@@ -15,93 +15,98 @@ use crate::pipeline::consensus;
 use crate::server::open::{OpenedLog, OpenedStore};
 use crate::server::{Error, convert};
 use crate::state::members::Membership;
-use crate::storage::datadir::{self, Exchange, KnownMembers, Places, Program, RestoreMark, VacantDirectory};
+use crate::storage::datadir::{
+    self, DataDirPaths, Exchange, KnownMembers, RestoreMark, ServerKind, UnopenedDir,
+};
 
 impl Startup {
-    pub(super) fn read_directory(&mut self) -> Result<(Directory, DiskRoom), Error> {
-        if self.lock.take_if(|lock| !lock.is_in_place()).is_some() {
-            (self.examined, self.damage) = (None, None);
+    pub(super) fn read_directory(&mut self) -> Result<(Directory, DiskSpace), Error> {
+        if self.lock.take_if(|lock| !lock.is_still_locked()).is_some() {
+            (self.inspected, self.damage) = (None, None);
         }
-        let mut directory = content(&self.config);
+        let mut directory = classify(&self.config);
         match &mut directory {
             // The damage includes a missing log.
-            Directory::Member(own) if self.damage.is_some() => own.state = DataState::Closed,
+            Directory::Member(local) if self.damage.is_some() => local.state = DataState::MetadataOnly,
             _ => self.damage = None,
         }
-        if let (Directory::Member(own), Some(examined)) = (&mut directory, &self.examined)
-            && (own.view.own, own.state) == (examined.view.own, DataState::Closed)
+        if let (Directory::Member(local), Some(inspected)) = (&mut directory, &self.inspected)
+            && (local.view.member_id, local.state) == (inspected.view.member_id, DataState::MetadataOnly)
         {
-            **own = examined.clone();
+            **local = inspected.clone();
         }
-        self.stored = match &directory {
-            Directory::Member(own) => read_notes_of(&self.config, &own.view)?,
-            Directory::Empty | Directory::Restoring if self.status.is_auto() => read_notes(&self.config)?,
+        self.stored_state = match &directory {
+            Directory::Member(local) => read_member_state(&self.config, &local.view)?,
+            Directory::Empty | Directory::Restoring if self.status.is_auto() => read_state(&self.config)?,
             _ => None,
         };
-        let room =
-            if matches!(directory, Directory::Empty) { room(&self.config) } else { DiskRoom::default() };
-        Ok((directory, room))
+        let disk_space = if matches!(directory, Directory::Empty) {
+            disk_space(&self.config)
+        } else {
+            DiskSpace::default()
+        };
+        Ok((directory, disk_space))
     }
 
-    pub(super) fn locked(&mut self) -> Result<&VacantDirectory, Error> {
-        let lock = self.lock.take().map_or_else(|| VacantDirectory::lock(&self.config), Ok)?;
+    pub(super) fn locked(&mut self) -> Result<&UnopenedDir, Error> {
+        let lock = self.lock.take().map_or_else(|| UnopenedDir::lock(&self.config), Ok)?;
         Ok(self.lock.insert(lock))
     }
 
     /// A start that is refused at once leaves nothing behind, and a full disk does not keep a member from serving.
-    pub(super) async fn store_notes_before(&mut self, step: &NextStep) -> Result<(), Error> {
-        if self.lock.is_none() && self.stored.is_none() {
+    pub(super) async fn save_state_before(&mut self, step: &NextStep) -> Result<(), Error> {
+        if self.lock.is_none() && self.stored_state.is_none() {
             return Ok(());
         }
-        match (self.store_notes().await, step) {
+        match (self.save_state().await, step) {
             (Err(error), NextStep::Serve | NextStep::RepairStore { .. }) => {
                 tracing::warn!(%error, "cannot save the startup state");
                 Ok(())
             }
-            (stored, _) => stored,
+            (saved, _) => saved,
         }
     }
 
-    pub(super) async fn store_notes(&mut self) -> Result<(), Error> {
-        let (config, notes) = (self.config.clone(), self.decider.notes.clone());
-        if notes.differs_from(self.stored.as_ref()) {
-            let written = spawn_blocking(move || write_notes(&config, &notes).map(|()| notes)).await;
-            self.stored = Some(written.map_err(std::io::Error::other)??);
+    pub(super) async fn save_state(&mut self) -> Result<(), Error> {
+        let (config, persisted) = (self.config.clone(), self.decider.persisted.clone());
+        if persisted.differs_from(self.stored_state.as_ref()) {
+            let written = spawn_blocking(move || write_state(&config, &persisted).map(|()| persisted)).await;
+            self.stored_state = Some(written.map_err(std::io::Error::other)??);
         }
         Ok(())
     }
 
     /// Data that cannot be read may have any write. A start that opens it reports the error, or repairs it.
-    pub(super) async fn examine(&mut self, directory: Directory) -> Result<(), Error> {
-        let Directory::Member(own) = directory else { unreachable!("only a member is examined") };
+    pub(super) async fn inspect(&mut self, directory: Directory) -> Result<(), Error> {
+        let Directory::Member(local) = directory else { unreachable!("only a member is examined") };
         self.lock = None;
-        let time = log_written_at(&self.config);
+        let time = wal_written_at(&self.config);
         let read = async {
-            let mut log = self.open_log()?;
-            let store = log.open_store_when_unlocked().await?;
-            Ok((examined_view(&log, &store)?, last_write(&log, &store, time)))
+            let mut wal = self.open_wal()?;
+            let store = wal.open_store_when_unlocked().await?;
+            Ok((inspected_view(&wal, &store)?, last_write(&wal, &store, time)))
         };
         let unknown = LastWrite { entry: (u64::MAX, u64::MAX), time };
         let (view, write) = match read.await {
             Ok(read) => read,
-            Err(Error::Removed(id)) => (ClusterView { removed: vec![id.0], ..own.view }, unknown),
+            Err(Error::Removed(id)) => (ClusterView { removed: vec![id.0], ..local.view }, unknown),
             Err(error) => {
                 tracing::warn!(%error, "cannot determine how recent this member's data is");
-                (own.view, unknown)
+                (local.view, unknown)
             }
         };
         self.locked()?;
-        self.examined = Some(OwnMember { view, state: DataState::Examined });
-        self.decider.notes.own.note_last_write(write);
-        self.store_notes().await
+        self.inspected = Some(LocalMember { view, state: DataState::Inspected });
+        self.decider.persisted.member.record_last_write(write);
+        self.save_state().await
     }
 
     pub(super) fn set_aside(&mut self, covered_by: Option<u64>) -> Result<(), Error> {
-        let member = self.decider.notes.own.member;
+        let member = self.decider.persisted.member.id;
         let kept = self.locked()?.set_aside(member, covered_by)?;
         let cluster_has_all_writes = covered_by.is_some();
         tracing::warn!(kept = %kept.display(), cluster_has_all_writes, "moved the removed member's data aside");
-        self.examined = None;
+        self.inspected = None;
         Ok(())
     }
 }
@@ -115,85 +120,86 @@ pub fn note_removal(config: &Config) -> Result<bool, Error> {
     if config.member.auto.is_none() {
         return Ok(false);
     }
-    let (view, mut notes) = (closed_view(config)?, read_notes(config)?.unwrap_or_default());
+    let (view, mut persisted) = (metadata_view(config)?, read_state(config)?.unwrap_or_default());
     // The decision has noted its own reason for a stop.
-    if notes.removed != Some(view.own) && notes.own.yielded_to.is_none() {
-        notes.note_removal(&view, new_id());
-        write_notes(config, &notes)?;
+    if persisted.removed_id != Some(view.member_id) && persisted.member.fenced_by.is_none() {
+        persisted.record_removal(&view, new_id());
+        write_state(config, &persisted)?;
     }
     Ok(true)
 }
 
 /// Gives a restored member a lineage.
-pub(in crate::server) fn note_restore(config: &Config) -> Result<(), Error> {
-    let mut notes = read_notes(config)?.unwrap_or_default();
-    let founders = config.member.initial.iter().cloned().map(Into::into).collect();
-    notes.note_restore(config.member.id.0, founders, unix_millis(), new_id());
-    write_notes(config, &notes)
+pub(in crate::server) fn record_restore(config: &Config) -> Result<(), Error> {
+    let mut persisted = read_state(config)?.unwrap_or_default();
+    let members = config.member.initial.iter().cloned().map(Into::into).collect();
+    persisted.record_restore(config.member.id.0, members, unix_millis(), new_id());
+    write_state(config, &persisted)
 }
 
 /// Reads only small files, and changes nothing.
-fn content(config: &Config) -> Directory {
+fn classify(config: &Config) -> Directory {
     let root = &config.data_dir;
-    match Program::of(root) {
+    match ServerKind::of(root) {
         Ok(None) if RestoreMark::is_in(root) => Directory::Restoring,
         Ok(None) => Directory::Empty,
-        Ok(Some(Program::Etcd)) => {
+        Ok(Some(ServerKind::Etcd)) => {
             Directory::Etcd { is_fresh: !config.take_over && convert::is_fresh_from_restore(config) }
         }
-        Ok(Some(Program::Decklog)) if Exchange::import_has_begun(root) => Directory::Importing,
-        Ok(Some(Program::Decklog)) => closed_view(config).map_or(Directory::Unreadable, |view| {
-            let state = if datadir::lacks_log(config) { DataState::WithoutLog } else { DataState::Closed };
-            Directory::Member(Box::new(OwnMember { view, state }))
+        Ok(Some(ServerKind::Decklog)) if Exchange::import_has_started(root) => Directory::Importing,
+        Ok(Some(ServerKind::Decklog)) => metadata_view(config).map_or(Directory::Unreadable, |view| {
+            let state =
+                if datadir::lacks_wal(config) { DataState::WalMissing } else { DataState::MetadataOnly };
+            Directory::Member(Box::new(LocalMember { view, state }))
         }),
         Err(_reported_by_opening) => Directory::Unreadable,
     }
 }
 
-pub(super) fn closed_view(config: &Config) -> Result<ClusterView, Error> {
-    let known = KnownMembers::of(&Places::of(&config.data_dir, None).home)?;
+pub(super) fn metadata_view(config: &Config) -> Result<ClusterView, Error> {
+    let known = KnownMembers::of(&DataDirPaths::of(&config.data_dir, None).member_dir)?;
     Ok(stored_view(&datadir::identity(&config.data_dir)?, &known))
 }
 
 /// The view that the member would have after applying all that it knows to be committed.
-pub(super) fn examined_view(log: &OpenedLog, store: &OpenedStore) -> Result<ClusterView, Error> {
+pub(super) fn inspected_view(wal: &OpenedLog, store: &OpenedStore) -> Result<ClusterView, Error> {
     let (applied, stored) = (store.store.applied(), Membership::clone(&store.state.tables.members.now()));
-    let closed = stored_view(log.data_dir.identity(), log.data_dir.known());
+    let metadata = stored_view(wal.data_dir.identity(), wal.data_dir.known());
     let [committed, logged] =
-        consensus::logged_members(&log.content, applied.index, stored).map_err(Error::of_log)?;
+        consensus::memberships_in_wal(&wal.content, applied.index, stored).map_err(Error::from_wal)?;
     if committed.list().is_empty() {
-        return Ok(closed);
+        return Ok(metadata);
     }
-    let last = log.content.entries.last().map_or((0, 0), |entry| (entry.term, entry.index));
+    let last = wal.content.entries.last().map_or((0, 0), |entry| (entry.term, entry.index));
     let mut view = ClusterView {
         last_entry: last.max((applied.term.0, applied.index.0)),
-        is_alone: committed == logged && logged.voters() == [closed.own],
+        is_sole_voter: committed == logged && logged.voters() == [metadata.member_id],
         keys: Some(store.state.keyspace.reader().client_keys()),
         revision: store.state.keyspace.revision().0,
-        ..closed.clone().with_members(&committed)
+        ..metadata.clone().with_members(&committed)
     };
     // The store may not have the names yet.
     for member in view.members.iter_mut().filter(|member| member.name.is_empty()) {
-        member.name = closed.member(member.id).map(|known| known.name.clone()).unwrap_or_default();
+        member.name = metadata.member(member.id).map(|known| known.name.clone()).unwrap_or_default();
     }
     Ok(view)
 }
 
 /// `time` is from `log_written_at`, before the log was opened.
-pub(super) fn last_write(log: &OpenedLog, store: &OpenedStore, time: u64) -> LastWrite {
-    let position = consensus::last_client_write(&log.content, store.store.applied());
+pub(super) fn last_write(wal: &OpenedLog, store: &OpenedStore, time: u64) -> LastWrite {
+    let position = consensus::last_client_write(&wal.content, store.store.applied());
     LastWrite { entry: (position.term.0, position.index.0), time }
 }
 
 /// In milliseconds since 1970. An unknown time counts as the latest.
-pub(super) fn log_written_at(config: &Config) -> u64 {
-    let time = Places::of(&config.data_dir, config.wal_dir.as_deref()).log_written_at();
+pub(super) fn wal_written_at(config: &Config) -> u64 {
+    let time = DataDirPaths::of(&config.data_dir, config.wal_dir.as_deref()).wal_written_at();
     time.and_then(|time| u64::try_from(time.duration_since(UNIX_EPOCH).ok()?.as_millis()).ok())
         .unwrap_or(u64::MAX)
 }
 
-pub(super) fn room(config: &Config) -> DiskRoom {
-    let aside = datadir::aside_folders(&config.data_dir).into_iter();
-    let aside = aside.map(|(member, covered_by)| AsideFolder { member, covered_by }).collect();
-    DiskRoom { bytes: datadir::room_for_member(&config.data_dir), aside }
+pub(super) fn disk_space(config: &Config) -> DiskSpace {
+    let set_aside = datadir::set_aside_dirs(&config.data_dir).into_iter();
+    let set_aside = set_aside.map(|(member, covered_by)| SetAsideDir { member, covered_by }).collect();
+    DiskSpace { bytes: datadir::space_for_member(&config.data_dir), set_aside }
 }

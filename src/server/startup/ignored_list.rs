@@ -3,19 +3,21 @@
 //!
 //! A cluster that has ever had a second member gets no warning, because changes of members outdate the list anyway.
 
-use super::directory::examined_view;
+use super::directory::inspected_view;
 use crate::cluster::start::{ClusterView, stored_view};
 use crate::config::Config;
 use crate::server::open::{OpenedLog, OpenedStore};
 
-pub(super) fn warn_if_contradicted(config: &Config, log: &OpenedLog, store: &OpenedStore) {
+pub(super) fn warn_if_contradicted(config: &Config, wal: &OpenedLog, store: &OpenedStore) {
     let Some(ignored) = &config.member.ignored_list else { return };
     // The small files settle this for most members. Only the log has the latest changes.
-    if !stored_view(log.data_dir.identity(), log.data_dir.known()).seems_always_alone() {
+    if !stored_view(wal.data_dir.identity(), wal.data_dir.known()).seems_always_alone() {
         return;
     }
     // The start reports a log that cannot be read.
-    let Ok(ClusterView { is_alone: true, members, removed, .. }) = examined_view(log, store) else { return };
+    let Ok(ClusterView { is_sole_voter: true, members, removed, .. }) = inspected_view(wal, store) else {
+        return;
+    };
     let ([own], []) = (members.as_slice(), removed.as_slice()) else { return };
     let stored: Vec<_> = own.urls.iter().map(|url| format!("{}={url}", own.name)).collect();
     tracing::warn!(

@@ -1,41 +1,41 @@
 //! The steps that make this process a member of a cluster: it founds one, joins one, or continues alone.
 
-use super::directory::examined_view;
+use super::directory::inspected_view;
 use super::{MIN_PAUSE, Opening, Startup};
 use crate::base::ids::{ClusterId, MemberId, Revision};
 use crate::cluster::start::{
-    self, ClusterView, Force, FoundingPlan, JoinRequest, ListedMember, MemberReport, unix_millis,
+    self, BootstrapPlan, ClusterView, ForcedRecovery, JoinRequest, ListedMember, MemberReport, unix_millis,
 };
 use crate::config::InitialMember;
 use crate::server::Error;
 use crate::server::bootstrap::new_incarnation;
 use crate::server::open::{OpenedLog, OpenedStore};
-use crate::storage::datadir::{MemberIdentity, VacantDirectory};
+use crate::storage::datadir::{MemberIdentity, UnopenedDir};
 
 impl Startup {
     /// `None` if the backup could not be restored this time. The report stays as it is until the data is open, because
     /// the other founders need to see the plan.
-    pub(super) async fn found(&mut self, plan: &FoundingPlan) -> Result<Option<Opening>, Error> {
-        let identity = self.identity(plan.cluster(), &plan.founders);
-        let Some(point) = plan.point.clone() else { return Ok(Some(Opening::New(identity))) };
+    pub(super) async fn bootstrap(&mut self, plan: &BootstrapPlan) -> Result<Option<Opening>, Error> {
+        let identity = self.identity(plan.cluster_id(), &plan.initial_members);
+        let Some(point) = plan.restore_point.clone() else { return Ok(Some(Opening::New(identity))) };
         self.status
             .wait_because(&format!("this member is recovering to restore point {point} from the backup"));
         if let Err(error) = self.backup.restore(&self.config, identity, point).await {
-            VacantDirectory::discard_restore(&self.config)?;
+            UnopenedDir::discard_restore(&self.config)?;
             self.wait(&format!("the restore failed and will be retried: {error}")).await;
             return Ok(None);
         }
         tracing::info!("restored the backup");
         // The restore has added to the notes.
         self.read_directory()?;
-        self.decider.notes = self.stored.clone().unwrap_or_default();
-        Ok(Some(Opening::AsItIs))
+        self.decider.persisted = self.stored_state.clone().unwrap_or_default();
+        Ok(Some(Opening::Existing))
     }
 
-    pub(super) async fn request(&mut self, view: &ClusterView, request: JoinRequest) {
+    pub(super) async fn request_change(&mut self, view: &ClusterView, request: JoinRequest) {
         let urls = self.decider.report().urls;
         let what = match request {
-            JoinRequest::Remove(id) if view.member(id).is_some_and(|it| it.has_any(&urls)) => {
+            JoinRequest::Remove(id) if view.member(id).is_some_and(|it| it.has_any_url(&urls)) => {
                 format!("remove this member's old ID {id:x}")
             }
             JoinRequest::Remove(id) => format!("remove the unresponsive learner {id:x}"),
@@ -47,7 +47,7 @@ impl Startup {
                 tokio::time::sleep(MIN_PAUSE).await;
             }
             Err(error) => {
-                let remedy = match view.own {
+                let remedy = match view.member_id {
                     0 => "If the leader runs etcd, use etcdctl member remove, and member add --learner",
                     _ => "If this persists, start the voters that are down",
                 };
@@ -56,50 +56,54 @@ impl Startup {
         }
     }
 
-    pub(super) fn enter(&self, view: &ClusterView) -> MemberIdentity {
-        self.status.publish(MemberReport { holds: Default::default(), ..self.decider.report() });
+    pub(super) fn prepare_join(&self, view: &ClusterView) -> MemberIdentity {
+        self.status.publish(MemberReport { contents: Default::default(), ..self.decider.report() });
         let identity = MemberIdentity { joins: true, ..self.identity(view.cluster, &view.members) };
         tracing::info!(member = %format!("{:x}", identity.member.0), "joining the cluster");
         identity
     }
 
     /// The notes get the new generation first, so a start after a crash finishes the work.
-    pub(super) async fn force(&mut self, force: Force) -> Result<(OpenedLog, OpenedStore), Error> {
-        let mut log = OpenedLog::open(&self.config, None)?;
+    pub(super) async fn recover(
+        &mut self,
+        recovery: ForcedRecovery,
+    ) -> Result<(OpenedLog, OpenedStore), Error> {
+        let mut wal = OpenedLog::open(&self.config, None)?;
         // No other member can provide a lost store, because their data may differ.
-        let store = match log.open_store_when_unlocked().await {
+        let store = match wal.open_store_when_unlocked().await {
             Err(lost) if lost.is_lost_store() => return Err(Error::LostAlone(Box::new(lost))),
             opened => opened?,
         };
-        let view = examined_view(&log, &store)?;
+        let view = inspected_view(&wal, &store)?;
         // A force that has begun cannot be taken back.
-        if self.decider.notes.own.unfinished.is_none() {
-            self.refuse_beside_voters(&view, &log, &store).await?;
+        if self.decider.persisted.member.unfinished.is_none() {
+            self.check_learner_recovery(&view, &wal, &store).await?;
         }
-        if force.revision == 0 {
-            log.force_new_cluster(&store)?;
+        if recovery.revision == 0 {
+            wal.force_new_cluster(&store)?;
             if view.members.len() > 1 {
-                self.decider.notes.own.begin_force(force, &view, unix_millis());
-                self.finish_force().await?;
+                self.decider.persisted.member.start_recovery(recovery, &view, unix_millis());
+                self.finish_recovery().await?;
             }
-            return Ok((log, store));
+            return Ok((wal, store));
         }
-        let stored_urls = view.member(view.own).filter(|_| !force.has_moved).map(|own| own.urls.clone());
-        let revision = self.decider.notes.own.begin_force(force, &view, unix_millis());
-        self.store_notes().await?;
+        let stored_urls =
+            view.member(view.member_id).filter(|_| !recovery.has_moved).map(|own| own.urls.clone());
+        let revision = self.decider.persisted.member.start_recovery(recovery, &view, unix_millis());
+        self.save_state().await?;
         let report = self.decider.report();
         self.status.publish(report.clone());
-        log.continue_alone(&self.config, store, (Revision(revision), stored_urls.unwrap_or(report.urls)))?;
-        self.decider.notes.own.spent_code =
+        wal.continue_alone(&self.config, store, (Revision(revision), stored_urls.unwrap_or(report.urls)))?;
+        self.decider.persisted.member.spent_code =
             self.config.member.auto.as_ref().and_then(|it| it.recovery_code.clone());
-        self.finish_force().await?;
-        let store = log.open_store_when_unlocked().await?;
-        Ok((log, store))
+        self.finish_recovery().await?;
+        let store = wal.open_store_when_unlocked().await?;
+        Ok((wal, store))
     }
 
-    async fn finish_force(&mut self) -> Result<(), Error> {
-        self.decider.notes.own.unfinished = None;
-        self.store_notes().await
+    async fn finish_recovery(&mut self) -> Result<(), Error> {
+        self.decider.persisted.member.unfinished = None;
+        self.save_state().await
     }
 
     fn identity(&self, cluster: u64, members: &[ListedMember]) -> MemberIdentity {
@@ -109,7 +113,7 @@ impl Startup {
             peer_urls: member.urls.clone(),
         };
         MemberIdentity {
-            member: MemberId(self.decider.notes.id),
+            member: MemberId(self.decider.persisted.chosen_id),
             cluster: ClusterId(cluster),
             members: members.iter().map(initial).collect(),
             joins: false,

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use crate::api::front::absence::Absence;
 use crate::api::front::listener::ServiceListener;
+use crate::api::front::not_serving::NotServing;
 use crate::api::front::startup_probes::StartupProbes;
 use crate::cluster::start::StartStatus;
 use crate::server::Error;
@@ -12,15 +12,15 @@ use crate::telemetry::metrics::Metrics;
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Each part is dropped when the server takes over its sockets.
-pub(in crate::server) struct EarlyAnswers {
+pub(in crate::server) struct EarlyResponders {
     pub for_clients: StartupProbes,
     pub for_others: StartupProbes,
 }
 
-impl EarlyAnswers {
+impl EarlyResponders {
     /// # Errors
     /// `Thread`.
-    pub fn begin(
+    pub fn start(
         listeners: &[ServiceListener],
         metrics: &Metrics,
         status: &StartStatus,
@@ -28,21 +28,24 @@ impl EarlyAnswers {
     ) -> Result<Self, Error> {
         let (clients, others): (Vec<_>, Vec<_>) =
             listeners.iter().partition(|listener| listener.serves.is_for_clients());
-        let absence = Absence::Start(metrics.clone(), Some(status.clone()));
+        let not_serving = NotServing::Starting(metrics.clone(), Some(status.clone()));
         let for_others = match status.is_auto() {
-            true => StartupProbes::begin_on(others.into_iter(), absence.clone(), async {})?,
+            true => StartupProbes::start_on(others.into_iter(), not_serving.clone(), async {})?,
             false => StartupProbes::begin(listeners, metrics)?,
         };
-        let delay = usual_start(status.clone(), request_timeout);
-        Ok(Self { for_clients: StartupProbes::begin_on(clients.into_iter(), absence, delay)?, for_others })
+        let delay = hold_client_connections(status.clone(), request_timeout);
+        Ok(Self {
+            for_clients: StartupProbes::start_on(clients.into_iter(), not_serving, delay)?,
+            for_others,
+        })
     }
 }
 
 /// Scripts start a member and call it at once, and etcd lets them wait until it serves. So a member looks dead only when
 /// it has a reason to wait, or has taken as long as a request may.
-async fn usual_start(status: StartStatus, request_timeout: Duration) {
-    let began = Instant::now();
-    while !status.is_waiting() && began.elapsed() < request_timeout {
+async fn hold_client_connections(status: StartStatus, request_timeout: Duration) {
+    let started_at = Instant::now();
+    while !status.is_waiting() && started_at.elapsed() < request_timeout {
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }

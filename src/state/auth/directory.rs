@@ -14,7 +14,7 @@ use crate::wire::authpb::{Permission, Role, User, UserAddOptions};
 use crate::wire::log::auth_change::Kind as Change;
 
 /// The first byte of a row's key. The switch row has the enabled flag and the revision.
-const SWITCH: u8 = b's';
+const STATUS: u8 = b's';
 const USER: u8 = b'u';
 const ROLE: u8 = b'r';
 
@@ -55,7 +55,7 @@ fn user_row(name: &str, user: Option<&User>) -> TableWrite {
 }
 
 /// A copy with its own memory. The keys of a request are parts of its log entry, which a role must not keep alive.
-fn detached(granted: &Permission) -> Permission {
+fn copy_permission(granted: &Permission) -> Permission {
     let [key, range_end] = [&granted.key, &granted.range_end].map(|key| key.to_vec().into());
     Permission { perm_type: granted.perm_type, key, range_end }
 }
@@ -88,26 +88,26 @@ impl UserDirectory {
     /// # Errors
     /// An invalid row.
     pub fn of_rows(rows: impl IntoIterator<Item = (Bytes, Bytes)>) -> Result<Self, Error> {
-        let mut found = Self::default();
+        let mut directory = Self::default();
         for (key, mut value) in rows {
             let damaged = |detail: String| Error::Damaged {
                 place: format!("the table of users and roles, row {key:02x?}"),
                 detail,
             };
-            let decode_fault = |error: prost::DecodeError| damaged(error.to_string());
+            let decode_error = |error: prost::DecodeError| damaged(error.to_string());
             let name = String::from_utf8(key.get(1..).unwrap_or_default().to_vec());
             let name = name.map_err(|error| damaged(error.to_string()))?;
             match key.first() {
-                Some(&SWITCH) if value.len() == 9 => {
-                    (found.is_enabled, found.revision) = (value.get_u8() == 1, value.get_u64());
+                Some(&STATUS) if value.len() == 9 => {
+                    (directory.is_enabled, directory.revision) = (value.get_u8() == 1, value.get_u64());
                 }
-                Some(&USER) => drop(found.users.insert(name, User::decode(value).map_err(decode_fault)?)),
-                Some(&ROLE) => drop(found.roles.insert(name, Role::decode(value).map_err(decode_fault)?)),
+                Some(&USER) => drop(directory.users.insert(name, User::decode(value).map_err(decode_error)?)),
+                Some(&ROLE) => drop(directory.roles.insert(name, Role::decode(value).map_err(decode_error)?)),
                 _ => return Err(damaged("unknown kind of row".to_owned())),
             }
         }
-        found.merge_permissions();
-        Ok(found)
+        directory.merge_permissions();
+        Ok(directory)
     }
 
     /// All rows. There are none before the first change, because earlier releases do not know them.
@@ -117,19 +117,19 @@ impl UserDirectory {
         }
         let roles = self.roles.iter().map(|(name, role)| role_row(name, Some(role)));
         let users = self.users.iter().map(|(name, user)| user_row(name, Some(user)));
-        roles.chain([self.switch_row()]).chain(users).collect()
+        roles.chain([self.status_row()]).chain(users).collect()
     }
 
     /// Whether this is the row without which authentication is off.
-    pub(crate) fn is_switch(row: &TableWrite) -> bool {
-        row.table == Table::Auth && row.key.first() == Some(&SWITCH)
+    pub(crate) fn is_status_row(row: &TableWrite) -> bool {
+        row.table == Table::Auth && row.key.first() == Some(&STATUS)
     }
 
-    fn switch_row(&self) -> TableWrite {
+    fn status_row(&self) -> TableWrite {
         let mut value = BytesMut::with_capacity(9);
         value.put_u8(self.is_enabled.into());
         value.put_u64(self.revision);
-        row(SWITCH, "", Some(value.freeze()))
+        row(STATUS, "", Some(value.freeze()))
     }
 
     fn merge_permissions(&mut self) {
@@ -259,7 +259,7 @@ impl UserDirectory {
                 vec![self.change_role(change)?]
             }
         };
-        rows.push(self.next_revision());
+        rows.push(self.finish_change());
         Ok(rows)
     }
 
@@ -272,23 +272,23 @@ impl UserDirectory {
     ) -> Result<Vec<TableWrite>, AuthError> {
         let granted = granted.ok_or(AuthError::PermissionNotGiven)?;
         let role = self.roles.get_mut(name).ok_or(AuthError::RoleNotFound)?;
-        let first = role.key_permission.iter_mut().find(|one| one.key == granted.key);
+        let first = role.key_permission.iter_mut().find(|permission| permission.key == granted.key);
         match first.filter(|first| first.range_end == granted.range_end) {
-            Some(known) => known.perm_type = granted.perm_type,
+            Some(existing) => existing.perm_type = granted.perm_type,
             None => {
-                let place = role.key_permission.partition_point(|one| one.key <= granted.key);
-                role.key_permission.insert(place, detached(granted));
+                let index = role.key_permission.partition_point(|permission| permission.key <= granted.key);
+                role.key_permission.insert(index, copy_permission(granted));
             }
         }
         let row = role_row(name, Some(role));
-        Ok(vec![row, self.next_revision()])
+        Ok(vec![row, self.finish_change()])
     }
 
     /// Completes a change, and returns the row with the revision.
-    fn next_revision(&mut self) -> TableWrite {
+    fn finish_change(&mut self) -> TableWrite {
         self.revision += 1;
         self.merge_permissions();
-        self.switch_row()
+        self.status_row()
     }
 
     /// As in etcd, this does not change the revision.
@@ -301,7 +301,7 @@ impl UserDirectory {
             return Err(AuthError::RootRoleNotExist);
         }
         self.is_enabled = true;
-        Ok(vec![self.switch_row()])
+        Ok(vec![self.status_row()])
     }
 
     /// `None` if nothing has changed.
@@ -325,8 +325,9 @@ impl UserDirectory {
             }
             Change::ChangePassword(request) => {
                 let user = get(&self.users, &request.name, AuthError::UserNotFound)?;
-                let has_none = user.options.is_some_and(|UserAddOptions { no_password }| no_password);
-                let password = if has_none { Bytes::new() } else { request.hashed_password.clone().into() };
+                let is_passwordless = user.options.is_some_and(|UserAddOptions { no_password }| no_password);
+                let password =
+                    if is_passwordless { Bytes::new() } else { request.hashed_password.clone().into() };
                 (&request.name, Some(User { password, ..user.clone() }))
             }
             Change::GrantRole(request) => {
@@ -334,8 +335,8 @@ impl UserDirectory {
                 if request.role != ROOT {
                     get(&self.roles, &request.role, AuthError::RoleNotFound)?;
                 }
-                let Err(place) = user.roles.binary_search(&request.role) else { return Ok(None) };
-                user.roles.insert(place, request.role.clone());
+                let Err(index) = user.roles.binary_search(&request.role) else { return Ok(None) };
+                user.roles.insert(index, request.role.clone());
                 (&request.user, Some(user))
             }
             Change::RevokeRole(request) => {
@@ -343,8 +344,8 @@ impl UserDirectory {
                     return Err(AuthError::InvalidManagement);
                 }
                 let mut user = get(&self.users, &request.name, AuthError::UserNotFound)?.clone();
-                let place = user.roles.iter().position(|role| *role == request.role);
-                user.roles.remove(place.ok_or(AuthError::RoleNotGranted)?);
+                let index = user.roles.iter().position(|role| *role == request.role);
+                user.roles.remove(index.ok_or(AuthError::RoleNotGranted)?);
                 (&request.name, Some(user))
             }
             _ => return Err(AuthError::InvalidManagement),
@@ -368,17 +369,19 @@ impl UserDirectory {
             }
             Change::GrantPermission(request) => {
                 let granted = request.perm.as_ref().ok_or(AuthError::PermissionNotGiven)?;
-                if !has_keys(granted) || Type::try_from(granted.perm_type).is_err() {
+                if !has_valid_range(granted) || Type::try_from(granted.perm_type).is_err() {
                     return Err(AuthError::InvalidManagement);
                 }
                 let mut role = get(&self.roles, &request.name, AuthError::RoleNotFound)?.clone();
-                let is_same =
-                    |one: &&mut Permission| one.key == granted.key && one.range_end == granted.range_end;
+                let is_same = |permission: &&mut Permission| {
+                    permission.key == granted.key && permission.range_end == granted.range_end
+                };
                 match role.key_permission.iter_mut().find(is_same) {
-                    Some(known) => known.perm_type = granted.perm_type,
+                    Some(existing) => existing.perm_type = granted.perm_type,
                     None => {
-                        let place = role.key_permission.partition_point(|one| one.key <= granted.key);
-                        role.key_permission.insert(place, detached(granted));
+                        let index =
+                            role.key_permission.partition_point(|permission| permission.key <= granted.key);
+                        role.key_permission.insert(index, copy_permission(granted));
                     }
                 }
                 (&request.name, role)
@@ -386,8 +389,9 @@ impl UserDirectory {
             Change::RevokePermission(request) => {
                 let mut role = get(&self.roles, &request.role, AuthError::RoleNotFound)?.clone();
                 let before = role.key_permission.len();
-                role.key_permission
-                    .retain(|one| one.key != request.key || one.range_end != request.range_end);
+                role.key_permission.retain(|permission| {
+                    permission.key != request.key || permission.range_end != request.range_end
+                });
                 if role.key_permission.len() == before {
                     return Err(AuthError::PermissionNotGranted);
                 }
@@ -407,11 +411,11 @@ impl UserDirectory {
         }
         self.roles.remove(name).ok_or(AuthError::RoleNotFound)?;
         let mut rows = vec![role_row(name, None)];
-        for (user, had) in &mut self.users {
-            let before = had.roles.len();
-            had.roles.retain(|role| role != name);
-            if had.roles.len() != before {
-                rows.push(user_row(user, Some(had)));
+        for (user, record) in &mut self.users {
+            let before = record.roles.len();
+            record.roles.retain(|role| role != name);
+            if record.roles.len() != before {
+                rows.push(user_row(user, Some(record)));
             }
         }
         Ok(rows)
@@ -419,6 +423,6 @@ impl UserDirectory {
 }
 
 /// Whether a permission names one key, or a range that is not empty.
-pub(super) fn has_keys(Permission { key, range_end, .. }: &Permission) -> bool {
+pub(super) fn has_valid_range(Permission { key, range_end, .. }: &Permission) -> bool {
     !key.is_empty() && (range_end.is_empty() || range_end.as_ref() == [0] || key < range_end)
 }

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-use super::directory::has_keys;
+use super::directory::has_valid_range;
 use super::{Access, AuthError, Authorizer, Change, Operation};
 use crate::base::ids::LeaseId;
 use crate::state::command::etcd::EtcdPatch;
@@ -15,12 +15,12 @@ impl Authorizer<'_> {
     ///
     /// # Errors
     /// See `check`.
-    pub(crate) fn as_etcd(&self, kind: &Kind, etcd: EtcdPatch) -> Result<(), AuthError> {
+    pub(crate) fn check_as_etcd(&self, kind: &Kind, etcd: EtcdPatch) -> Result<(), AuthError> {
         match kind {
             _ if !self.users.is_enabled() => Ok(()),
-            Kind::Txn(txn) => self.txn_as_etcd(txn, etcd),
-            Kind::LeaseRevoke(revoke) if etcd.trusts_revoking_administrators() => {
-                self.keys_of_lease(revoke.id, Access::Write)
+            Kind::Txn(txn) => self.check_txn_as_etcd(txn, etcd),
+            Kind::LeaseRevoke(revoke) if etcd.lets_admins_revoke_any_lease() => {
+                self.check_lease_keys(revoke.id, Access::Write)
             }
             Kind::LeaseRevoke(revoke) => {
                 let keys = self.leases.keys(LeaseId(revoke.id));
@@ -30,17 +30,17 @@ impl Authorizer<'_> {
         }
     }
 
-    fn txn_as_etcd(&self, txn: &pb::TxnRequest, etcd: EtcdPatch) -> Result<(), AuthError> {
+    fn check_txn_as_etcd(&self, txn: &pb::TxnRequest, etcd: EtcdPatch) -> Result<(), AuthError> {
         for compare in &txn.compare {
             self.keys(&compare.key, &compare.range_end, Access::Read)?;
         }
         txn.success.iter().chain(&txn.failure).try_for_each(|operation| match &operation.request {
             Some(Operation::RequestRange(range)) => self.keys(&range.key, &range.range_end, Access::Read),
-            Some(Operation::RequestPut(put)) if etcd.checks_whole_puts_in_txns() => self.put(put),
+            Some(Operation::RequestPut(put)) if etcd.fully_checks_txn_puts() => self.put(put),
             Some(Operation::RequestPut(put)) => self.keys(&put.key, &Bytes::new(), Access::Write),
             Some(Operation::RequestDeleteRange(delete)) => self.delete(delete),
             Some(Operation::RequestTxn(nested)) if etcd.checks_nested_permissions() => {
-                self.txn_as_etcd(nested, etcd)
+                self.check_txn_as_etcd(nested, etcd)
             }
             Some(Operation::RequestTxn(_)) | None => Ok(()),
         })
@@ -63,5 +63,5 @@ pub(crate) fn has_empty_range(txn: &pb::TxnRequest) -> bool {
 /// Whether a command grants a permission that names no key.
 pub(crate) fn grants_empty_range(kind: &Kind) -> bool {
     let Kind::Auth(AuthChange { kind: Some(Change::GrantPermission(request)) }) = kind else { return false };
-    request.perm.as_ref().is_some_and(|permission| !has_keys(permission))
+    request.perm.as_ref().is_some_and(|permission| !has_valid_range(permission))
 }

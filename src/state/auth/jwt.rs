@@ -66,7 +66,7 @@ pub struct Jwt {
     /// Previous keys, and the time until which each is accepted.
     previous_keys: Mutex<Vec<(std::sync::Arc<Keys>, Instant)>>,
     /// The contents of the key files, to notice changes.
-    bytes: Mutex<Vec<u8>>,
+    loaded_files: Mutex<Vec<u8>>,
     /// The contents at the previous check, to notice a writer that has not finished.
     last_read: Mutex<Vec<u8>>,
     /// Verified tokens, each with its expiry in Unix seconds.
@@ -76,7 +76,7 @@ pub struct Jwt {
 impl Keys {
     fn load(config: &JwtConfig, method: SigningMethod) -> Result<Self, Error> {
         let SigningMethod { name, kind } = method;
-        let fault = |file: &NamedFile, why: String| Error::Key {
+        let key_error = |file: &NamedFile, why: String| Error::Key {
             file: file.path.display().to_string(),
             method: name,
             why,
@@ -86,7 +86,7 @@ impl Keys {
             let secret = files::read(file)?;
             // Everyone can guess such a secret. HMAC pads with zeros, so they equal the empty key.
             if secret.iter().all(|byte| *byte == 0 || byte.is_ascii_whitespace()) {
-                return Err(fault(
+                return Err(key_error(
                     file,
                     "it is empty; fill it with the output of: openssl rand -hex 32".to_owned(),
                 ));
@@ -98,20 +98,20 @@ impl Keys {
             SigningKind::Rsa(_, algorithm) | SigningKind::Ecdsa(_, algorithm) => algorithm,
             SigningKind::Ed25519 | SigningKind::Hmac(_) => &signature::ED25519,
         };
-        let given = config.public.as_ref().map(files::public_key).transpose()?;
+        let configured_public = config.public.as_ref().map(files::public_key).transpose()?;
         let Some(file) = &config.private else {
-            let public = given.ok_or(Error::Missing(name))?;
+            let public = configured_public.ok_or(Error::Missing(name))?;
             return Ok(Self { signer: Signer::VerifyOnly, verifier: Verifier::Public(algorithm, public) });
         };
         let key = files::key(file)?;
-        let of_pair = |error: aws_lc_rs::error::KeyRejected| fault(file, error.to_string());
+        let rejected = |error: aws_lc_rs::error::KeyRejected| key_error(file, error.to_string());
         let (signer, public) = match (kind, &key) {
             (SigningKind::Rsa(encoding, _), PrivateKeyDer::Pkcs1(_) | PrivateKeyDer::Pkcs8(_)) => {
                 let pair = match &key {
                     PrivateKeyDer::Pkcs1(der) => RsaKeyPair::from_der(der.secret_pkcs1_der()),
                     _ => RsaKeyPair::from_pkcs8(key.secret_der()),
                 };
-                let pair = pair.map_err(of_pair)?;
+                let pair = pair.map_err(rejected)?;
                 let public = pair.public_key().as_ref().to_vec();
                 (Signer::Rsa(encoding, pair), public)
             }
@@ -122,19 +122,20 @@ impl Keys {
                     }
                     _ => EcdsaKeyPair::from_pkcs8(algorithm, key.secret_der()),
                 };
-                let pair = pair.map_err(of_pair)?;
+                let pair = pair.map_err(rejected)?;
                 let public = pair.public_key().as_ref().to_vec();
                 (Signer::Ecdsa(pair), public)
             }
             (SigningKind::Ed25519, _) => {
-                let pair = Ed25519KeyPair::from_pkcs8_maybe_unchecked(key.secret_der()).map_err(of_pair)?;
+                let pair = Ed25519KeyPair::from_pkcs8_maybe_unchecked(key.secret_der()).map_err(rejected)?;
                 let public = pair.public_key().as_ref().to_vec();
                 (Signer::Ed25519(pair), public)
             }
-            _ => return Err(fault(file, "wrong type of key".to_owned())),
+            _ => return Err(key_error(file, "wrong type of key".to_owned())),
         };
-        let keys = Self { signer, verifier: Verifier::Public(algorithm, given.unwrap_or(public)) };
-        let probe = keys.sign(b"probe").map_err(|error| fault(file, error.to_string()))?;
+        let keys =
+            Self { signer, verifier: Verifier::Public(algorithm, configured_public.unwrap_or(public)) };
+        let probe = keys.sign(b"probe").map_err(|error| key_error(file, error.to_string()))?;
         if keys.verify(b"probe", &probe) { Ok(keys) } else { Err(Error::Mismatch) }
     }
 
@@ -143,9 +144,9 @@ impl Keys {
         Ok(match &self.signer {
             Signer::Hmac(key) => hmac::sign(key, text).as_ref().to_vec(),
             Signer::Rsa(encoding, pair) => {
-                let mut signed = vec![0; pair.public_modulus_len()];
-                pair.sign(*encoding, &random, text, &mut signed)?;
-                signed
+                let mut signature_bytes = vec![0; pair.public_modulus_len()];
+                pair.sign(*encoding, &random, text, &mut signature_bytes)?;
+                signature_bytes
             }
             Signer::Ecdsa(pair) => pair.sign(&random, text)?.as_ref().to_vec(),
             Signer::Ed25519(pair) => pair.sign(text).as_ref().to_vec(),
@@ -153,17 +154,17 @@ impl Keys {
         })
     }
 
-    fn verify(&self, text: &[u8], signed: &[u8]) -> bool {
+    fn verify(&self, text: &[u8], signature_bytes: &[u8]) -> bool {
         match &self.verifier {
-            Verifier::Hmac(key) => hmac::verify(key, text, signed).is_ok(),
+            Verifier::Hmac(key) => hmac::verify(key, text, signature_bytes).is_ok(),
             Verifier::Public(algorithm, key) => {
-                UnparsedPublicKey::new(*algorithm, key).verify(text, signed).is_ok()
+                UnparsedPublicKey::new(*algorithm, key).verify(text, signature_bytes).is_ok()
             }
         }
     }
 }
 
-fn seconds() -> u64 {
+fn unix_seconds() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
@@ -173,14 +174,14 @@ impl Jwt {
     pub fn load(config: JwtConfig) -> Result<Self, Error> {
         let method = config.method;
         // In this order, `reload` notices a change between the two reads.
-        let bytes = Self::bytes_of(&config)?;
+        let bytes = Self::read_key_files(&config)?;
         let keys = ArcSwap::from_pointee(Keys::load(&config, method)?);
         let (last_read, bytes) = (Mutex::new(bytes.clone()), Mutex::new(bytes));
         let (previous_keys, verified) = Default::default();
-        Ok(Self { config, method, keys, previous_keys, bytes, last_read, verified })
+        Ok(Self { config, method, keys, previous_keys, loaded_files: bytes, last_read, verified })
     }
 
-    fn bytes_of(config: &JwtConfig) -> Result<Vec<u8>, Error> {
+    fn read_key_files(config: &JwtConfig) -> Result<Vec<u8>, Error> {
         let files = [&config.private, &config.public].into_iter().flatten();
         Ok(files.map(files::read).collect::<Result<Vec<_>, _>>()?.concat())
     }
@@ -198,56 +199,58 @@ impl Jwt {
         if previous_keys.len() != before {
             self.verified.lock().clear();
         }
-        let bytes = Self::bytes_of(&self.config)?;
+        let bytes = Self::read_key_files(&self.config)?;
         let last_read = std::mem::replace(&mut *self.last_read.lock(), bytes.clone());
-        if last_read != bytes || *self.bytes.lock() == bytes {
+        if last_read != bytes || *self.loaded_files.lock() == bytes {
             return Ok(false);
         }
         let keys = Keys::load(&self.config, self.method)?;
-        if Self::bytes_of(&self.config)? != bytes {
+        if Self::read_key_files(&self.config)? != bytes {
             return Ok(false);
         }
         previous_keys.push((self.keys.swap(std::sync::Arc::new(keys)), now + self.config.ttl));
-        *self.bytes.lock() = bytes;
+        *self.loaded_files.lock() = bytes;
         Ok(true)
     }
 
     /// Signs a token for a user. `None` if this server has no signing key.
     pub fn sign(&self, identity: &Identity) -> Option<String> {
         let header = json!({ "alg": self.method.name, "typ": "JWT" });
-        let end = seconds() + self.config.ttl.as_secs();
-        let claims = json!({ "username": identity.user, "revision": identity.revision, "exp": end });
+        let expiry = unix_seconds() + self.config.ttl.as_secs();
+        let claims = json!({ "username": identity.user, "revision": identity.revision, "exp": expiry });
         let text = format!("{}.{}", BASE64.encode(header.to_string()), BASE64.encode(claims.to_string()));
-        let signed = self.keys.load().sign(text.as_bytes()).ok()?;
-        Some(format!("{text}.{}", BASE64.encode(signed)))
+        let signature_bytes = self.keys.load().sign(text.as_bytes()).ok()?;
+        Some(format!("{text}.{}", BASE64.encode(signature_bytes)))
     }
 
     /// The identity in a valid token.
     pub fn check(&self, token: &str) -> Option<Identity> {
-        let now = seconds();
-        if let Some((identity, end)) = self.verified.lock().get(token) {
-            return (now < *end).then(|| identity.clone());
+        let now = unix_seconds();
+        if let Some((identity, expiry)) = self.verified.lock().get(token) {
+            return (now < *expiry).then(|| identity.clone());
         }
-        let (identity, end) = self.read(token, now)?;
+        let (identity, expiry) = self.parse_and_verify(token, now)?;
         let mut verified = self.verified.lock();
         if verified.len() >= MAX_VERIFIED {
             verified.clear();
         }
-        verified.insert(token.to_owned(), (identity.clone(), end));
+        verified.insert(token.to_owned(), (identity.clone(), expiry));
         Some(identity)
     }
 
-    fn read(&self, token: &str, now: u64) -> Option<(Identity, u64)> {
-        let (text, signed) = token.rsplit_once('.')?;
+    fn parse_and_verify(&self, token: &str, now: u64) -> Option<(Identity, u64)> {
+        let (text, signature_bytes) = token.rsplit_once('.')?;
         let (header, claims) = text.split_once('.')?;
         let part = |part: &str| serde_json::from_slice::<Value>(&BASE64.decode(part).ok()?).ok();
         let (header, claims) = (part(header)?, part(claims)?);
         if header["alg"] != self.method.name {
             return None;
         }
-        let signed = BASE64.decode(signed).ok()?;
-        let is_good = |keys: &Keys| keys.verify(text.as_bytes(), &signed);
-        if !is_good(&self.keys.load()) && !self.previous_keys.lock().iter().any(|(keys, _)| is_good(keys)) {
+        let signature_bytes = BASE64.decode(signature_bytes).ok()?;
+        let is_signed_by = |keys: &Keys| keys.verify(text.as_bytes(), &signature_bytes);
+        if !is_signed_by(&self.keys.load())
+            && !self.previous_keys.lock().iter().any(|(keys, _)| is_signed_by(keys))
+        {
             return None;
         }
         // `None` for a claim that is no number. It must not count as absent, or the token would never expire.
@@ -255,12 +258,12 @@ impl Jwt {
             Some(value) => value.as_f64().map(|number| number as u64),
             None => absent,
         };
-        let (begin, end) = (number("nbf", Some(0))?, number("exp", Some(u64::MAX))?);
-        if !(begin..end).contains(&now) {
+        let (not_before, expiry) = (number("nbf", Some(0))?, number("exp", Some(u64::MAX))?);
+        if !(not_before..expiry).contains(&now) {
             return None;
         }
         let user = claims["username"].as_str()?.to_owned();
-        Some((Identity { user, revision: number("revision", None)? }, end))
+        Some((Identity { user, revision: number("revision", None)? }, expiry))
     }
 }
 

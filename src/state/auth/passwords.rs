@@ -13,7 +13,7 @@ use crate::base::yielding;
 /// Passwords that may wait in a queue.
 const MAX_QUEUED: usize = 256;
 /// More unfinished passwords than this are a flood.
-const FLOOD: usize = 32;
+const FLOOD_THRESHOLD: usize = 32;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PasswordError {
@@ -41,12 +41,12 @@ struct Queues {
     /// Each unfinished job has a clone.
     unfinished: Arc<()>,
     /// Each unfinished job has a permit, so further callers wait for room.
-    room: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 impl Queues {
     fn next(&self) -> &SyncSender<Job> {
-        if Arc::strong_count(&self.unfinished) <= FLOOD {
+        if Arc::strong_count(&self.unfinished) <= FLOOD_THRESHOLD {
             self.normal.get_or_init(|| start_threads(|| ()))
         } else {
             self.flood.get_or_init(|| start_threads(yielding::lower_priority))
@@ -57,28 +57,28 @@ impl Queues {
 impl Passwords {
     pub fn new(cost: u32) -> Self {
         let (normal, flood, unfinished) = Default::default();
-        let room = Arc::new(Semaphore::new(MAX_QUEUED));
-        Self { cost, queues: Arc::new(Queues { normal, flood, unfinished, room }) }
+        let permits = Arc::new(Semaphore::new(MAX_QUEUED));
+        Self { cost, queues: Arc::new(Queues { normal, flood, unfinished, permits }) }
     }
 
     async fn run<T: Send + 'static>(
         &self,
         job: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, PasswordError> {
-        let permit = self.queues.room.clone().acquire_owned().await;
-        let (reply, answer) = oneshot::channel();
+        let permit = self.queues.permits.clone().acquire_owned().await;
+        let (reply, receiver) = oneshot::channel();
         let (queue, unfinished) = (self.queues.next(), self.queues.unfinished.clone());
         let job: Job = Box::new(move || {
             // Skips the work if the client has disconnected.
-            let done = (!reply.is_closed()).then(job);
+            let result = (!reply.is_closed()).then(job);
             drop((unfinished, permit));
-            drop(done.map(|done| reply.send(done)));
+            drop(result.map(|result| reply.send(result)));
         });
-        queue.try_send(job).map_err(|refused| match refused {
+        queue.try_send(job).map_err(|error| match error {
             TrySendError::Full(_) => PasswordError::QueueFull,
             TrySendError::Disconnected(_) => PasswordError::Failed,
         })?;
-        answer.await.map_err(|_gone| PasswordError::Failed)
+        receiver.await.map_err(|_gone| PasswordError::Failed)
     }
 
     /// # Errors
@@ -150,12 +150,12 @@ mod tests {
                 niceness()
             })
         };
-        let mut flood: Vec<_> = (0..=FLOOD).map(|_| Box::pin(wait(gate.clone()))).collect();
+        let mut flood: Vec<_> = (0..=FLOOD_THRESHOLD).map(|_| Box::pin(wait(gate.clone()))).collect();
         assert!(flood.iter_mut().all(|job| futures_util::FutureExt::now_or_never(job).is_none()));
         gate.get_or_init(|| ());
         let found = futures_util::future::try_join_all(flood).await.expect("the queues have room");
-        assert_eq!(found[..FLOOD], [niceness(); FLOOD]);
-        assert_eq!(found[FLOOD], niceness().max(5));
+        assert_eq!(found[..FLOOD_THRESHOLD], [niceness(); FLOOD_THRESHOLD]);
+        assert_eq!(found[FLOOD_THRESHOLD], niceness().max(5));
         assert_eq!(passwords.run(niceness).await, Ok(niceness()));
     }
 

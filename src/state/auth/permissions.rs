@@ -34,16 +34,16 @@ fn span(key: &Bytes, range_end: &Bytes) -> KeySpan {
 }
 
 /// Whether one end comes before another. `None` comes after all keys.
-fn is_before(end: Option<&Bytes>, other: Option<&Bytes>) -> bool {
-    match (end, other) {
-        (Some(end), Some(other)) => end < other,
+fn is_before(end: Option<&Bytes>, excluded: Option<&Bytes>) -> bool {
+    match (end, excluded) {
+        (Some(end), Some(excluded)) => end < excluded,
         (end, None) => end.is_some(),
         (None, Some(_)) => false,
     }
 }
 
 impl Spans {
-    fn of(mut spans: Vec<KeySpan>) -> Self {
+    fn merge(mut spans: Vec<KeySpan>) -> Self {
         spans.sort();
         let mut merged: Vec<KeySpan> = Vec::with_capacity(spans.len());
         for (from, to) in spans {
@@ -60,20 +60,21 @@ impl Spans {
     }
 
     fn covers(&self, (from, to): &KeySpan) -> bool {
-        let behind = self.0.partition_point(|(begin, _)| begin <= from);
-        let Some((_, end)) = behind.checked_sub(1).map(|place| &self.0[place]) else { return false };
+        let next = self.0.partition_point(|(begin, _)| begin <= from);
+        let Some((_, end)) = next.checked_sub(1).map(|index| &self.0[index]) else { return false };
         is_before(Some(from), end.as_ref()) && !is_before(end.as_ref(), to.as_ref())
     }
 }
 
 impl Permissions {
     pub fn of<'a>(permissions: impl Iterator<Item = &'a Permission> + Clone) -> Self {
-        let of = |other: Type| {
+        let of = |excluded: Type| {
             // etcd stores a permission of an unknown type, and it allows nothing.
-            let allows =
-                move |one: &&Permission| Type::try_from(one.perm_type).is_ok_and(|kind| kind != other);
+            let allows = move |granted_permission: &&Permission| {
+                Type::try_from(granted_permission.perm_type).is_ok_and(|kind| kind != excluded)
+            };
             let wanted = permissions.clone().filter(allows);
-            Spans::of(wanted.map(|permission| span(&permission.key, &permission.range_end)).collect())
+            Spans::merge(wanted.map(|permission| span(&permission.key, &permission.range_end)).collect())
         };
         Self { read: of(Type::Write), write: of(Type::Read) }
     }
@@ -113,14 +114,14 @@ mod tests {
         #[test]
         fn a_range_needs_permission_for_each_key(
             granted in proptest::collection::vec((key(), end(), 0..3), 0..6),
-            (asked, asked_end) in (key(), end()),
+            (requested, requested_end) in (key(), end()),
         ) {
             let granted: Vec<_> = granted
                 .into_iter()
                 .map(|(key, range_end, perm_type)| Permission { perm_type, key, range_end })
                 .collect();
             let permissions = Permissions::of(granted.iter());
-            let wanted = span(&asked, &asked_end);
+            let wanted = span(&requested, &requested_end);
             prop_assume!(wanted.1.as_ref().is_none_or(|to| *to > wanted.0));
             // All keys of up to four letters, and one key after them.
             let letters = [0, b'a', b'b', 0xff];
@@ -130,10 +131,10 @@ mod tests {
                 last = last.iter().flat_map(|key: &Vec<u8>| letters.map(|letter| [&key[..], &[letter]].concat())).collect();
                 keys.extend(last.clone());
             }
-            for (access, other) in [(Access::Read, Type::Write), (Access::Write, Type::Read)] {
-                let spans: Vec<_> = granted.iter().filter(|one| one.perm_type() != other).map(|one| span(&one.key, &one.range_end)).collect();
+            for (access, excluded) in [(Access::Read, Type::Write), (Access::Write, Type::Read)] {
+                let spans: Vec<_> = granted.iter().filter(|one| one.perm_type() != excluded).map(|one| span(&one.key, &one.range_end)).collect();
                 let expected = keys.iter().filter(|key| contains(&wanted, key)).all(|key| spans.iter().any(|span| contains(span, key)));
-                prop_assert_eq!(permissions.allow(&asked, &asked_end, access), expected, "{:?} of {:?}", wanted, spans);
+                prop_assert_eq!(permissions.allow(&requested, &requested_end, access), expected, "{:?} of {:?}", wanted, spans);
             }
         }
     }

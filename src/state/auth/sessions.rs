@@ -15,7 +15,7 @@ pub struct Sessions(Arc<Mutex<HashMap<String, Session>>>);
 
 struct Session {
     user: String,
-    used: Instant,
+    last_used: Instant,
     /// The time of the last announcement to the other members.
     last_announced: Instant,
 }
@@ -24,15 +24,16 @@ impl Sessions {
     /// Starts a session, or extends one that is used on another member.
     pub fn begin(&self, token: String, user: String) {
         let now = Instant::now();
-        self.0.lock().insert(token, Session { user, used: now, last_announced: now });
+        self.0.lock().insert(token, Session { user, last_used: now, last_announced: now });
     }
 
     /// The user of a token, and whether the session must be announced to the other members. That happens every half
     /// `ttl`.
     pub fn find(&self, token: &str, ttl: Duration, now: Instant) -> Option<(String, bool)> {
         let mut sessions = self.0.lock();
-        let session = sessions.get_mut(token).filter(|session| now.duration_since(session.used) < ttl)?;
-        session.used = now;
+        let session =
+            sessions.get_mut(token).filter(|session| now.duration_since(session.last_used) < ttl)?;
+        session.last_used = now;
         let must_announce = now.duration_since(session.last_announced) > ttl / 2;
         if must_announce {
             session.last_announced = now;
@@ -43,7 +44,7 @@ impl Sessions {
     /// Removes sessions that have been unused for `ttl`.
     pub fn end_unused(&self, ttl: Duration, now: Instant) {
         let sessions = &mut *self.0.lock();
-        sessions.retain(|_, session| now.duration_since(session.used) < ttl);
+        sessions.retain(|_, session| now.duration_since(session.last_used) < ttl);
         shrink_if_sparse(sessions);
     }
 

@@ -45,8 +45,8 @@ fn enabled() -> Auth {
         grant_role("user", "role"),
         Change::Enable(pb::AuthEnableRequest {}),
     ];
-    for one in all {
-        auth.apply(change(one)).expect("allowed");
+    for kind in all {
+        auth.apply(change(kind)).expect("allowed");
     }
     auth
 }
@@ -125,11 +125,11 @@ fn a_command_needs_permission_for_all_its_keys() {
     }
     let identity = Identity { user: "user".to_owned(), revision: auth.now().revision() };
     let check = |identity: &Identity, kind: &Kind| check(&auth.now(), &leases, identity, kind);
-    let one = |request| pb::TxnRequest {
+    let txn_with = |request| pb::TxnRequest {
         failure: vec![pb::RequestOp { request: Some(request) }],
         ..Default::default()
     };
-    let nested = |request| Kind::Txn(one(Operation::RequestTxn(one(request))));
+    let nested = |request| Kind::Txn(txn_with(Operation::RequestTxn(txn_with(request))));
     let range = |key: &'static str, range_end: &'static str| pb::RangeRequest {
         key: key.into(),
         range_end: range_end.into(),
@@ -181,12 +181,12 @@ fn previous_values_need_read_permission() {
 }
 
 #[test]
-fn a_session_ends_with_its_password() {
+fn password_change_or_auth_disable_invalidates_sessions() {
     let auth = enabled();
     let login = || Change::Login(crate::wire::log::Login { token: "t".to_owned(), user: "user".to_owned() });
     let is_open =
         || auth.sessions().find("t", std::time::Duration::from_secs(9), std::time::Instant::now()).is_some();
-    for end in [
+    for ending in [
         Change::ChangePassword(pb::AuthUserChangePasswordRequest {
             name: "user".to_owned(),
             ..Default::default()
@@ -195,7 +195,7 @@ fn a_session_ends_with_its_password() {
     ] {
         auth.apply(change(login())).expect("allowed");
         assert!(is_open());
-        auth.apply(change(end)).expect("allowed");
+        auth.apply(change(ending)).expect("allowed");
         assert!(!is_open());
     }
     assert_eq!(auth.apply(change(login())), Err(AuthError::NotEnabled));
@@ -241,12 +241,12 @@ fn a_lagging_member_cannot_revive_an_ended_session() {
         lagging.replace(&current);
         let announcement =
             use_late(&lagging).expect("a snapshot without changes keeps sessions").announcement;
-        ending.into_iter().for_each(|one| current.apply(change(one)).expect("allowed"));
+        ending.into_iter().for_each(|kind| current.apply(change(kind)).expect("allowed"));
         assert_eq!(apply_login(&current, announcement.expect("it is due")), Err(AuthError::OldRevision));
         lagging.replace(&current);
         assert!(use_late(&current).is_none() && use_late(&lagging).is_none());
-        let of_earlier_release = Command { requester: None, ..login };
-        assert_eq!(apply_login(&current, of_earlier_release), Ok(()));
+        let legacy_login = Command { requester: None, ..login };
+        assert_eq!(apply_login(&current, legacy_login), Ok(()));
     }
 }
 

@@ -23,7 +23,7 @@ use crate::wire::etcdserverpb::{Member, TxnRequest};
 
 pub(super) use decode::commands;
 pub(crate) use decode::v2_write;
-pub(crate) use encode::entry_of;
+pub(crate) use encode::encode_entry;
 pub(crate) use patches::EtcdPatch;
 
 /// The keys of the protobuf fields 4 and 5, which `EntryBatch` reserves for the wrapper.
@@ -48,7 +48,7 @@ pub(crate) enum EtcdEntryKind {
 }
 
 impl EtcdEntryKind {
-    pub(crate) fn of(number: u32) -> Option<Self> {
+    pub(crate) fn from_number(number: u32) -> Option<Self> {
         [Self::Normal, Self::ConfChange].into_iter().find(|kind| *kind as u32 == number)
     }
 }
@@ -136,7 +136,7 @@ pub(crate) fn request_id(data: &Bytes) -> Option<u64> {
 pub(crate) fn lease_change(data: &Bytes) -> Option<LeaseChange> {
     let (EtcdEntryKind::Normal, data) = unwrap(data)? else { return None };
     let LeaseChangeOnly { grant, revocation } = LeaseChangeOnly::decode(data).ok()?;
-    LeaseChange::of(grant, revocation)
+    LeaseChange::from_requests(grant, revocation)
 }
 
 /// `None` for an entry that is empty, or that only Decklog can read.
@@ -146,19 +146,20 @@ pub(crate) fn proposer(data: &Bytes) -> Option<Proposer> {
         (EtcdEntryKind::Normal, data) => HeaderOnly::decode(data).ok().and_then(|entry| entry.header),
         (EtcdEntryKind::ConfChange, _) => None,
     };
-    let is_of_decklog = header.is_some_and(|header| header.is_of_decklog || header.id & ETCD_ID_BIT == 0);
-    Some(if is_of_decklog { Proposer::Decklog } else { Proposer::Etcd })
+    let is_from_decklog = header.is_some_and(|header| header.is_of_decklog || header.id & ETCD_ID_BIT == 0);
+    Some(if is_from_decklog { Proposer::Decklog } else { Proposer::Etcd })
 }
 
 /// Whether a transaction has such an operation, in any branch and at any depth.
-pub(crate) fn any_operation(txn: &TxnRequest, is_it: &dyn Fn(&Request) -> bool) -> bool {
+pub(crate) fn any_operation(txn: &TxnRequest, predicate: &dyn Fn(&Request) -> bool) -> bool {
     operations(txn).any(|operation| {
-        is_it(operation) || matches!(operation, Request::RequestTxn(nested) if any_operation(nested, is_it))
+        predicate(operation)
+            || matches!(operation, Request::RequestTxn(nested) if any_operation(nested, predicate))
     })
 }
 
 /// Whether a transaction has a put that is not nested.
-pub(crate) fn has_outer_put(txn: &TxnRequest) -> bool {
+pub(crate) fn has_top_level_put(txn: &TxnRequest) -> bool {
     operations(txn).any(|operation| matches!(operation, Request::RequestPut(_)))
 }
 

@@ -25,7 +25,7 @@ pub(crate) struct StoredCluster {
 
 impl StoredCluster {
     pub(super) fn read(file: &File, buckets: &BTreeMap<Bytes, BucketRoot>) -> Result<Self, Error> {
-        let (mut found, mut members, mut removed) = (Self::default(), Vec::new(), BTreeSet::new());
+        let (mut cluster, mut members, mut removed) = (Self::default(), Vec::new(), BTreeSet::new());
         let (mut version, mut downgrade) = (None, None);
         for name in ["cluster", "members", "members_removed", "meta"] {
             let Some(bucket) = buckets.get(name.as_bytes()) else { continue };
@@ -41,19 +41,19 @@ impl StoredCluster {
                         let target = row["target-version"].as_str().unwrap_or_default();
                         downgrade = (row["enabled"] == true).then(|| target.to_owned());
                     }
-                    ("members", _) => members.push(member_of_json(&json()?).ok_or_else(invalid)?),
+                    ("members", _) => members.push(member_from_json(&json()?).ok_or_else(invalid)?),
                     ("members_removed", id) => drop(removed.insert(parse_id(id).ok_or_else(invalid)?)),
-                    ("meta", b"consistent_index") => found.position.index = LogIndex(number()?),
-                    ("meta", b"term") => found.position.term = Term(number()?),
-                    ("meta", b"storageVersion") => found.storage_version = text(),
+                    ("meta", b"consistent_index") => cluster.position.index = LogIndex(number()?),
+                    ("meta", b"term") => cluster.position.term = Term(number()?),
+                    ("meta", b"storageVersion") => cluster.storage_version = text(),
                     _ => {}
                 }
                 Ok(())
             })?;
         }
-        found.members =
+        cluster.members =
             Membership::new(members).with_removed(removed).with_mixed(version).with_downgrade(downgrade);
-        Ok(found)
+        Ok(cluster)
     }
 }
 
@@ -68,7 +68,7 @@ pub(super) fn parse_id(digits: &[u8]) -> Option<MemberId> {
     u64::from_str_radix(str::from_utf8(digits).ok()?, 16).ok().map(MemberId)
 }
 
-pub(super) fn member_of_json(json: &Value) -> Option<Member> {
+pub(super) fn member_from_json(json: &Value) -> Option<Member> {
     let member = EtcdMember::deserialize(json).ok()?;
     Some(Member::from(member)).filter(|member| member.id != 0)
 }

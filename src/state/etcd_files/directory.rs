@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use super::v2_keys::V2Keys;
 use super::v2_store::{V2Store, snap_path, snapshot_metadata, write_snap_file};
-use super::wal::{EtcdLog, write_log};
+use super::wal::{EtcdWal, write_wal};
 use super::{Error, Export, Restore, minor_version};
 use crate::base::ids::{LogPosition, MemberId};
 use crate::state::command::etcd::{self, EtcdEntryKind};
@@ -24,10 +24,10 @@ const MEMBERS_IN_DATABASE: (u32, u32) = (3, 6);
 const SNAP: &str = "snap";
 const DATABASE: &str = "db";
 /// The kinds of entries in Decklog's log.
-const COMMANDS: u8 = 0;
-const CHANGE: u8 = 2;
+const NORMAL_ENTRY: u8 = 0;
+const CONF_CHANGE_ENTRY: u8 = 2;
 /// An error names this many v2 keys.
-const NAMED_KEYS: usize = 3;
+const MAX_LISTED_KEYS: usize = 3;
 
 /// Why a directory of etcd cannot be converted.
 #[derive(Debug, thiserror::Error)]
@@ -40,7 +40,7 @@ pub(crate) enum DirectoryError {
         "{0} contains no etcd WAL; if etcd ran with --wal-dir, pass the same flag. Without a WAL, restore \
          member/snap/db as a snapshot, with --skip-hash-check"
     )]
-    NoLog(PathBuf),
+    NoWal(PathBuf),
     #[error(
         "etcd's database ends with entry {applied}, but its WAL starts after entry {after} and ends with entry \
          {last}; they are from different times or members. Check --wal-dir, or replace this member"
@@ -70,7 +70,7 @@ pub(crate) enum DirectoryError {
 
 /// A stopped member of etcd.
 pub(crate) struct StoppedEtcd {
-    pub log: EtcdLog,
+    pub wal: EtcdWal,
     pub database_path: PathBuf,
     pub database: Restore,
     /// The last entry in the database, and the members after it.
@@ -95,12 +95,12 @@ impl StoppedEtcd {
     ///
     /// # Errors
     /// See `DirectoryError`.
-    pub fn read(member: &Path, log: EtcdLog) -> Result<Self, DirectoryError> {
-        let (folder, snapshot) = (member.join(SNAP), log.snapshot.index);
-        let mut database_path = folder.join(DATABASE);
+    pub fn read(member: &Path, wal: EtcdWal) -> Result<Self, DirectoryError> {
+        let (snap_dir, snapshot) = (member.join(SNAP), wal.snapshot.index);
+        let mut database_path = snap_dir.join(DATABASE);
         let mut database = Restore::open(&database_path, None)?;
         // etcd may have stopped before it replaced its database by the one that the leader had sent.
-        let received = folder.join(format!("{:016x}.snap.db", snapshot.0));
+        let received = snap_dir.join(format!("{:016x}.snap.db", snapshot.0));
         if database.cluster()?.position.index < snapshot && received.exists() {
             (database, database_path) = (Restore::open(&received, None)?, received);
         }
@@ -112,21 +112,21 @@ impl StoppedEtcd {
             return Err(DirectoryError::Version(new.to_owned()));
         }
         let index = stored.position.index.0;
-        let applied = log.position(index).filter(|applied| applied.index >= snapshot);
-        let mismatch = DirectoryError::Mismatch { applied: index, after: snapshot.0, last: log.last() };
+        let applied = wal.position(index).filter(|applied| applied.index >= snapshot);
+        let mismatch = DirectoryError::Mismatch { applied: index, after: snapshot.0, last: wal.last() };
         let applied = applied.ok_or(mismatch)?;
-        let (after, store) = newest_v2_store(&log, &folder, &stored.members)?;
-        check_v2_keys(&log, after, store.as_ref())?;
+        let (after, store) = newest_v2_store(&wal, &snap_dir, &stored.members)?;
+        check_v2_keys(&wal, after, store.as_ref())?;
         let is_downgrading = stored.members.downgrade().is_some();
-        let members = members_at(index, &log, (&folder, after, store), stored.members)?;
+        let members = members_at(index, &wal, (&snap_dir, after, store), stored.members)?;
 
-        let committed = index.max(log.hard_state.commit);
-        let committed_members = replay(&log, index + 1..=committed, members.clone())?;
-        let own = log.owner.member;
-        if !committed_members.contains(own) {
-            return Err(DirectoryError::NotAMember(own));
+        let committed = index.max(wal.hard_state.commit);
+        let committed_members = replay(&wal, index + 1..=committed, members.clone())?;
+        let local_id = wal.owner.member;
+        if !committed_members.contains(local_id) {
+            return Err(DirectoryError::NotAMember(local_id));
         }
-        let last_members = replay(&log, committed + 1..=log.last(), committed_members.clone())?;
+        let last_members = replay(&wal, committed + 1..=wal.last(), committed_members.clone())?;
         if is_downgrading || last_members.downgrade().is_some() {
             return Err(DirectoryError::Downgrade);
         }
@@ -134,22 +134,22 @@ impl StoppedEtcd {
             && last_members.list().len() == 1
             && last_members.removed().eq(committed_members.removed());
         let (committed, committed_members) =
-            if is_alone { (log.last(), last_members) } else { (committed, committed_members) };
-        let committed = log.position(committed).expect("the log has all entries after its snapshot");
-        Ok(Self { log, database_path, database, applied, members, committed, committed_members, is_alone })
+            if is_alone { (wal.last(), last_members) } else { (committed, committed_members) };
+        let committed = wal.position(committed).expect("the log has all entries after its snapshot");
+        Ok(Self { wal, database_path, database, applied, members, committed, committed_members, is_alone })
     }
 }
 
-impl EtcdLog {
+impl EtcdWal {
     /// An entry in the form of Decklog's log.
     ///
     /// # Errors
     /// `EntryType`, and those of `entry`.
-    pub fn wrapped(&self, index: u64) -> Result<WalEntry, DirectoryError> {
+    pub fn wrapped_entry(&self, index: u64) -> Result<WalEntry, DirectoryError> {
         let EtcdEntry { term, kind, data, .. } = self.entry(index)?;
-        let of_etcd = EtcdEntryKind::of(kind).ok_or(DirectoryError::EntryType { index, kind })?;
-        let kind = if of_etcd == EtcdEntryKind::Normal { COMMANDS } else { CHANGE };
-        Ok(WalEntry { index, term, kind, data: etcd::wrap(of_etcd, data) })
+        let etcd_kind = EtcdEntryKind::from_number(kind).ok_or(DirectoryError::EntryType { index, kind })?;
+        let kind = if etcd_kind == EtcdEntryKind::Normal { NORMAL_ENTRY } else { CONF_CHANGE_ENTRY };
+        Ok(WalEntry { index, term, kind, data: etcd::wrap(etcd_kind, data) })
     }
 
     /// Whether `etcdutl snapshot restore` wrote this log, and no election has followed. It then has an entry for each
@@ -164,7 +164,7 @@ impl EtcdLog {
 }
 
 /// An entry of Decklog's log in etcd's form. `None` for an entry that only Decklog can read.
-pub(crate) fn unwrapped(entry: &WalEntry) -> Option<EtcdEntry> {
+pub(crate) fn unwrap_entry(entry: &WalEntry) -> Option<EtcdEntry> {
     let (kind, data) = etcd::unwrap(&entry.data)?;
     Some(EtcdEntry { index: entry.index, term: entry.term, kind: kind as u32, data })
 }
@@ -175,49 +175,49 @@ pub(crate) fn unwrapped(entry: &WalEntry) -> Option<EtcdEntry> {
 /// # Errors
 /// `Io`, `Snapshot`.
 pub(crate) fn write_member(
-    (member, log): (&Path, &Path),
+    (member, wal_dir): (&Path, &Path),
     (owner, hard_state): (Owner, HardState),
     (state, tail): (SnapshotSource, &[EtcdEntry]),
     written: &mut dyn FnMut(u64),
 ) -> Result<(PathBuf, u64), Error> {
-    let (folder, position, members) = (member.join(SNAP), state.position(), state.members().clone());
-    make_directory(&folder).map_err(|source| Error::io(&folder, source))?;
-    let path = folder.join(DATABASE);
+    let (snap_dir, position, members) = (member.join(SNAP), state.position(), state.members().clone());
+    make_directory(&snap_dir).map_err(|source| Error::io(&snap_dir, source))?;
+    let path = snap_dir.join(DATABASE);
     let file = private_file().create_new(true).open(&path).map_err(|source| Error::io(&path, source))?;
-    let bytes = Export::of_member(state).save((&file, &path), written)?;
-    write_snap_file(&folder, position, &members)?;
-    write_log(log, (owner, hard_state), &snapshot_metadata(position, &members), tail)?;
+    let bytes = Export::for_member(state).save((&file, &path), written)?;
+    write_snap_file(&snap_dir, position, &members)?;
+    write_wal(wal_dir, (owner, hard_state), &snapshot_metadata(position, &members), tail)?;
     Ok((path, bytes))
 }
 
 /// The newest snapshot whose file is sound, as etcd chooses it, and its v2 store. The log has all entries after it.
 /// `stored` are the members of the database.
 fn newest_v2_store(
-    log: &EtcdLog,
-    folder: &Path,
+    wal: &EtcdWal,
+    snap_dir: &Path,
     stored: &Membership,
 ) -> Result<(LogPosition, Option<V2Store>), DirectoryError> {
     let version = stored.mixed().and_then(minor_version);
     let is_needed =
-        version.is_some_and(|version| version < MEMBERS_IN_DATABASE) && !log.is_fresh_from_restore();
-    if !is_needed && !snap_path(folder, log.snapshot).exists() {
-        return Ok((log.snapshot, None));
+        version.is_some_and(|version| version < MEMBERS_IN_DATABASE) && !wal.is_fresh_from_restore();
+    if !is_needed && !snap_path(snap_dir, wal.snapshot).exists() {
+        return Ok((wal.snapshot, None));
     }
     let read = |snapshot: LogPosition| match snapshot.index.0 {
         0 => Ok((snapshot, None)),
-        _ => V2Store::read(&snap_path(folder, snapshot)).map(|store| (snapshot, store)),
+        _ => V2Store::read(&snap_path(snap_dir, snapshot)).map(|store| (snapshot, store)),
     };
-    read(log.snapshot).or_else(|fault| {
-        let earlier = log.earlier_snapshots.iter().find_map(|earlier| read(*earlier).ok());
-        earlier.ok_or_else(|| DirectoryError::NoSnapFile(Box::new(fault)))
+    read(wal.snapshot).or_else(|error| {
+        let earlier = wal.earlier_snapshots.iter().find_map(|earlier| read(*earlier).ok());
+        earlier.ok_or_else(|| DirectoryError::NoSnapFile(Box::new(error)))
     })
 }
 
 /// Refuses v2 keys that are left at the end of the log. `store` has those up to `after`.
-fn check_v2_keys(log: &EtcdLog, after: LogPosition, store: Option<&V2Store>) -> Result<(), DirectoryError> {
+fn check_v2_keys(wal: &EtcdWal, after: LogPosition, store: Option<&V2Store>) -> Result<(), DirectoryError> {
     let mut keys = V2Keys::new(store.into_iter().flat_map(V2Store::user_keys));
-    for index in after.index.0 + 1..=log.last() {
-        if let Some(request) = etcd::v2_write(&log.wrapped(index)?.data) {
+    for index in after.index.0 + 1..=wal.last() {
+        if let Some(request) = etcd::v2_write(&wal.wrapped_entry(index)?.data) {
             keys.apply(&request);
         }
     }
@@ -225,37 +225,37 @@ fn check_v2_keys(log: &EtcdLog, after: LogPosition, store: Option<&V2Store>) -> 
     if keys.is_empty() {
         return Ok(());
     }
-    let named: Vec<_> = keys.iter().take(NAMED_KEYS).map(|key| format!("{key:?}")).collect();
+    let named: Vec<_> = keys.iter().take(MAX_LISTED_KEYS).map(|key| format!("{key:?}")).collect();
     Err(DirectoryError::V2Keys { count: keys.len(), named: named.join(", ") })
 }
 
 /// The members after an entry, from the source that etcd believes. `stored` are those of the database.
 fn members_at(
     index: u64,
-    log: &EtcdLog,
-    (folder, after, store): (&Path, LogPosition, Option<V2Store>),
+    wal: &EtcdWal,
+    (snap_dir, after, store): (&Path, LogPosition, Option<V2Store>),
     stored: Membership,
 ) -> Result<Membership, DirectoryError> {
-    let invalid = || DirectoryError::damaged(&snap_path(folder, after), "its members are invalid");
+    let invalid = || DirectoryError::damaged(&snap_path(snap_dir, after), "its members are invalid");
     let before = match store {
         _ if stored.mixed().and_then(minor_version) >= Some(MEMBERS_IN_DATABASE) => return Ok(stored),
         Some(store) => store.members().ok_or_else(invalid)?,
         None if after.index.0 == 0 => Membership::default(),
         None => return Ok(stored),
     };
-    replay(log, after.index.0 + 1..=index, before)
+    replay(wal, after.index.0 + 1..=index, before)
 }
 
 /// Applies the entries to the members and the cluster version. Fails for any entry that `apply` could not decode.
 fn replay(
-    log: &EtcdLog,
+    wal: &EtcdWal,
     entries: RangeInclusive<u64>,
     before: Membership,
 ) -> Result<Membership, DirectoryError> {
     let mut version = before.mixed().map(str::to_owned);
     let members = Members::new(before);
     for index in entries {
-        for command in command::decode(index, &log.wrapped(index)?.data)?.commands {
+        for command in command::decode(index, &wal.wrapped_entry(index)?.data)?.commands {
             match command.kind {
                 Some(Kind::MemberChange(change)) => {
                     if let Err(rejection) = members.apply(&change) {

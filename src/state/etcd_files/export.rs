@@ -63,7 +63,7 @@ pub struct Export {
 }
 
 /// Called for each page with its number.
-type Take<'a> = dyn FnMut(u64, &Page) -> Result<(), Error> + 'a;
+type PageSink<'a> = dyn FnMut(u64, &Page) -> Result<(), Error> + 'a;
 
 impl Export {
     pub fn new(capture: SnapshotSource) -> Self {
@@ -76,7 +76,7 @@ impl Export {
     }
 
     /// The database of a member of etcd, instead of a snapshot for any version. Its cluster version is `mixed`.
-    pub(crate) fn of_member(state: SnapshotSource) -> Self {
+    pub(crate) fn for_member(state: SnapshotSource) -> Self {
         let cluster_version = state.members().mixed().map(str::to_owned);
         let is_stored = |version: &String| minor_version(version) >= minor_version(STORAGE_VERSION);
         Self {
@@ -122,12 +122,12 @@ impl Export {
     ///
     /// # Errors
     /// `Expired`, disk errors, and the errors of `take`.
-    pub fn write(&self, take: &mut dyn FnMut(Vec<u8>) -> Result<(), Error>) -> Result<Layout, Error> {
-        self.pages(&mut |number, page| take(page.encode(number)))
+    pub fn write(&self, emit: &mut dyn FnMut(Vec<u8>) -> Result<(), Error>) -> Result<Layout, Error> {
+        self.pages(&mut |number, page| emit(page.encode(number)))
     }
 
-    fn pages(&self, take: &mut Take<'_>) -> Result<Layout, Error> {
-        let mut writer = PageWriter::new(take);
+    fn pages(&self, emit: &mut PageSink<'_>) -> Result<Layout, Error> {
+        let mut writer = PageWriter::new(emit);
         let mut roots = Vec::with_capacity(BUCKETS.len());
         for name in BUCKETS {
             let mut bucket = BucketWriter::default();
@@ -246,7 +246,7 @@ fn revision_key(at: FullRevision, is_tombstone: bool) -> Bytes {
 
 /// The entry of a user or a role, which has names in these fields.
 fn named_entry(name: &Bytes, message: &impl Message, fields: &[u32]) -> (Bytes, Bytes) {
-    let value = names::in_message(message.encode_to_vec().into(), fields, names::unescape);
+    let value = names::translate_fields(message.encode_to_vec().into(), fields, names::unescape);
     (names::unescape(name.clone()), value.expect("the message was just encoded"))
 }
 
@@ -269,7 +269,7 @@ fn member_entry(member: &Member) -> (Bytes, Bytes) {
         ("name", member.name.clone().into(), !member.name.is_empty()),
         ("clientURLs", member.client_ur_ls.clone().into(), !member.client_ur_ls.is_empty()),
     ];
-    let optional = optional.into_iter().filter(|(.., is_there)| *is_there);
+    let optional = optional.into_iter().filter(|(.., is_present)| *is_present);
     fields.extend(optional.map(|(name, value, _)| (name.to_owned(), value)));
     (format!("{:x}", member.id).into(), Value::Object(fields).to_string().into())
 }

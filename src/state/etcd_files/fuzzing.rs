@@ -5,27 +5,28 @@ use std::path::Path;
 use bytes::Bytes;
 
 use super::v2_store::{V2Store, snapshot_metadata, v2_store};
-use super::wal::{EtcdLog, write_log};
+use super::wal::{EtcdWal, write_wal};
 use crate::base::ids::{ClusterId, LogPosition, MemberId};
 use crate::state::members::Membership;
 use crate::storage::wal::{HardState, Owner};
 use crate::wire::etcd_raft::EtcdEntry;
 
 /// Writes a log with a snapshot and an entry into a folder. Returns the v2 store of the snapshot.
-pub fn write(folder: &Path, position: LogPosition, members: &Membership) -> Bytes {
+pub fn write(dir: &Path, position: LogPosition, members: &Membership) -> Bytes {
     let (index, term) = (position.index.0, position.term.0);
     let owner = Owner { member: MemberId(1), cluster: ClusterId(2) };
     let entry = EtcdEntry { index: index + 1, term, kind: 0, data: "data".into() };
     let state = (owner, HardState { term, vote: 1, commit: index });
-    write_log(folder, state, &snapshot_metadata(position, members), &[entry]).expect("the log is written");
+    write_wal(dir, state, &snapshot_metadata(position, members), &[entry]).expect("the log is written");
     v2_store(members)
 }
 
 /// Whether the log in a folder and all its entries can be read.
-pub fn read_log(folder: &Path) -> bool {
-    EtcdLog::read(folder).is_ok_and(|log| {
-        assert!(log.first() <= log.snapshot.index.0 + 1 && log.position(log.last()).is_some());
-        !log.is_fresh_from_restore() && (log.first()..=log.last()).all(|index| log.wrapped(index).is_ok())
+pub fn read_log(dir: &Path) -> bool {
+    EtcdWal::read(dir).is_ok_and(|wal| {
+        assert!(wal.first() <= wal.snapshot.index.0 + 1 && wal.position(wal.last()).is_some());
+        !wal.is_fresh_from_restore()
+            && (wal.first()..=wal.last()).all(|index| wal.wrapped_entry(index).is_ok())
     })
 }
 

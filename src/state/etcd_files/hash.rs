@@ -6,7 +6,7 @@ use std::path::Path;
 
 use super::Error;
 use super::bbolt::{BucketRoot, File};
-use super::restore::{decode, revision_of};
+use super::restore::{decode, decode_revision};
 use crate::base::ids::{FullRevision, Revision};
 use crate::state::mvcc::HashKv;
 use crate::wire::KeyValue;
@@ -19,7 +19,7 @@ struct KeyHistory {
     /// The pair that is visible at the hashed revision.
     visible: Option<FullRevision>,
     /// The hashed revision deletes the key. It then counts as absent, even if a put follows.
-    is_deleted_last: bool,
+    is_deleted_at_hash_revision: bool,
 }
 
 /// The hash that a server on this file gives for `revision`, after it has finished an open compaction. Zero means
@@ -35,18 +35,18 @@ pub(crate) fn hash_kv(path: &Path, revision: i64) -> Result<HashKv, Error> {
     if let Some(meta) = buckets.get("meta".as_bytes()) {
         file.visit(meta, &mut |key, value| {
             if key == "scheduledCompactRev" || key == "finishedCompactRev" {
-                compacted = compacted.max(revision_of(&file, &value)?.0.main);
+                compacted = compacted.max(decode_revision(&file, &value)?.0.main);
             }
             Ok(())
         })?;
     }
-    let last = file.last_key(&keys)?.map(|key| revision_of(&file, &key)).transpose()?;
+    let last = file.last_key(&keys)?.map(|key| decode_revision(&file, &key)).transpose()?;
     let newest = last.map_or(Revision(1), |(last, _)| last.main).max(compacted);
     let revision = if revision == 0 { newest } else { Revision(revision).min(newest) };
-    let old = hashed_old_pairs(&file, &keys, compacted, revision)?;
+    let old = hashed_compacted_pairs(&file, &keys, compacted, revision)?;
     let mut hash = crc32c::crc32c(b"key");
     file.visit(&keys, &mut |key, pair| {
-        let (at, _) = revision_of(&file, &key)?;
+        let (at, _) = decode_revision(&file, &key)?;
         if at.main <= revision && (at.main > compacted || old.binary_search(&at).is_ok()) {
             hash = crc32c::crc32c_append(crc32c::crc32c_append(hash, &key), &pair);
         }
@@ -57,7 +57,7 @@ pub(crate) fn hash_kv(path: &Path, revision: i64) -> Result<HashKv, Error> {
 
 /// The pairs up to the compacted revision that count, sorted. They are those that are still visible. If no key is
 /// visible at all, they are those that the compaction has left.
-fn hashed_old_pairs(
+fn hashed_compacted_pairs(
     file: &File,
     keys: &BucketRoot,
     compacted: Revision,
@@ -69,12 +69,13 @@ fn hashed_old_pairs(
     // The keys are copied. A slice would keep its whole page in memory.
     let mut histories: HashMap<Box<[u8]>, KeyHistory> = HashMap::new();
     file.visit(keys, &mut |key, pair| {
-        let (at, is_tombstone) = revision_of(file, &key)?;
+        let (at, is_tombstone) = decode_revision(file, &key)?;
         if at.main <= revision {
             let KeyValue { key, .. } = decode(file, pair)?;
             let history = histories.entry(key.as_ref().into()).or_default();
-            history.is_deleted_last |= is_tombstone && at.main == revision && revision > compacted;
-            history.visible = (!is_tombstone && !history.is_deleted_last).then_some(at);
+            history.is_deleted_at_hash_revision |=
+                is_tombstone && at.main == revision && revision > compacted;
+            history.visible = (!is_tombstone && !history.is_deleted_at_hash_revision).then_some(at);
             if at.main <= compacted {
                 history.at_compaction = history.visible;
             }
@@ -82,9 +83,9 @@ fn hashed_old_pairs(
         Ok(())
     })?;
     let any_is_visible = histories.values().any(|history| history.visible.is_some());
-    let counts = |history: &KeyHistory| !any_is_visible || history.visible == history.at_compaction;
+    let is_hashed = |history: &KeyHistory| !any_is_visible || history.visible == history.at_compaction;
     let mut old: Vec<_> =
-        histories.into_values().filter(counts).filter_map(|key| key.at_compaction).collect();
+        histories.into_values().filter(is_hashed).filter_map(|key| key.at_compaction).collect();
     old.sort_unstable();
     Ok(old)
 }

@@ -15,7 +15,7 @@ use crate::state::auth::UserDirectory;
 use crate::state::command::etcd::names;
 use crate::state::lease::{MISSING_TTL, StoredLease};
 use crate::state::members::Membership;
-use crate::state::mvcc::{bump_mark, meta_rows};
+use crate::state::mvcc::{bump_marker, meta_rows};
 use crate::state::snapshot::{IncomingSnapshot, ReceivedSnapshot};
 use crate::storage::{StoredChange, TableWrite};
 use crate::wire::KeyValue;
@@ -72,8 +72,12 @@ impl Restore {
                         rows.push(StoredLease { id: LeaseId(id), ttl, remaining }.row());
                         leases.insert(LeaseId(id));
                     }
-                    (b"meta", b"scheduledCompactRev") => scheduled = Some(revision_of(&file, &value)?.0.main),
-                    (b"meta", b"finishedCompactRev") => finished = Some(revision_of(&file, &value)?.0.main),
+                    (b"meta", b"scheduledCompactRev") => {
+                        scheduled = Some(decode_revision(&file, &value)?.0.main)
+                    }
+                    (b"meta", b"finishedCompactRev") => {
+                        finished = Some(decode_revision(&file, &value)?.0.main)
+                    }
                     _ => {}
                 }
                 Ok(())
@@ -82,11 +86,11 @@ impl Restore {
         rows.extend(UserDirectory::new(has_auth, auth_revision, users, roles).rows());
         // In etcd, a key without its lease never expires. The longest lease has the same effect, and leaves the pair as
         // it is.
-        let (missing_leases, pair_bytes) = survey(&file, &keys, &leases)?;
+        let (missing_leases, pair_bytes) = scan_keys(&file, &keys, &leases)?;
         rows.extend(
             missing_leases.iter().map(|&id| StoredLease { id, ttl: MISSING_TTL, remaining: 0 }.row()),
         );
-        let last = file.last_key(&keys)?.map(|key| revision_of(&file, &key)).transpose()?;
+        let last = file.last_key(&keys)?.map(|key| decode_revision(&file, &key)).transpose()?;
         let last = last.map_or(Revision(1), |(last, _)| last.main);
         let mut revision = last.max(scheduled.unwrap_or_default()).max(finished.unwrap_or_default());
         if let Some(bump) = bump {
@@ -127,13 +131,13 @@ impl Restore {
         &self,
         revision: Revision,
         is_wanted: &dyn Fn(&[u8]) -> bool,
-        read: &mut dyn FnMut(u64),
+        on_progress: &mut dyn FnMut(u64),
     ) -> Result<Vec<KeyValue>, Error> {
         let (mut pairs, mut bytes) = (BTreeMap::new(), 0);
         self.file.visit(&self.keys, &mut |key, pair| {
             bytes += (key.len() + pair.len()) as u64;
-            read(bytes);
-            let (at, is_deletion) = revision_of(&self.file, &key)?;
+            on_progress(bytes);
+            let (at, is_deletion) = decode_revision(&self.file, &key)?;
             // Copied, because a slice would keep its whole page in memory.
             let pair = KeyValue::decode(&*pair).map_err(|error| self.file.damaged(error.to_string()))?;
             // The pair without a key is the mark of a raised revision.
@@ -191,22 +195,22 @@ impl Restore {
         file.visit(&keys, &mut |key, pair| {
             bytes += (key.len() + pair.len()) as u64;
             copied(bytes);
-            let (at, tombstone) = revision_of(&file, &key)?;
+            let (at, tombstone) = decode_revision(&file, &key)?;
             Ok(store.add(if pair.is_empty() {
-                bump_mark(at)
+                bump_marker(at)
             } else {
                 StoredChange { at, tombstone, pair }
             })?)
         })?;
         if is_bumped {
-            store.add(bump_mark(FullRevision::start_of(revision)))?;
+            store.add(bump_marker(FullRevision::start_of(revision)))?;
         }
         Ok(store.finish_local()?)
     }
 }
 
 /// The leases of live keys that are not among `known`, and the size of all pairs.
-fn survey(
+fn scan_keys(
     file: &File,
     keys: &BucketRoot,
     known: &BTreeSet<LeaseId>,
@@ -233,11 +237,11 @@ pub(super) fn decode<M: Message + Default>(file: &File, bytes: Bytes) -> Result<
 
 /// Decodes a user or a role, which has names in these fields.
 fn decode_named<M: Message + Default>(file: &File, bytes: Bytes, fields: &[u32]) -> Result<M, Error> {
-    decode(file, names::in_message(bytes, fields, names::escape).map_err(|why| file.damaged(why))?)
+    decode(file, names::translate_fields(bytes, fields, names::escape).map_err(|why| file.damaged(why))?)
 }
 
 /// Decodes a revision, and whether it is a deletion.
-pub(super) fn revision_of(file: &File, mut key: &[u8]) -> Result<(FullRevision, bool), Error> {
+pub(super) fn decode_revision(file: &File, mut key: &[u8]) -> Result<(FullRevision, bool), Error> {
     let is_tombstone = match key.len() {
         REVISION_BYTES => false,
         length if length == REVISION_BYTES + 1 && key.ends_with(b"t") => true,

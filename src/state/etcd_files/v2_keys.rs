@@ -36,11 +36,11 @@ impl V2Keys {
         match request.method.as_str() {
             "SYNC" => self.0.retain(|_, key| key.expiry > request.time),
             // The name of the new key is an index of the store, which is not known here.
-            "POST" if !request.is_folder => self.may_write(format!("{path}/*"), expiry),
+            "POST" if !request.is_folder => self.record_possible_write(format!("{path}/*"), expiry),
             "PUT" if request.is_folder || needs_key || request.previous_exists.is_some() => {
                 let creates_key = !request.is_folder && !needs_key;
                 if creates_key || self.0.contains_key(&path) {
-                    self.may_write(path, expiry);
+                    self.record_possible_write(path, expiry);
                 }
             }
             "PUT" => drop(self.0.insert(path, PossibleKey { value: Some(request.value.clone()), expiry })),
@@ -53,8 +53,8 @@ impl V2Keys {
             "DELETE" if path != KEYS => {
                 self.0.remove(&path);
                 if request.is_recursive {
-                    let folder = format!("{path}/");
-                    self.0.retain(|key, _| !key.starts_with(&folder));
+                    let prefix = format!("{path}/");
+                    self.0.retain(|key, _| !key.starts_with(&prefix));
                 }
             }
             _ => {}
@@ -66,7 +66,7 @@ impl V2Keys {
         self.0.keys().map(|path| path.strip_prefix(KEYS).unwrap_or(path)).collect()
     }
 
-    fn may_write(&mut self, path: String, expiry: i64) {
+    fn record_possible_write(&mut self, path: String, expiry: i64) {
         let key = self.0.entry(path).or_insert(PossibleKey { value: None, expiry });
         *key = PossibleKey { value: None, expiry: key.expiry.max(expiry) };
     }

@@ -11,11 +11,11 @@ use prost::Message;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::cluster::{member_of_json, parse_id};
+use super::cluster::{member_from_json, parse_id};
 use super::{DirectoryError, Error};
 use crate::base::ids::LogPosition;
 use crate::state::members::Membership;
-use crate::storage::disk::{private_file, sync_name};
+use crate::storage::disk::{fsync_parent, private_file};
 use crate::wire::etcd_raft::{ConfState, EtcdSnapshot, SnapshotMetadata};
 
 /// The folder of the cluster's own keys, and that of users' keys.
@@ -53,12 +53,12 @@ pub(crate) fn v2_store(members: &Membership) -> Bytes {
     root.child(KEYS).children = Some(BTreeMap::new());
     let cluster = root.child(CLUSTER);
     for member in members.list() {
-        let folder = cluster.child("members").child(&format!("{:x}", member.id));
+        let member_node = cluster.child("members").child(&format!("{:x}", member.id));
         let raft = json!({ "peerURLs": member.peer_ur_ls, "isLearner": member.is_learner });
-        folder.child("raftAttributes").value = raft.to_string();
+        member_node.child("raftAttributes").value = raft.to_string();
         if !member.name.is_empty() {
             let attributes = json!({ "name": member.name, "clientURLs": member.client_ur_ls });
-            folder.child("attributes").value = attributes.to_string();
+            member_node.child("attributes").value = attributes.to_string();
         }
     }
     for id in members.removed() {
@@ -78,20 +78,16 @@ pub(crate) fn snapshot_metadata(position: LogPosition, members: &Membership) -> 
 }
 
 /// Writes the `.snap` file of the state with these members. It is durable when this returns.
-pub(super) fn write_snap_file(
-    folder: &Path,
-    position: LogPosition,
-    members: &Membership,
-) -> Result<(), Error> {
+pub(super) fn write_snap_file(dir: &Path, position: LogPosition, members: &Membership) -> Result<(), Error> {
     let snapshot = EtcdSnapshot { data: v2_store(members), metadata: snapshot_metadata(position, members) };
     let data = snapshot.encode_to_vec();
     let content = SnapFile { checksum: crc32c::crc32c(&data), data: data.into() };
-    let path = snap_path(folder, position);
+    let path = snap_path(dir, position);
     let write = || {
         let mut file = private_file().create_new(true).open(&path)?;
         file.write_all(&content.encode_to_vec())?;
         file.sync_all()?;
-        sync_name(&path)
+        fsync_parent(&path)
     };
     write().map_err(|source| Error::io(&path, source))
 }
@@ -106,8 +102,8 @@ pub(crate) fn has_v2_keys(data: &[u8]) -> bool {
     serde_json::from_slice::<V2Store>(data).is_ok_and(|store| !store.user_keys().is_empty())
 }
 
-pub(super) fn snap_path(folder: &Path, position: LogPosition) -> PathBuf {
-    folder.join(format!("{:016x}-{:016x}.snap", position.term.0, position.index.0))
+pub(super) fn snap_path(dir: &Path, position: LogPosition) -> PathBuf {
+    dir.join(format!("{:016x}-{:016x}.snap", position.term.0, position.index.0))
 }
 
 impl V2Store {
@@ -128,13 +124,13 @@ impl V2Store {
     pub fn members(&self) -> Option<Membership> {
         let below = |name| self.root.get(CLUSTER).and_then(|cluster| cluster.get(name));
         let children = |name| below(name).into_iter().flat_map(Node::children);
-        let member = |(id, folder): (&String, &Node)| {
+        let member = |(id, member_node): (&String, &Node)| {
             let mut fields =
                 serde_json::Map::from_iter([("id".to_owned(), parse_id(id.as_bytes())?.0.into())]);
-            for (_, attributes) in folder.children() {
+            for (_, attributes) in member_node.children() {
                 fields.append(&mut serde_json::from_str(&attributes.value).ok()?);
             }
-            member_of_json(&Value::Object(fields))
+            member_from_json(&Value::Object(fields))
         };
         let members = children("members").map(member).collect::<Option<_>>()?;
         let removed =

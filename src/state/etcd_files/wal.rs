@@ -8,8 +8,8 @@ mod write;
 
 use bytes::Bytes;
 
-pub(crate) use read::EtcdLog;
-pub(crate) use write::write_log;
+pub(crate) use read::EtcdWal;
+pub(crate) use write::write_wal;
 
 use crate::wire::etcd_raft::ConfState;
 
@@ -48,7 +48,7 @@ struct Metadata {
 
 /// etcd's `walpb.Snapshot`: a start needs no entry up to this one.
 #[derive(Clone, PartialEq, prost::Message)]
-struct SnapshotMark {
+struct SnapshotRecord {
     #[prost(uint64, tag = "1")]
     index: u64,
     #[prost(uint64, tag = "2")]

@@ -9,8 +9,8 @@ use crate::base::ids::LeaseId;
 
 #[derive(Default)]
 pub(super) struct Deadlines {
-    ends: HashMap<LeaseId, Instant>,
-    order: BTreeSet<(Instant, LeaseId)>,
+    by_lease: HashMap<LeaseId, Instant>,
+    by_deadline: BTreeSet<(Instant, LeaseId)>,
     /// Leases without a deadline yet, because `apply` has no clock. The next call of `start` sets it. A follower may
     /// never make that call, so a lease must also leave this map when it ends.
     unstarted: HashMap<LeaseId, ()>,
@@ -25,37 +25,37 @@ impl Deadlines {
     pub fn start(&mut self, leases: &HashMap<LeaseId, Lease>, now: Instant) {
         for id in std::mem::take(&mut self.unstarted).into_keys() {
             if let Some(lease) = leases.get(&id) {
-                self.set(id, now + lease.initial_time());
+                self.set(id, now + lease.initial_ttl());
             }
         }
     }
 
-    pub fn set(&mut self, id: LeaseId, end: Instant) {
-        if let Some(before) = self.ends.insert(id, end) {
-            self.order.remove(&(before, id));
+    pub fn set(&mut self, id: LeaseId, deadline: Instant) {
+        if let Some(before) = self.by_lease.insert(id, deadline) {
+            self.by_deadline.remove(&(before, id));
         }
-        self.order.insert((end, id));
+        self.by_deadline.insert((deadline, id));
     }
 
     pub fn remove(&mut self, id: LeaseId) {
-        if let Some(end) = self.ends.remove(&id) {
-            self.order.remove(&(end, id));
+        if let Some(deadline) = self.by_lease.remove(&id) {
+            self.by_deadline.remove(&(deadline, id));
         }
         self.unstarted.remove(&id);
-        shrink_if_sparse(&mut self.ends);
+        shrink_if_sparse(&mut self.by_lease);
         shrink_if_sparse(&mut self.unstarted);
     }
 
-    pub fn of(&self, id: LeaseId) -> Option<Instant> {
-        self.ends.get(&id).copied()
+    pub fn get(&self, id: LeaseId) -> Option<Instant> {
+        self.by_lease.get(&id).copied()
     }
 
     pub fn in_order(&self) -> impl Iterator<Item = LeaseId> {
-        self.order.iter().map(|(_, id)| *id)
+        self.by_deadline.iter().map(|(_, id)| *id)
     }
 
     pub fn due(&self, now: Instant) -> impl Iterator<Item = LeaseId> {
-        self.order.iter().take_while(move |(end, _)| *end <= now).map(|(_, id)| *id)
+        self.by_deadline.iter().take_while(move |(deadline, _)| *deadline <= now).map(|(_, id)| *id)
     }
 }
 
@@ -66,7 +66,7 @@ mod tests {
 
     /// Only a leader starts the deadlines.
     #[test]
-    fn no_member_keeps_anything_of_an_ended_lease() {
+    fn revoked_leases_free_their_memory_on_every_member() {
         for is_leader in [false, true] {
             let (leases, ids) = (Leases::default(), (1..=20_000).map(LeaseId));
             ids.clone().for_each(|id| assert_eq!(leases.grant(id, 60), Ok(60)));
@@ -75,9 +75,9 @@ mod tests {
             }
             ids.skip(1).for_each(|id| assert_eq!(leases.revoke(id), Ok(Vec::new())));
             let inner = leases.0.lock();
-            let Deadlines { ends, order, unstarted } = &inner.deadlines;
-            assert_eq!((ends.len(), order.len() + unstarted.len()), (order.len(), 1));
-            assert!(inner.leases.capacity() + ends.capacity() + unstarted.capacity() < 3000);
+            let Deadlines { by_lease, by_deadline, unstarted } = &inner.deadlines;
+            assert_eq!((by_lease.len(), by_deadline.len() + unstarted.len()), (by_deadline.len(), 1));
+            assert!(inner.leases.capacity() + by_lease.capacity() + unstarted.capacity() < 3000);
         }
     }
 }

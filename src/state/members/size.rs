@@ -19,7 +19,7 @@ const SIZE_PREFIX: &str = "size=";
 pub(crate) enum SizeStep {
     Remove(MemberId),
     /// Only the leader is left to be removed. This successor does it.
-    HandOver(MemberId),
+    TransferLeadership(MemberId),
 }
 
 /// Why a size does not fit the names of the members.
@@ -40,14 +40,14 @@ pub(crate) enum SizeRefusal {
 }
 
 /// The number at the end of a name.
-pub(crate) fn number_of(name: &str) -> Option<u64> {
+pub(crate) fn ordinal(name: &str) -> Option<u64> {
     let before = name.trim_end_matches(|letter: char| letter.is_ascii_digit());
     name[before.len()..].parse().ok()
 }
 
 /// Without a size, or without a number, every name is wanted.
 pub(crate) fn is_wanted(name: &str, size: Option<u32>) -> bool {
-    number_of(name).zip(size).is_none_or(|(number, size)| number < u64::from(size))
+    ordinal(name).zip(size).is_none_or(|(number, size)| number < u64::from(size))
 }
 
 /// The size does not apply to a standby, whatever its name is.
@@ -56,14 +56,14 @@ pub(crate) fn is_member_wanted(member: &Member, size: Option<u32>) -> bool {
 }
 
 /// The membership change that stores a size. `None` clears it.
-pub(crate) fn change_to(size: Option<u32>) -> MemberChange {
+pub(crate) fn resize_change(size: Option<u32>) -> MemberChange {
     let name = format!("{SIZE_PREFIX}{}", size.unwrap_or(0));
     let update = Member { id: NO_MEMBER, name, ..Member::default() };
     MemberChange { kind: Some(Change::Update(update)), ..MemberChange::default() }
 }
 
 /// The size in a change from `change_to`, or 0 if it clears the size. `None` for any other change.
-pub(crate) fn set_by(change: &Change) -> Option<u32> {
+pub(crate) fn size_in_change(change: &Change) -> Option<u32> {
     let Change::Update(Member { id: NO_MEMBER, name, .. }) = change else { return None };
     name.strip_prefix(SIZE_PREFIX)?.parse().ok()
 }
@@ -73,7 +73,7 @@ pub(crate) fn check(members: &[Member], size: u32) -> Result<(), SizeRefusal> {
     let mut names = BTreeMap::new();
     for member in members.iter().filter(|member| !member.name.is_empty() && !member.is_standby()) {
         let name = member.name.clone();
-        match number_of(&name) {
+        match ordinal(&name) {
             None if member.is_learner => {}
             None => return Err(SizeRefusal::NoNumber(name)),
             Some(number) => {
@@ -83,7 +83,8 @@ pub(crate) fn check(members: &[Member], size: u32) -> Result<(), SizeRefusal> {
             }
         }
     }
-    let Some(unwanted) = members.iter().find(|one| !one.is_learner && !is_wanted(&one.name, Some(size)))
+    let Some(unwanted) =
+        members.iter().find(|candidate| !candidate.is_learner && !is_wanted(&candidate.name, Some(size)))
     else {
         return Ok(());
     };
@@ -99,23 +100,25 @@ pub(crate) fn next_step(
     members: &[Member],
     size: Option<u32>,
     leader: MemberId,
-    is_sound: impl Fn(MemberId) -> bool,
+    is_healthy: impl Fn(MemberId) -> bool,
 ) -> Option<SizeStep> {
-    let is_sound = |member: &Member| member.id == leader.0 || is_sound(MemberId(member.id));
-    let order = |one: &&Member| (one.is_learner, one.id != leader.0, !is_sound(one), number_of(&one.name));
+    let is_healthy = |member: &Member| member.id == leader.0 || is_healthy(MemberId(member.id));
+    let order = |candidate: &&Member| {
+        (candidate.is_learner, candidate.id != leader.0, !is_healthy(candidate), ordinal(&candidate.name))
+    };
     let next = members.iter().filter(|member| !is_member_wanted(member, size)).max_by_key(order)?;
     if next.is_learner {
         return Some(SizeStep::Remove(MemberId(next.id)));
     }
     let remaining = || members.iter().filter(|member| !member.is_learner && member.id != next.id);
-    let sound = || remaining().filter(|member| is_sound(member));
+    let healthy = || remaining().filter(|member| is_healthy(member));
     // Without a wanted voter that works, the last steps could not follow.
-    let successor = sound().find(|member| is_wanted(&member.name, size))?;
-    if sound().count() <= remaining().count() / 2 {
+    let successor = healthy().find(|member| is_wanted(&member.name, size))?;
+    if healthy().count() <= remaining().count() / 2 {
         return None;
     }
     Some(match next.id == leader.0 {
-        true => SizeStep::HandOver(MemberId(successor.id)),
+        true => SizeStep::TransferLeadership(MemberId(successor.id)),
         false => SizeStep::Remove(MemberId(next.id)),
     })
 }
@@ -155,12 +158,13 @@ mod tests {
 
     /// Five voters, with each size, each leader, and each set of members that are down.
     #[test]
-    fn no_step_costs_the_quorum() {
+    fn no_step_loses_quorum() {
         let cases = (1..=5).flat_map(|size| (100..105).map(move |leader| (size, MemberId(leader))));
         for ((size, mut leader), down) in cases.flat_map(|case| (0..32_u32).map(move |down| (case, down))) {
             let is_up = |id: MemberId| down & (1 << (id.0 - 100)) == 0;
-            let has_quorum =
-                |all: &[Member]| all.iter().filter(|one| is_up(MemberId(one.id))).count() > all.len() / 2;
+            let has_quorum = |all: &[Member]| {
+                all.iter().filter(|candidate| is_up(MemberId(candidate.id))).count() > all.len() / 2
+            };
             let mut members = voters(&["a0", "a1", "a2", "a3", "a4"]);
             if !is_up(leader) || !has_quorum(&members) {
                 continue;
@@ -172,7 +176,7 @@ mod tests {
                         assert!(id != leader && id.0 - 100 >= u64::from(size));
                         members.retain(|member| member.id != id.0);
                     }
-                    SizeStep::HandOver(to) => {
+                    SizeStep::TransferLeadership(to) => {
                         assert!(is_up(to) && members.len() == size as usize + 1);
                         leader = to;
                     }
@@ -184,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn the_size_is_stored_until_etcd_may_return() {
+    fn the_size_is_stored_until_the_cluster_becomes_mixed() {
         let initial = Membership::new(voters(&["a0"]));
         let (store, members) = (MemoryStore::new(), Members::new(initial.clone()));
         let stored = |tables| {
@@ -193,12 +197,16 @@ mod tests {
         };
         stored(initial.rows());
         let mix = MemberChange { kind: Some(Change::Mixed("3.6.0".to_owned())), ..MemberChange::default() };
-        let steps = [(change_to(Some(3)), Some(3)), (change_to(None), None), (change_to(Some(1)), Some(1))];
+        let steps = [
+            (resize_change(Some(3)), Some(3)),
+            (resize_change(None), None),
+            (resize_change(Some(1)), Some(1)),
+        ];
         for (change, size) in steps.into_iter().chain([(mix, None)]) {
             members.apply(&change).expect("allowed");
             assert_eq!(members.now().wanted_size(), size);
             assert_eq!(stored(members.take_rows()), *members.now());
         }
-        assert!(members.apply(&change_to(Some(3))).is_err());
+        assert!(members.apply(&resize_change(Some(3))).is_err());
     }
 }

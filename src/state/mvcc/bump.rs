@@ -14,7 +14,7 @@ const NO_KEY: u8 = 2 << 3;
 static EMPTY: Bytes = Bytes::new();
 
 /// The mark at this revision.
-pub(crate) fn bump_mark(at: FullRevision) -> StoredChange {
+pub(crate) fn bump_marker(at: FullRevision) -> StoredChange {
     let revision = at.main.0;
     let pair =
         KeyValue { create_revision: revision, mod_revision: revision, version: 1, ..KeyValue::default() };

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use super::compaction_hashes::{HashGuard, IncompleteHash};
-use super::digests::{Census, Digest, Rewrite};
+use super::digests::{Census, Digest, DigestRewrite};
 use super::read::{Reader, Snapshot, View};
 use super::write::{COMPACT_FINISHED, COMPACT_SCHEDULED, Keyspace, meta};
 use super::{Error, decode};
@@ -72,7 +72,7 @@ pub struct Compaction {
     next: Option<FullRevision>,
     removed: u64,
     /// The previous compaction, if it left dropped changes in the store. `removed` does not count these again.
-    leftovers_of: Option<Revision>,
+    previous_partial: Option<Revision>,
     phase: Phase,
     pass: Pass,
 }
@@ -81,7 +81,7 @@ pub struct Compaction {
 /// long before it reaches the bulk of the garbage. So it takes two passes there.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Pass {
-    Only,
+    Single,
     /// Hashes everything, but removes only what needs little copying. Deletions stay, because after a crash, an older
     /// version without its deletion would bring the key back.
     First {
@@ -93,22 +93,23 @@ enum Pass {
 }
 
 enum Phase {
-    NotBegun,
+    NotStarted,
     /// The index tells in which revisions there is nothing to remove.
     Counting(Census),
-    Removing(Rewrite),
+    Removing(DigestRewrite),
 }
 
 /// Gives the digests back, also if the compaction is abandoned. Without them, the next one would read everything again.
 impl Drop for Compaction {
     fn drop(&mut self) {
-        *self.snapshot.view.pairs.digests.lock() = match std::mem::replace(&mut self.phase, Phase::NotBegun) {
-            Phase::NotBegun => return,
-            Phase::Counting(census) => census.abandon(),
-            Phase::Removing(rewrite) => {
-                rewrite.finish(self.revision(), self.second_pass_from().or(self.next))
-            }
-        };
+        *self.snapshot.view.backend.digests.lock() =
+            match std::mem::replace(&mut self.phase, Phase::NotStarted) {
+                Phase::NotStarted => return,
+                Phase::Counting(census) => census.abandon(),
+                Phase::Removing(rewrite) => {
+                    rewrite.finish(self.revision(), self.second_pass_from().or(self.next))
+                }
+            };
     }
 }
 
@@ -125,9 +126,9 @@ impl Compaction {
             snapshot,
             next: Some(FullRevision::default()),
             removed: 0,
-            leftovers_of: None,
-            phase: Phase::NotBegun,
-            pass: Pass::Only,
+            previous_partial: None,
+            phase: Phase::NotStarted,
+            pass: Pass::Single,
         }
     }
 
@@ -136,8 +137,8 @@ impl Compaction {
     /// be in the store yet. Also returns `None` when the published view uses another store.
     pub fn begin_at(reader: &Reader, store: &Arc<dyn Store>, revision: Revision) -> Option<Self> {
         let compaction = Self::begin(reader);
-        let is_of_store = Arc::ptr_eq(&compaction.snapshot.view.pairs.store, store);
-        (is_of_store && compaction.revision() == revision).then_some(compaction)
+        let is_same_store = Arc::ptr_eq(&compaction.snapshot.view.backend.store, store);
+        (is_same_store && compaction.revision() == revision).then_some(compaction)
     }
 
     pub fn revision(&self) -> Revision {
@@ -151,7 +152,7 @@ impl Compaction {
 
     /// Whether the removal is blocked, because a pinned snapshot still needs the changes.
     pub fn waits(&self) -> bool {
-        self.snapshot.view.pairs.pins.blocks_compaction(self.revision(), Instant::now())
+        self.snapshot.view.backend.pins.blocks_compaction(self.revision(), Instant::now())
     }
 
     /// Examines about `limit` more changes. Returns `true` while there are more. Does nothing while it `waits`.
@@ -167,12 +168,11 @@ impl Compaction {
         }
         let through = self.revision();
         let hashes = self.snapshot.shared.hashes.incomplete(through);
-        let Some(mut hashing) = hashes.iter().map(|hash| hash.try_hashing()).collect::<Option<Vec<_>>>()
-        else {
+        let Some(mut guards) = hashes.iter().map(|hash| hash.try_lock()).collect::<Option<Vec<_>>>() else {
             // A reader is completing a hash, and needs all changes until it is done.
             return Ok(true);
         };
-        self.count(&hashing);
+        self.step_census(&guards);
         let effort = self.choose_effort();
         let second_pass_from = self.second_pass_from();
         let Phase::Removing(rewrite) = &mut self.phase else {
@@ -185,16 +185,17 @@ impl Compaction {
         let removal = Removal { ranges: &to_read, from, through, limit, effort };
         // HashKV covers changes that are about to go, so one pass both hashes and removes. Revisions with nothing to
         // remove are not read, and their digests stand in for them.
-        let next = view.pairs.store.remove(&removal, &mut |stored| match decode(stored) {
+        let next = view.backend.store.remove(&removal, &mut |stored| match decode(stored) {
             Ok(pair) => {
-                rewrite.skip_to(stored.at, |digest| hashing.iter_mut().for_each(|hash| hash.skip(digest)));
+                rewrite
+                    .skip_to(stored.at, |digest| guards.iter_mut().for_each(|hash| hash.add_digest(digest)));
                 let kept = view.keeps(stored.at, &pair.key);
                 if kept {
                     rewrite.add(stored);
                 } else if self.pass == Pass::Partial {
                     rewrite.add_leftover();
                 }
-                for hash in &mut hashing {
+                for hash in &mut guards {
                     // The hash of an earlier compaction may still be incomplete, and follows its own index.
                     hash.add(stored, |index| match index.compacted == through {
                         true => kept,
@@ -202,7 +203,7 @@ impl Compaction {
                     });
                 }
                 let is_new = |previous| survived(view, previous, stored.at, &pair.key);
-                removed += u64::from(!kept && self.leftovers_of.is_none_or(is_new));
+                removed += u64::from(!kept && self.previous_partial.is_none_or(is_new));
                 kept || effort != Effort::Full && stored.tombstone
             }
             Err(error) => {
@@ -218,28 +219,28 @@ impl Compaction {
         }
         if self.next.is_none() {
             let end = FullRevision::start_of(Revision(through.0 + 1));
-            rewrite.skip_to(end, |digest| hashing.iter_mut().for_each(|hash| hash.skip(digest)));
+            rewrite.skip_to(end, |digest| guards.iter_mut().for_each(|hash| hash.add_digest(digest)));
             rewrite.close(end);
         }
         Ok(self.next.is_some())
     }
 
     fn choose_effort(&mut self) -> Effort {
-        let is_nearly_full = self.snapshot.view.pairs.store.is_nearly_full();
+        let is_nearly_full = self.snapshot.view.backend.store.is_nearly_full();
         if is_nearly_full {
-            self.take_two_passes();
+            self.use_two_passes();
         }
         match self.pass {
-            Pass::Only | Pass::Second => Effort::Full,
+            Pass::Single | Pass::Second => Effort::Full,
             Pass::Partial if !is_nearly_full => Effort::Cheap,
             Pass::Partial | Pass::First { .. } => Effort::Minimal,
         }
     }
 
     /// Call this before the first step. `leftovers_of` is the previous compaction, if that was partial.
-    pub(crate) fn plan(&mut self, is_partial: bool, leftovers_of: Option<Revision>) {
-        self.pass = if is_partial { Pass::Partial } else { Pass::Only };
-        self.leftovers_of = leftovers_of;
+    pub(crate) fn plan(&mut self, is_partial: bool, previous_partial: Option<Revision>) {
+        self.pass = if is_partial { Pass::Partial } else { Pass::Single };
+        self.previous_partial = previous_partial;
     }
 
     /// Whether dropped changes may stay in the store. Any other compaction is a *sweep*.
@@ -248,8 +249,8 @@ impl Compaction {
     }
 
     /// See `Pass`.
-    pub(crate) fn take_two_passes(&mut self) {
-        if let (Pass::Only, Some(from)) = (self.pass, self.next) {
+    pub(crate) fn use_two_passes(&mut self) {
+        if let (Pass::Single, Some(from)) = (self.pass, self.next) {
             self.pass = Pass::First { from };
         }
     }
@@ -259,13 +260,13 @@ impl Compaction {
     }
 
     /// Runs a step of the census, unless it is complete.
-    fn count(&mut self, hashing: &[HashGuard<'_>]) {
+    fn step_census(&mut self, guards: &[HashGuard<'_>]) {
         let view = &self.snapshot.view;
-        let mut census = match std::mem::replace(&mut self.phase, Phase::NotBegun) {
-            Phase::NotBegun => {
-                let unpruned = hashing.iter().find_map(|hash| hash.unpruned_index(view.compacted));
-                let new = view.pairs.new_digests.lock().take_through(view.compacted);
-                Census::new(std::mem::take(&mut *view.pairs.digests.lock()), new, unpruned)
+        let mut census = match std::mem::replace(&mut self.phase, Phase::NotStarted) {
+            Phase::NotStarted => {
+                let unpruned = guards.iter().find_map(|hash| hash.unpruned_index(view.compacted));
+                let new = view.backend.new_digests.lock().take_through(view.compacted);
+                Census::new(std::mem::take(&mut *view.backend.digests.lock()), new, unpruned)
             }
             Phase::Counting(census) => census,
             removing @ Phase::Removing(_) => return self.phase = removing,
@@ -276,7 +277,7 @@ impl Compaction {
             // If a sweep skipped a leftover put but removed its tombstone, the key would return after a restart.
             let must_read = |digest: &Digest| digest.has_leftovers && !self.is_partial();
             let may_skip =
-                |digest: &Digest| !must_read(digest) && hashing.iter().all(|hash| hash.can_skip(digest));
+                |digest: &Digest| !must_read(digest) && guards.iter().all(|hash| hash.can_skip(digest));
             Phase::Removing(census.finish(view.compacted, may_skip))
         };
     }

@@ -49,14 +49,15 @@ impl Entry {
 
 impl CompactionHashes {
     /// Adds the hash of the newest compaction.
-    pub fn begin(&self, hash: IncompleteHash) {
+    pub fn add(&self, hash: IncompleteHash) {
         let mut entries = self.0.lock();
         let oldest = if entries.len() == MAX_KEPT { entries.pop_front() } else { None };
         // The first incomplete hash is that of the running compaction.
         let mut incomplete =
-            (0..entries.len()).filter(|place| matches!(entries[*place], Entry::Incomplete(_)));
-        let waiting = incomplete.nth(1).filter(|_| hash.index.pairs.store.sizes().in_use > LARGE_STORE_BYTES);
-        let replaced = waiting.and_then(|place| entries.remove(place));
+            (0..entries.len()).filter(|position| matches!(entries[*position], Entry::Incomplete(_)));
+        let waiting =
+            incomplete.nth(1).filter(|_| hash.index.backend.store.sizes().in_use > LARGE_STORE_BYTES);
+        let replaced = waiting.and_then(|position| entries.remove(position));
         entries.push_back(Entry::Incomplete(Arc::new(hash)));
         // Dropping an index may take long, so it happens without the lock.
         drop(entries);
@@ -109,7 +110,7 @@ impl CompactionHashes {
     /// The index that the incomplete hash of the compaction of `view` keeps in memory, if there is one.
     pub fn index_at_compaction(&self, view: &View) -> Option<View> {
         let index = self.incomplete(view.compacted).last()?.index.clone();
-        (index.compacted == view.compacted && Arc::ptr_eq(&index.pairs, &view.pairs)).then_some(index)
+        (index.compacted == view.compacted && Arc::ptr_eq(&index.backend, &view.backend)).then_some(index)
     }
 
     /// Completes all hashes up to `revision` and returns their meta row, or `None` without any.
@@ -143,10 +144,10 @@ impl CompactionHashes {
     ///
     /// # Errors
     /// `Damaged` when the row does not fit this key space.
-    pub fn of_row(row: Option<&Bytes>, compacted: Revision) -> Result<Self, storage::Error> {
+    pub fn from_row(row: Option<&Bytes>, compacted: Revision) -> Result<Self, storage::Error> {
         let damaged = |detail: &str| {
-            let place = "the meta row compact-hashes".to_owned();
-            storage::Error::Damaged { place, detail: detail.to_owned() }
+            let position = "the meta row compact-hashes".to_owned();
+            storage::Error::Damaged { place: position, detail: detail.to_owned() }
         };
         let (mut rest, mut entries) = (row.map(Bytes::as_ref).unwrap_or_default(), VecDeque::new());
         let mut last = Revision(0);
@@ -195,30 +196,30 @@ struct Progress {
 
 /// The exclusive right to add changes to an incomplete hash.
 pub(super) struct HashGuard<'a> {
-    of: &'a IncompleteHash,
+    incomplete: &'a IncompleteHash,
     progress: MutexGuard<'a, Progress>,
 }
 
 impl IncompleteHash {
     pub fn new(index: View, previous: Revision) -> Self {
-        let progress = Progress { hash: hash::begin(), next: FullRevision::default() };
+        let progress = Progress { hash: hash::initial(), next: FullRevision::default() };
         Self { index, previous, progress: Mutex::new(progress) }
     }
 
     /// Returns `None` while a reader completes the hash.
-    pub fn try_hashing(&self) -> Option<HashGuard<'_>> {
-        Some(HashGuard { of: self, progress: self.progress.try_lock()? })
+    pub fn try_lock(&self) -> Option<HashGuard<'_>> {
+        Some(HashGuard { incomplete: self, progress: self.progress.try_lock()? })
     }
 
     /// Adds all missing changes.
     fn complete(&self) -> Result<HashKv, Error> {
-        let mut hashing = HashGuard { of: self, progress: self.progress.lock() };
-        let (before, revision) = (*hashing.progress, self.index.compacted);
+        let mut guard = HashGuard { incomplete: self, progress: self.progress.lock() };
+        let (before, revision) = (*guard.progress, self.index.compacted);
         let mut failed = None;
         let end = FullRevision::start_of(Revision(revision.0 + 1));
-        let read = self.index.pairs.changes(before.next, end, &mut |stored| match decode(stored) {
+        let read = self.index.backend.changes(before.next, end, &mut |stored| match decode(stored) {
             Ok(pair) => {
-                hashing.add(stored, |index| index.keeps(stored.at, &pair.key));
+                guard.add(stored, |index| index.keeps(stored.at, &pair.key));
                 ControlFlow::Continue(())
             }
             Err(error) => {
@@ -228,10 +229,10 @@ impl IncompleteHash {
         });
         if let Some(error) = read.err().or(failed) {
             // A compaction could not continue from the middle of a digest.
-            *hashing.progress = before;
+            *guard.progress = before;
             return Err(error);
         }
-        Ok(HashKv { hash: hashing.progress.hash, compacted: self.previous, revision })
+        Ok(HashKv { hash: guard.progress.hash, compacted: self.previous, revision })
     }
 }
 
@@ -239,7 +240,7 @@ impl HashGuard<'_> {
     /// If this is the hash of the compaction at `revision`: the index before that compaction pruned it, and the
     /// revision of the previous compaction.
     pub fn unpruned_index(&self, revision: Revision) -> Option<(Tree, Revision)> {
-        let IncompleteHash { index, previous, .. } = self.of;
+        let IncompleteHash { index, previous, .. } = self.incomplete;
         (index.compacted == revision).then(|| (index.tree.clone(), *previous))
     }
 
@@ -251,21 +252,21 @@ impl HashGuard<'_> {
     }
 
     /// Adds the changes of the next digest, which the newest compaction keeps. The older ones keep them, too.
-    pub fn skip(&mut self, digest: &Digest) {
+    pub fn add_digest(&mut self, digest: &Digest) {
         let Range { start, end } = digest.revisions;
         if self.progress.next <= start && end <= self.end() {
-            *self.progress = Progress { hash: digest.hash.after(self.progress.hash), next: end };
+            *self.progress = Progress { hash: digest.hash.append_to(self.progress.hash), next: end };
         }
     }
 
     fn end(&self) -> FullRevision {
-        FullRevision::start_of(Revision(self.of.index.compacted.0 + 1))
+        FullRevision::start_of(Revision(self.incomplete.index.compacted.0 + 1))
     }
 
     /// Adds the next change of the store, if it counts. `keeps` tells whether the compaction of the given index
     /// keeps the change.
     pub fn add(&mut self, stored: &StoredChange, keeps: impl FnOnce(&View) -> bool) {
-        let IncompleteHash { index, previous, .. } = self.of;
+        let IncompleteHash { index, previous, .. } = self.incomplete;
         if stored.at < self.progress.next || stored.at.main > index.compacted {
             return;
         }

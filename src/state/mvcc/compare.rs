@@ -1,7 +1,7 @@
 //! Evaluates the compares of a transaction on the state before it. Owns etcd's rules for missing keys, ranges
 //! and unset targets. Changes nothing.
 
-mod sweep;
+mod single_pass;
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -119,14 +119,14 @@ pub fn all_hold(state: &impl Readable, compares: &[Compare]) -> Result<bool, Err
 
 /// Evaluates the compares of a transaction, and of those nested in it. Its compares of ranges together read a key at
 /// most four times. Otherwise one request could occupy `apply` for minutes.
-pub(super) struct Judge<'a> {
+pub(super) struct CompareEvaluator<'a> {
     txn: &'a TxnRequest,
     ranges: usize,
     /// The addresses of the compares of ranges that fail.
     failed: Option<BTreeSet<*const Compare>>,
 }
 
-impl<'a> Judge<'a> {
+impl<'a> CompareEvaluator<'a> {
     pub fn new(txn: &'a TxnRequest) -> Self {
         Self { txn, ranges: 0, failed: None }
     }
@@ -136,7 +136,7 @@ impl<'a> Judge<'a> {
             let is_range = !compare.range_end.is_empty();
             self.ranges += usize::from(is_range);
             if self.ranges > MAX_SINGLE_RANGES && self.failed.is_none() {
-                self.failed = Some(sweep::failed_ranges(state, self.txn)?);
+                self.failed = Some(single_pass::failed_ranges(state, self.txn)?);
             }
             let holds = match &self.failed {
                 Some(failed) if is_range => !failed.contains(&std::ptr::from_ref(compare)),

@@ -24,7 +24,7 @@ pub(crate) use new::StoreDigester;
 /// A digest covers about one block of the store, which a compaction reads as a whole.
 const DIGEST_BYTES: u64 = if cfg!(test) { 256 } else { 15 << 10 };
 /// Keys or versions that one step counts. The store writes no batch meanwhile.
-const COUNTED_KEYS: usize = if cfg!(test) { 150 } else { 1 << 18 };
+const KEYS_PER_STEP: usize = if cfg!(test) { 150 } else { 1 << 18 };
 
 /// The changes in some revisions that no compaction has dropped. It may begin and end within a transaction.
 #[derive(Clone, Debug)]
@@ -44,7 +44,7 @@ pub(super) struct Digests {
     /// In order, and without overlaps.
     list: Vec<Digest>,
     /// The revision of that compaction, if it has finished. All digests were true then.
-    true_at: Option<Revision>,
+    valid_at: Option<Revision>,
 }
 
 /// Finds the digests whose changes a compaction keeps, in steps.
@@ -71,7 +71,7 @@ impl Census {
             digests.list.extend(new);
         }
         digests.list.dedup_by(|digest, last| digest.revisions.start < last.revisions.end);
-        let unpruned = unpruned.filter(|(_, previous)| digests.true_at == Some(*previous));
+        let unpruned = unpruned.filter(|(_, previous)| digests.valid_at == Some(*previous));
         Self { found: vec![0; digests.list.len()], digests: digests.list, unpruned, next_key: Vec::new() }
     }
 
@@ -84,16 +84,16 @@ impl Census {
         let (mut entries, mut changes) = (tree.range(&self.next_key, None), Vec::new());
         if let Some((_, previous)) = &self.unpruned {
             let mut counted = 0;
-            while counted < COUNTED_KEYS
+            while counted < KEYS_PER_STEP
                 && let Some(entry) = entries.next_with_history()
             {
                 let before = changes.len();
-                changes.extend(lost_between(entry.history(), *previous, view.compacted));
+                changes.extend(dropped_between(entry.history(), *previous, view.compacted));
                 counted += (changes.len() - before).max(1);
             }
         } else {
             let kept = |entry: Entry<'_>| Some(entry.history().kept_at(view.compacted)?.modified());
-            changes.extend(entries.by_ref().take(COUNTED_KEYS).filter_map(kept));
+            changes.extend(entries.by_ref().take(KEYS_PER_STEP).filter_map(kept));
         }
         // A search for each key would wait for memory at every step.
         changes.sort_unstable();
@@ -108,32 +108,34 @@ impl Census {
     }
 
     /// The digests that the compaction need not read. `may_skip` can exclude more of them.
-    pub fn finish(self, through: Revision, may_skip: impl Fn(&Digest) -> bool) -> Rewrite {
+    pub fn finish(self, through: Revision, may_skip: impl Fn(&Digest) -> bool) -> DigestRewrite {
         let end = FullRevision::start_of(Revision(through.0 + 1));
         let expected = |digest: &Digest| if self.unpruned.is_some() { 0 } else { digest.changes };
-        let is_true =
-            |place: usize| self.digests.get(place).is_some_and(|of| expected(of) == self.found[place]);
-        let is_between_true = |place: usize| (place == 0 || is_true(place - 1)) && is_true(place + 1);
+        let is_valid = |position: usize| {
+            self.digests.get(position).is_some_and(|candidate| expected(candidate) == self.found[position])
+        };
+        let has_valid_neighbours =
+            |position: usize| (position == 0 || is_valid(position - 1)) && is_valid(position + 1);
         let skipped: Vec<bool> = (self.digests.iter().enumerate())
-            .map(|(place, digest)| {
-                is_true(place)
-                    && (!digest.is_small || is_between_true(place))
+            .map(|(position, digest)| {
+                is_valid(position)
+                    && (!digest.is_small || has_valid_neighbours(position))
                     && digest.revisions.end <= end
                     && may_skip(digest)
             })
             .collect();
         let (mut unchanged, mut skipped) = (self.digests, skipped.into_iter());
         unchanged.retain(|_| skipped.next() == Some(true));
-        Rewrite::new(unchanged, end)
+        DigestRewrite::new(unchanged, end)
     }
 
     pub fn abandon(self) -> Digests {
-        Digests { list: self.digests, true_at: None }
+        Digests { list: self.digests, valid_at: None }
     }
 }
 
 /// The revisions of those versions that the compaction at `previous` has kept, and the one at `through` drops.
-fn lost_between(
+fn dropped_between(
     history: History<'_>,
     previous: Revision,
     through: Revision,
@@ -145,13 +147,13 @@ fn lost_between(
 }
 
 /// Makes the digests of a compaction, from the unchanged ones and the changes that it reads between them.
-pub(super) struct Rewrite {
+pub(super) struct DigestRewrite {
     /// The revisions that the compaction must read.
     pub to_read: Vec<Range<FullRevision>>,
     /// First the unchanged digests that the compaction has not passed yet, then those that it has passed or made. Two
     /// lists would take twice the memory.
     ring: VecDeque<Digest>,
-    unpassed: usize,
+    upcoming: usize,
     open: OpenDigest,
     /// The first change that was not added yet. After a full disk, the store offers some changes again.
     next: FullRevision,
@@ -190,7 +192,7 @@ impl OpenDigest {
     }
 }
 
-impl Rewrite {
+impl DigestRewrite {
     fn new(unchanged: Vec<Digest>, end: FullRevision) -> Self {
         let (mut to_read, mut start) = (Vec::new(), FullRevision::default());
         for skipped in
@@ -201,7 +203,7 @@ impl Rewrite {
         }
         Self {
             to_read,
-            unpassed: unchanged.len(),
+            upcoming: unchanged.len(),
             ring: unchanged.into(),
             open: OpenDigest::default(),
             next: FullRevision::default(),
@@ -209,13 +211,13 @@ impl Rewrite {
     }
 
     /// Passes the unchanged digests that begin before `revision`. `passed` gets each of them.
-    pub fn skip_to(&mut self, revision: FullRevision, mut passed: impl FnMut(&Digest)) {
-        while self.unpassed > 0
+    pub fn skip_to(&mut self, revision: FullRevision, mut on_skip: impl FnMut(&Digest)) {
+        while self.upcoming > 0
             && self.ring[0].revisions.start < revision
             && let Some(digest) = self.ring.pop_front()
         {
-            self.unpassed -= 1;
-            passed(&digest);
+            self.upcoming -= 1;
+            on_skip(&digest);
             self.close(digest.revisions.start);
             self.open.start = digest.revisions.end;
             self.push(digest);
@@ -245,7 +247,7 @@ impl Rewrite {
             return;
         }
         let digest = self.open.close(end);
-        match self.ring.range_mut(self.unpassed..).next_back() {
+        match self.ring.range_mut(self.upcoming..).next_back() {
             Some(last) if digest.changes == 0 => {
                 last.revisions.end = end;
                 last.has_leftovers |= digest.has_leftovers;
@@ -265,14 +267,14 @@ impl Rewrite {
     /// The digests that the compaction at `through` leaves. If it has not finished, it would have continued at `next`.
     pub fn finish(mut self, through: Revision, next: Option<FullRevision>) -> Digests {
         if let Some(next) = next {
-            let made = self.ring.range(self.unpassed..).take_while(|digest| digest.revisions.end <= next);
-            self.ring.truncate(self.unpassed + made.count());
+            let finished = self.ring.range(self.upcoming..).take_while(|digest| digest.revisions.end <= next);
+            self.ring.truncate(self.upcoming + finished.count());
         }
-        self.ring.rotate_left(self.unpassed);
+        self.ring.rotate_left(self.upcoming);
         if self.ring.len() < self.ring.capacity() / 2 {
             self.ring.shrink_to_fit();
         }
-        Digests { list: self.ring.into(), true_at: next.is_none().then_some(through) }
+        Digests { list: self.ring.into(), valid_at: next.is_none().then_some(through) }
     }
 }
 

@@ -51,8 +51,8 @@ impl Reader {
             // This fails only if a compaction was published a moment ago.
             let Ok(pin) = snapshot.pin(Instant::now() + PIN_TIME) else { continue };
             let hashed = snapshot.hash_changes(revision, is_wanted)?;
-            let is_whole = pin.holds(Instant::now()) || snapshot.has_newest_compaction();
-            return if is_whole { Ok(hashed) } else { Err(Error::Compacted) };
+            let is_complete = pin.holds(Instant::now()) || snapshot.has_newest_compaction();
+            return if is_complete { Ok(hashed) } else { Err(Error::Compacted) };
         }
     }
 
@@ -81,18 +81,18 @@ impl Snapshot {
     fn hash_changes(&self, revision: i64, is_wanted: &dyn Fn() -> bool) -> Result<Option<HashKv>, Error> {
         let compacted = self.view.compacted;
         if revision < 0 {
-            return Ok(Some(HashKv { hash: begin(), compacted, revision: Revision(revision) }));
+            return Ok(Some(HashKv { hash: initial(), compacted, revision: Revision(revision) }));
         }
         let at = self.source().resolve(revision)?;
-        let rule = Rule { at, compacted, any_live: self.any_live(at) };
-        let mut hash = begin();
-        let mut ended = None;
+        let scope = HashScope { at, compacted, any_live: self.any_live(at) };
+        let mut hash = initial();
+        let mut early_result = None;
         let end = FullRevision::start_of(Revision(at.0 + 1));
-        self.view.pairs.changes(FullRevision::default(), end, &mut |stored| match self
-            .is_hashed(stored, &rule)
+        self.view.backend.changes(FullRevision::default(), end, &mut |stored| match self
+            .is_hashed(stored, &scope)
         {
             Ok(_) if !is_wanted() => {
-                ended = Some(Ok(None));
+                early_result = Some(Ok(None));
                 ControlFlow::Break(())
             }
             Ok(hashed) => {
@@ -102,11 +102,11 @@ impl Snapshot {
                 ControlFlow::Continue(())
             }
             Err(error) => {
-                ended = Some(Err(error));
+                early_result = Some(Err(error));
                 ControlFlow::Break(())
             }
         })?;
-        ended.unwrap_or(Ok(Some(HashKv { hash, compacted, revision: at })))
+        early_result.unwrap_or(Ok(Some(HashKv { hash, compacted, revision: at })))
     }
 
     /// Whether any key exists. Without one, the hash follows another rule.
@@ -129,36 +129,36 @@ impl Snapshot {
         self.view.tree.range(&[], None).any(|entry| exists(&entry.history()))
     }
 
-    fn is_hashed(&self, stored: &StoredChange, rule: &Rule) -> Result<bool, Error> {
-        if stored.at.main > rule.compacted {
+    fn is_hashed(&self, stored: &StoredChange, scope: &HashScope) -> Result<bool, Error> {
+        if stored.at.main > scope.compacted {
             return Ok(true);
         }
-        if stored.tombstone && stored.at.main == rule.compacted {
+        if stored.tombstone && stored.at.main == scope.compacted {
             return Ok(false);
         }
         let key = decode(stored)?.key;
         let Some(history) = self.view.tree.get(&key) else {
             return Ok(false);
         };
-        Ok(if rule.any_live {
+        Ok(if scope.any_live {
             // Up to the compacted revision, only pairs that are visible at the hashed revision count.
             history
-                .at(rule.at)
+                .at(scope.at)
                 .is_some_and(|visible| visible.modified() == stored.at && !visible.is_tombstone())
         } else {
-            history.survives(stored.at, rule.compacted)
+            history.survives(stored.at, scope.compacted)
         })
     }
 }
 
-struct Rule {
+struct HashScope {
     at: Revision,
     compacted: Revision,
     any_live: bool,
 }
 
 /// The hash without any changes.
-pub(super) fn begin() -> u32 {
+pub(super) fn initial() -> u32 {
     crc32c::crc32c(BUCKET)
 }
 

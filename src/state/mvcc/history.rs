@@ -156,19 +156,19 @@ impl OlderVersions {
     }
 
     /// The versions of one key in each run, oldest first.
-    fn of(&self, key: KeyNumber) -> impl DoubleEndedIterator<Item = &[OldVersion]> {
+    fn in_each_run(&self, key: KeyNumber) -> impl DoubleEndedIterator<Item = &[OldVersion]> {
         self.runs.iter().filter_map(move |run| {
-            let behind = &run[run.partition_point(|old| old.key < key)..];
-            let own = &behind[..behind.partition_point(|old| old.key == key)];
-            (!own.is_empty()).then_some(own)
+            let tail = &run[run.partition_point(|old| old.key < key)..];
+            let versions = &tail[..tail.partition_point(|old| old.key == key)];
+            (!versions.is_empty()).then_some(versions)
         })
     }
 
     /// The newest version of a key at or below `revision`.
     fn at(&self, key: KeyNumber, revision: Revision) -> Option<Version> {
-        let own = self.of(key).rev().find(|own| own[0].main <= revision)?;
-        let after = own.partition_point(|old| old.main <= revision);
-        Some(own[after - 1].version())
+        let versions = self.in_each_run(key).rev().find(|versions| versions[0].main <= revision)?;
+        let after = versions.partition_point(|old| old.main <= revision);
+        Some(versions[after - 1].version())
     }
 
     /// The same versions with new key numbers. Versions are dropped when `number` returns `None`.
@@ -215,7 +215,7 @@ impl<'a> History<'a> {
 
     /// All versions, oldest first.
     pub fn versions(&self) -> impl Iterator<Item = Version> + use<'a> {
-        self.older.of(self.key).flatten().map(OldVersion::version).chain([self.newest])
+        self.older.in_each_run(self.key).flatten().map(OldVersion::version).chain([self.newest])
     }
 
     /// The version visible at `revision`: the newest one at or below it, which may be a deletion.
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn older_versions_are_found_and_cut() {
+    fn older_versions_are_found_and_compacted() {
         let mut older = OlderVersions::default();
         for main in 1..=100 {
             (0..3).for_each(|key| older.push(key, put(main * 6 + i64::from(key), 6, main)));

@@ -15,13 +15,13 @@ pub struct Keys {
 /// Loads the memory of `items` into the processor's cache, with one read per cache line. These reads overlap,
 /// while a search would wait for each one. `part` reads from an item. The processor's prefetch instructions are
 /// not faster. The same method gains nothing for the store's blocks and their pairs.
-pub fn prefetch<T>(items: &[T], part: impl Fn(&T) -> usize) {
-    let (mut at, mut parts) = (0, 0);
+pub fn prefetch<T>(items: &[T], read_item: impl Fn(&T) -> usize) {
+    let (mut at, mut folded) = (0, 0);
     while let Some(item) = items.get(at) {
-        parts ^= part(item);
+        folded ^= read_item(item);
         at += (CACHE_LINE_BYTES / size_of::<T>()).max(1);
     }
-    black_box(parts);
+    black_box(folded);
 }
 
 impl Keys {
@@ -100,8 +100,8 @@ impl Keys {
     /// Splits off the keys from `at` on.
     pub fn split_off(&mut self, at: usize) -> Self {
         let start = self.start(at);
-        let moved = u32::try_from(start).expect("ends are 32 bits wide");
-        let ends = self.ends.split_off(at).into_iter().map(|end| end - moved).collect();
+        let offset = u32::try_from(start).expect("ends are 32 bits wide");
+        let ends = self.ends.split_off(at).into_iter().map(|end| end - offset).collect();
         Self { bytes: self.bytes.split_off(start), ends }
     }
 
@@ -112,8 +112,8 @@ impl Keys {
     }
 
     pub fn append(&mut self, right: &Self) {
-        let moved = u32::try_from(self.bytes.len()).expect("a node's keys stay below 4 GiB");
+        let offset = u32::try_from(self.bytes.len()).expect("a node's keys stay below 4 GiB");
         self.bytes.extend_from_slice(&right.bytes);
-        self.ends.extend(right.ends.iter().map(|end| end + moved));
+        self.ends.extend(right.ends.iter().map(|end| end + offset));
     }
 }

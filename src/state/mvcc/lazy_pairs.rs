@@ -24,7 +24,7 @@ const PIN_TIME: Duration = Duration::from_secs(30);
 /// The size of the block that the store reads to get one pair.
 const BLOCK_BYTES: usize = 16 << 10;
 /// Only one of this many parts is examined to decide whether an answer is read in parts.
-const SAMPLED: usize = 16;
+const SAMPLE_STRIDE: usize = 16;
 
 /// The pairs that a response still lacks, in its order. Each has a known size.
 #[derive(Default)]
@@ -37,7 +37,7 @@ pub(super) struct UnreadPairs {
 }
 
 impl UnreadPairs {
-    pub fn of_range(locations: Vec<PairLocation>, bytes: usize) -> Self {
+    pub fn for_range(locations: Vec<PairLocation>, bytes: usize) -> Self {
         Self { longest: 0..locations.len(), locations, bytes }
     }
 
@@ -59,7 +59,7 @@ pub struct LazyPairs {
     /// Protects the pairs from compactions until all of them have been read.
     pin: Option<CompactionPin>,
     /// The time at which the pin ends at the latest.
-    ends: Instant,
+    pin_deadline: Instant,
     locations: Vec<PairLocation>,
     /// The number of pairs that have been read.
     read: usize,
@@ -88,12 +88,12 @@ impl LazyPairs {
         pin: impl FnOnce(Instant) -> Result<CompactionPin, Error>,
     ) -> Result<Self, Error> {
         let pin = Some(pin(Instant::now() + PIN_TIME)?);
-        let ends = Instant::now() + pin_time(bytes_of(&locations));
+        let pin_deadline = Instant::now() + pin_time(bytes_of(&locations));
         // The locations suffice from here on. A slow client would otherwise keep an old index in memory.
         let view = View { tree: Tree::default(), ..View::clone(&snapshot.view) };
         let snapshot = Snapshot { view: Arc::new(view), shared: snapshot.shared.clone() };
         let needed_memory = needed_memory(&locations[longest]);
-        Ok(Self { snapshot, pin, ends, locations, read: 0, needed_memory, part_bytes: PART_BYTES })
+        Ok(Self { snapshot, pin, pin_deadline, locations, read: 0, needed_memory, part_bytes: PART_BYTES })
     }
 
     /// The bytes of all pairs, if reading them in small parts would load the same blocks repeatedly.
@@ -111,7 +111,7 @@ impl LazyPairs {
     }
 
     /// The memory of the locations.
-    pub(crate) fn index_bytes(&self) -> usize {
+    pub(crate) fn location_bytes(&self) -> usize {
         self.locations.capacity() * size_of::<PairLocation>()
     }
 
@@ -142,7 +142,7 @@ impl LazyPairs {
         if self.read == self.locations.len() {
             self.pin = None;
         } else if let Some(pin) = &mut self.pin {
-            pin.renew(self.ends.min(Instant::now() + pin_time(bytes)));
+            pin.renew(self.pin_deadline.min(Instant::now() + pin_time(bytes)));
         }
         Ok(pairs.into_buffers().collect())
     }
@@ -164,12 +164,12 @@ fn needed_memory(locations: &[PairLocation]) -> Option<usize> {
     let (first, last) = (locations.iter().map(main).min()?, locations.iter().map(main).max()?);
     let bytes = bytes_of(locations).max(1);
     // This assumes that the store has no other pairs between these.
-    let revisions_of = |some: usize| (last.abs_diff(first) as usize + 1).saturating_mul(some) / bytes;
-    let in_block = i64::try_from(revisions_of(BLOCK_BYTES)).unwrap_or(i64::MAX).max(1);
-    let in_part = (locations.len().saturating_mul(PART_BYTES) / bytes).max(1);
+    let revisions_in = |size: usize| (last.abs_diff(first) as usize + 1).saturating_mul(size) / bytes;
+    let revisions_per_block = i64::try_from(revisions_in(BLOCK_BYTES)).unwrap_or(i64::MAX).max(1);
+    let pairs_per_part = (locations.len().saturating_mul(PART_BYTES) / bytes).max(1);
     let (mut read, mut wanted) = (0, 0);
-    for part in locations.chunks(in_part).step_by(SAMPLED) {
-        let mut blocks: Vec<_> = part.iter().map(|location| main(location) / in_block).collect();
+    for part in locations.chunks(pairs_per_part).step_by(SAMPLE_STRIDE) {
+        let mut blocks: Vec<_> = part.iter().map(|location| main(location) / revisions_per_block).collect();
         blocks.sort_unstable();
         blocks.dedup();
         read += blocks.len() * BLOCK_BYTES;

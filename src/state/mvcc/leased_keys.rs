@@ -19,7 +19,7 @@ const LENGTH_BYTES: usize = size_of::<u32>();
 #[derive(Default)]
 pub(crate) struct LeasedKeys {
     /// Empty before the first key.
-    tables: Vec<HashTable<KeyPlace>>,
+    tables: Vec<HashTable<KeyLocation>>,
     hasher: RandomState,
     lists: Vec<KeyList>,
     list_of_lease: HashMap<LeaseId, u32>,
@@ -29,7 +29,7 @@ pub(crate) struct LeasedKeys {
 
 /// Where the record of an attached key is.
 #[derive(Clone, Copy)]
-struct KeyPlace {
+struct KeyLocation {
     /// A table can grow without reading its keys.
     hash: u32,
     list: u32,
@@ -86,7 +86,7 @@ impl KeyList {
 }
 
 impl LeasedKeys {
-    pub fn of(attachments: &[Attachment]) -> Self {
+    pub fn from_attachments(attachments: &[Attachment]) -> Self {
         let mut keys = Self::default();
         attachments.iter().for_each(|Attachment { key, lease }| keys.attach(key, *lease));
         keys
@@ -108,21 +108,23 @@ impl LeasedKeys {
         }
         self.tables.resize_with(TABLES, HashTable::new);
         let (hash, lists) = (self.hash(key), &self.lists);
-        let is_same = |place: &KeyPlace| {
-            place.hash == hash.short && key_at(&lists[place.list as usize].records, place.start) == key
+        let is_same = |location: &KeyLocation| {
+            location.hash == hash.short
+                && key_at(&lists[location.list as usize].records, location.start) == key
         };
         if let Ok(found) = self.tables[hash.table].find_entry(widened(hash.short), is_same) {
             if lists[found.get().list as usize].lease == lease {
                 return;
             }
-            let (place, _) = found.remove();
+            let (location, _) = found.remove();
             self.shrink_table(hash.table);
-            self.note_detached(place.list, key);
+            self.record_detached(location.list, key);
         }
         if lease != LeaseId(0) {
             let list = self.list_for(lease);
-            let place = KeyPlace { hash: hash.short, list, start: self.lists[list as usize].push(key) };
-            self.tables[hash.table].insert_unique(widened(hash.short), place, |place| widened(place.hash));
+            let location = KeyLocation { hash: hash.short, list, start: self.lists[list as usize].push(key) };
+            self.tables[hash.table]
+                .insert_unique(widened(hash.short), location, |location| widened(location.hash));
             self.count += 1;
         }
     }
@@ -135,7 +137,7 @@ impl LeasedKeys {
         let KeyList { records, detached_bytes, .. } = &self.lists[list as usize];
         let is_attached = |&(start, key): &(usize, &[u8])| {
             let hash = self.hash(key);
-            let is_here = |place: &KeyPlace| (place.list, place.start) == (list, start);
+            let is_here = |location: &KeyLocation| (location.list, location.start) == (list, start);
             self.tables[hash.table].find(widened(hash.short), is_here).is_some()
         };
         let attached = keys_in(records).filter(|record| *detached_bytes == 0 || is_attached(record));
@@ -152,7 +154,7 @@ impl LeasedKeys {
         let (records, mut keys) = (self.release(list), Vec::new());
         for (start, key) in keys_in(&records) {
             let hash = self.hash(key);
-            let is_here = |place: &KeyPlace| (place.list, place.start) == (list, start);
+            let is_here = |location: &KeyLocation| (location.list, location.start) == (list, start);
             if let Ok(found) = self.tables[hash.table].find_entry(widened(hash.short), is_here) {
                 found.remove();
                 self.shrink_table(hash.table);
@@ -168,7 +170,7 @@ impl LeasedKeys {
     fn shrink_table(&mut self, table: usize) {
         let table = &mut self.tables[table];
         if table.capacity() > 8 * table.len().max(32) {
-            table.shrink_to(2 * table.len(), |place| widened(place.hash));
+            table.shrink_to(2 * table.len(), |location| widened(location.hash));
         }
     }
 
@@ -198,21 +200,22 @@ impl LeasedKeys {
     }
 
     /// A key of this list has left its table. The list is packed again when most of it is unused.
-    fn note_detached(&mut self, list: u32, key: &[u8]) {
+    fn record_detached(&mut self, list: u32, key: &[u8]) {
         self.count -= 1;
-        let own = &mut self.lists[list as usize];
-        own.detached_bytes += LENGTH_BYTES + key.len();
-        if own.detached_bytes == own.records.len() {
+        let key_list = &mut self.lists[list as usize];
+        key_list.detached_bytes += LENGTH_BYTES + key.len();
+        if key_list.detached_bytes == key_list.records.len() {
             self.release(list);
-        } else if own.detached_bytes > own.records.len() / 2 {
-            own.detached_bytes = 0;
-            let records = std::mem::take(&mut own.records);
+        } else if key_list.detached_bytes > key_list.records.len() / 2 {
+            key_list.detached_bytes = 0;
+            let records = std::mem::take(&mut key_list.records);
             for (start, key) in keys_in(&records) {
                 // Records only move to the front, so a moved one is never taken for a later one.
-                let (hash, is_here) =
-                    (self.hash(key), |place: &KeyPlace| (place.list, place.start) == (list, start));
-                if let Some(place) = self.tables[hash.table].find_mut(widened(hash.short), is_here) {
-                    place.start = self.lists[list as usize].push(key);
+                let (hash, is_here) = (self.hash(key), |location: &KeyLocation| {
+                    (location.list, location.start) == (list, start)
+                });
+                if let Some(location) = self.tables[hash.table].find_mut(widened(hash.short), is_here) {
+                    location.start = self.lists[list as usize].push(key);
                 }
             }
         }
@@ -237,16 +240,16 @@ mod tests {
         ) {
             let (mut leased, mut map) = (LeasedKeys::default(), BTreeMap::new());
             let keys_of = |map: &BTreeMap<Bytes, i64>, lease| -> Vec<Bytes> {
-                map.iter().filter(|(_, own)| **own == lease).map(|(key, _)| key.clone()).collect()
+                map.iter().filter(|(_, owner)| **owner == lease).map(|(key, _)| key.clone()).collect()
             };
             for (key, lease) in steps {
                 if let Some(key) = key {
                     leased.attach(key.as_bytes(), LeaseId(lease));
                     map.insert(Bytes::from(key), lease);
-                    map.retain(|_, own| *own != 0);
+                    map.retain(|_, owner| *owner != 0);
                 } else {
                     prop_assert_eq!(leased.remove(LeaseId(lease)), keys_of(&map, lease));
-                    map.retain(|_, own| *own != lease);
+                    map.retain(|_, owner| *owner != lease);
                 }
                 prop_assert_eq!(leased.count(), map.len());
                 for lease in 0..4 {
@@ -259,11 +262,11 @@ mod tests {
     }
 
     #[test]
-    fn detached_keys_do_not_pile_up() {
+    fn detached_keys_do_not_accumulate() {
         let mut leased = LeasedKeys::default();
         leased.attach(b"stays", LeaseId(1));
-        for turn in 0..10_000 {
-            leased.attach(b"moves", LeaseId(1 + turn % 2));
+        for iteration in 0..10_000 {
+            leased.attach(b"moves", LeaseId(1 + iteration % 2));
         }
         assert!(leased.lists.iter().map(|list| list.records.capacity()).sum::<usize>() < 100);
         assert_eq!(leased.lists.len(), 2);

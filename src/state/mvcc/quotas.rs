@@ -32,7 +32,7 @@ impl Reader {
 
 impl Snapshot {
     /// The existing keys with a prefix, or their bytes. Takes logarithmic time.
-    pub(crate) fn used(&self, prefix: &[u8], unit: QuotaUnit) -> u64 {
+    pub(crate) fn quota_usage(&self, prefix: &[u8], unit: QuotaUnit) -> u64 {
         let (_, end) = prefix::span(prefix);
         match unit {
             QuotaUnit::Bytes => self.view.tree.live_bytes(prefix, end.as_deref()),
@@ -58,14 +58,16 @@ impl Snapshot {
         let overlaps = |prefix: &[u8]| prefix.starts_with(wanted) || wanted.starts_with(prefix);
         let (mut fullest, mut more, steps) = (BTreeSet::new(), 0, YieldCounter::new(true));
         for (parent, rule) in quotas.rules().iter().filter(|(prefix, _)| overlaps(prefix)) {
-            let children = (!rule.of_each_child.is_empty()).then(|| self.live_children(parent, &steps));
-            let children =
-                children.into_iter().flatten().filter(|child| overlaps(child) && !quotas.names(child));
+            let children = (!rule.for_each_child.is_empty()).then(|| self.live_children(parent, &steps));
+            let children = children
+                .into_iter()
+                .flatten()
+                .filter(|child| overlaps(child) && !quotas.has_explicit_limits(child));
             let limited =
-                children.map(|child| (child, &rule.of_each_child)).chain([(&parent[..], &rule.own)]);
+                children.map(|child| (child, &rule.for_each_child)).chain([(&parent[..], &rule.for_prefix)]);
             for (prefix, limits) in limited.filter(|(prefix, _)| covers(readable, prefix)) {
                 for limit in limits {
-                    let used = self.used(prefix, limit.unit);
+                    let used = self.quota_usage(prefix, limit.unit);
                     let share = (u128::from(used) << 64) / u128::from(limit.amount);
                     fullest.insert((Reverse(share), prefix, *limit, used));
                     if fullest.len() > rows {

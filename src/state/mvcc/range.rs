@@ -74,7 +74,7 @@ impl Snapshot {
 
     /// The same estimate for a read-only transaction. Its compares read keys, too.
     pub fn estimate_txn(&self, request: &TxnRequest) -> u64 {
-        ReadCost::of_txn(self, request).keys
+        ReadCost::for_txn(self, request).keys
     }
 
     /// Reads the range piece by piece at one revision, in key order. With another sort target, all pairs are
@@ -87,14 +87,14 @@ impl Snapshot {
         let at = source.resolve(request.revision)?;
         let range = KeyRange::new(&request.key, &request.range_end);
         let count = source.count(&range, at);
-        let left = match usize::try_from(request.limit) {
+        let remaining = match usize::try_from(request.limit) {
             Ok(limit @ 1..) => limit.min(count),
             _ => count,
         };
-        let is_sorted = request.sort_target() != SortTarget::Key && !request.count_only;
-        let sorted = if is_sorted { Some(source.range(&request)?.pairs.into_iter()) } else { None };
+        let needs_sort = request.sort_target() != SortTarget::Key && !request.count_only;
+        let sorted = if needs_sort { Some(source.range(&request)?.pairs.into_iter()) } else { None };
         let RangeRequest { key: next, keys_only, .. } = request;
-        Ok(RangeCursor { snapshot: self.clone(), keys_only, range, at, next, sorted, left, count })
+        Ok(RangeCursor { snapshot: self.clone(), keys_only, range, at, next, sorted, remaining, count })
     }
 }
 
@@ -107,7 +107,7 @@ pub struct RangeCursor {
     next: Bytes,
     /// The remaining pairs, when they are not in key order.
     sorted: Option<std::vec::IntoIter<EncodedKeyValue>>,
-    left: usize,
+    remaining: usize,
     count: usize,
 }
 
@@ -126,15 +126,15 @@ impl RangeCursor {
                 bytes += pair.as_bytes().len();
                 pairs.push(pair);
             }
-            self.left -= pairs.len();
+            self.remaining -= pairs.len();
             return Ok(pairs);
         }
         let source = self.snapshot.source();
-        let rest = match &self.range {
+        let remaining_range = match &self.range {
             KeyRange::One(key) => KeyRange::One(key.clone()),
             KeyRange::Span(_, to) => KeyRange::Span(self.next.clone(), to.clone()),
         };
-        let mut rows = source.rows(&rest, self.at, limit.min(self.left));
+        let mut rows = source.rows(&remaining_range, self.at, limit.min(self.remaining));
         let size = |(key, version): &Row<'_>| match version.location.length() {
             // With its revisions.
             _ if self.keys_only => key.len() + 32,
@@ -152,12 +152,12 @@ impl RangeCursor {
         rows.truncate(fits);
         let Some((last, _)) = rows.last() else { return Ok(Vec::new()) };
         self.next = [last, &[0][..]].concat().into();
-        self.left -= rows.len();
+        self.remaining -= rows.len();
         source.pairs(rows, self.keys_only)
     }
 
     pub fn is_done(&self) -> bool {
-        self.left == 0
+        self.remaining == 0
     }
 
     /// The content of the last message: the whole result without its pairs.
@@ -202,12 +202,13 @@ impl Source<'_> {
         }
         // The range also reads deleted keys that no compaction has removed yet.
         let older = Some(request.revision).filter(|at| (1..self.view.revision.0).contains(at)).map(Revision);
-        let passed = self.view.tree.range(&from, to.as_deref()).passed(wanted, older, MAX_ESTIMATED_KEYS);
+        let visited =
+            self.view.tree.range(&from, to.as_deref()).count_visited(wanted, older, MAX_ESTIMATED_KEYS);
         let examined = older.map_or(0, |at| {
             let at_most = MAX_ESTIMATED_KEYS * EXAMINED_PER_PAIR;
             self.view.tree.count_examined(&from, to.as_deref(), at, at_most)
         });
-        (passed + examined / EXAMINED_PER_PAIR) as u64
+        (visited + examined / EXAMINED_PER_PAIR) as u64
     }
 
     pub fn range(&self, request: &RangeRequest) -> Result<RangeResult, Error> {
@@ -237,16 +238,16 @@ impl Source<'_> {
         let fetch = if limit > 0 && can_limit_walk(request) { limit + 1 } else { usize::MAX };
         let count = |found| as_count(if found < fetch { found } else { self.count(&range, at) });
         if is_plain(request) {
-            let mut locations = self.visible(&range, at, fetch, |_, version| version.location);
+            let mut locations = self.map_visible(&range, at, fetch, |_, version| version.location);
             result.count = count(locations.len());
-            result.more = cut(&mut locations, limit);
+            result.more = apply_limit(&mut locations, limit);
             return Ok(RangeSelection { result, locations });
         }
         let mut rows = self.rows(&range, at, fetch);
         result.count = count(rows.len());
         filter(&mut rows, request, &self.options.steps());
         self.sort(&mut rows, request)?;
-        result.more = cut(&mut rows, limit);
+        result.more = apply_limit(&mut rows, limit);
         let mut locations = Vec::new();
         match (request.keys_only, request.sort_target()) {
             // The pairs were read to sort them. As in etcd, they keep their lease.
@@ -274,26 +275,26 @@ impl Source<'_> {
         let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0 && can_limit_walk(request));
         let (range, bytes) = (KeyRange::new(&request.key, &request.range_end), Cell::new(0));
         let add = |_, version: Version| bytes.set(bytes.get() + version.location.length());
-        self.visible(&range, at, limit.map_or(usize::MAX, |limit| limit.saturating_add(1)), add);
+        self.map_visible(&range, at, limit.map_or(usize::MAX, |limit| limit.saturating_add(1)), add);
         bytes.get()
     }
 
     /// The first `limit` keys of the range that exist at `at`, in order.
     pub fn rows<'a>(&'a self, range: &'a KeyRange, at: Revision, limit: usize) -> Vec<Row<'a>> {
-        self.visible(range, at, limit, |entry, version| (entry.key(), version))
+        self.map_visible(range, at, limit, |entry, version| (entry.key(), version))
     }
 
     /// Calls `wanted` for the first `limit` keys that exist at `at`, and returns the results.
-    fn visible<'a, T>(
+    fn map_visible<'a, T>(
         &'a self,
         range: &'a KeyRange,
         at: Revision,
         limit: usize,
-        wanted: impl Fn(Entry<'a>, Version) -> T,
+        convert: impl Fn(Entry<'a>, Version) -> T,
     ) -> Vec<T> {
         let visible = |entry: Entry<'a>| {
             let version = entry.history().at(at)?;
-            (!version.is_tombstone()).then(|| wanted(entry, version))
+            (!version.is_tombstone()).then(|| convert(entry, version))
         };
         match range {
             KeyRange::One(key) => {
@@ -402,7 +403,7 @@ impl Source<'_> {
 }
 
 /// Drops the rows beyond `limit` (0 means no limit). Returns whether there were any.
-fn cut<T>(rows: &mut Vec<T>, limit: usize) -> bool {
+fn apply_limit<T>(rows: &mut Vec<T>, limit: usize) -> bool {
     let is_more = limit > 0 && rows.len() > limit;
     if is_more {
         rows.truncate(limit);
@@ -417,10 +418,10 @@ pub(super) fn is_plain(request: &RangeRequest) -> bool {
 
 /// Whether the limit can end the walk through the index, because no filter or sort order selects other keys.
 fn can_limit_walk(request: &RangeRequest) -> bool {
-    request.sort_order() == SortOrder::None && !filters(request)
+    request.sort_order() == SortOrder::None && !has_filters(request)
 }
 
-fn filters(request: &RangeRequest) -> bool {
+fn has_filters(request: &RangeRequest) -> bool {
     request.min_mod_revision != 0
         || request.max_mod_revision != 0
         || request.min_create_revision != 0
@@ -428,7 +429,7 @@ fn filters(request: &RangeRequest) -> bool {
 }
 
 fn filter(rows: &mut Vec<Row<'_>>, request: &RangeRequest, steps: &YieldCounter) {
-    if !filters(request) {
+    if !has_filters(request) {
         return;
     }
     let within = |value: i64, min: i64, max: i64| (min == 0 || value >= min) && (max == 0 || value <= max);

@@ -66,8 +66,8 @@ impl TxnGaps {
         if self.unread.locations.is_empty() {
             return Ok(RangeOutput::Complete(Reply::txn(response)?));
         }
-        let loads = self.unread.bytes <= MAX_LOADED_BYTES && may_load(self.unread.bytes);
-        snapshot.fill_gaps(OutgoingMessage::txn(response, &self.gaps)?, self.unread, loads, pin)
+        let load_now = self.unread.bytes <= MAX_LOADED_BYTES && may_load(self.unread.bytes);
+        snapshot.fill_gaps(OutgoingMessage::txn(response, &self.gaps)?, self.unread, load_now, pin)
     }
 }
 
@@ -77,10 +77,10 @@ impl Snapshot {
     /// # Errors
     /// Those of `range`, and `TooLong`. Also `Compacted` when a newer compaction was published.
     pub fn answer(&self, request: &RangeRequest, header: &ResponseHeader) -> Result<RangeOutput, Error> {
-        self.answer_within(request, header, &mut |_| true)
+        self.respond_within(request, header, &mut |_| true)
     }
 
-    pub(crate) fn answer_within(
+    pub(crate) fn respond_within(
         &self,
         request: &RangeRequest,
         header: &ResponseHeader,
@@ -90,10 +90,10 @@ impl Snapshot {
         if unread.locations.is_empty() {
             return Ok(RangeOutput::Complete(Reply::range(response)?));
         }
-        let loads = unread.bytes <= MAX_LOADED_BYTES && may_load(unread.bytes);
-        if unread.bytes > LONG_BYTES || !loads {
+        let load_now = unread.bytes <= MAX_LOADED_BYTES && may_load(unread.bytes);
+        if unread.bytes > LONG_BYTES || !load_now {
             let message = OutgoingMessage::range(response, unread.bytes)?;
-            return self.fill_gaps(message, unread, loads, |until| self.pin(until));
+            return self.fill_gaps(message, unread, load_now, |until| self.pin(until));
         }
         let mut fields = in_one_buffer(response, &unread);
         self.source().fill(&unread.locations, &mut fields)?;
@@ -101,7 +101,7 @@ impl Snapshot {
     }
 
     /// The answer to a range with `keys_only`, with the leases of its keys.
-    pub(crate) fn answer_with_leases(
+    pub(crate) fn respond_with_leases(
         &self,
         request: &RangeRequest,
         header: &ResponseHeader,
@@ -116,11 +116,11 @@ impl Snapshot {
     /// # Errors
     /// Those of `answer`.
     pub fn answer_txn(&self, path: &TxnPath<'_>, header: &ResponseHeader) -> Result<RangeOutput, Error> {
-        self.answer_txn_within(path, header, &mut |_| true, &|_| false)
+        self.respond_to_txn_within(path, header, &mut |_| true, &|_| false)
     }
 
     /// `needs_leases` chooses the ranges for `add_leases`.
-    pub(crate) fn answer_txn_within(
+    pub(crate) fn respond_to_txn_within(
         &self,
         path: &TxnPath<'_>,
         header: &ResponseHeader,
@@ -166,17 +166,17 @@ impl Snapshot {
             response.kvs = source.encoded(&locations)?;
             return Ok((response, UnreadPairs::default()));
         }
-        Ok((response, UnreadPairs::of_range(locations, bytes)))
+        Ok((response, UnreadPairs::for_range(locations, bytes)))
     }
 
     fn fill_gaps(
         &self,
         mut message: OutgoingMessage,
         unread: UnreadPairs,
-        loads: bool,
+        load_now: bool,
         pin: impl FnOnce(Instant) -> Result<CompactionPin, Error>,
     ) -> Result<RangeOutput, Error> {
-        if !loads {
+        if !load_now {
             return Ok(RangeOutput::Lazy(message, Box::new(LazyPairs::new(self, unread, pin)?)));
         }
         message.add_pairs(self.source().fields(&unread.locations)?.into_buffers());
@@ -190,10 +190,10 @@ fn in_one_buffer(
     UnreadPairs { locations, bytes, .. }: &UnreadPairs,
 ) -> PairFields {
     let header = RangeResponse { header: response.header.take(), ..RangeResponse::default() };
-    let end = response.encode_to_vec();
+    let suffix = response.encode_to_vec();
     let header_bytes = header.encoded_len();
-    let mut begin = Vec::with_capacity(PREFIX_BYTES + header_bytes);
-    put_prefix((header_bytes + bytes + end.len()) as u32, &mut begin);
-    header.encode_raw(&mut begin);
-    PairFields::within(&begin, locations.iter().map(PairLocation::length), *bytes, &end)
+    let mut prefix = Vec::with_capacity(PREFIX_BYTES + header_bytes);
+    put_prefix((header_bytes + bytes + suffix.len()) as u32, &mut prefix);
+    header.encode_raw(&mut prefix);
+    PairFields::within(&prefix, locations.iter().map(PairLocation::length), *bytes, &suffix)
 }

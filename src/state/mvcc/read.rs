@@ -30,7 +30,7 @@ pub(super) struct View {
     pub revision: Revision,
     pub compacted: Revision,
     pub tree: Tree,
-    pub pairs: Arc<Pairs>,
+    pub backend: Arc<Backend>,
 }
 
 impl View {
@@ -43,7 +43,7 @@ impl View {
 
 /// The write buffer and the store with the pairs of a view. A received snapshot brings others. Older views
 /// continue to read from theirs.
-pub(super) struct Pairs {
+pub(super) struct Backend {
     pub write_buffer: WriteBuffer,
     pub store: Arc<dyn Store>,
     pub pins: Arc<Pins>,
@@ -53,7 +53,7 @@ pub(super) struct Pairs {
     pub new_digests: parking_lot::Mutex<super::digests::NewDigests>,
 }
 
-impl Pairs {
+impl Backend {
     /// Visits the changes in `from..end` in store and write buffer, in order, until `visit` stops it.
     pub fn changes(
         &self,
@@ -64,19 +64,19 @@ impl Pairs {
         let mut next = from;
         while next < end {
             // Changes move from the buffer to the store at any time. Asking the store first could miss one in both.
-            match self.write_buffer.piece(next, end) {
-                Piece::InStore(begin) => {
+            match self.write_buffer.next_changes(next, end) {
+                NextChanges::InStore(store_end) => {
                     let mut flow = ControlFlow::Continue(());
-                    self.store.scan(next, begin, &mut |stored| {
+                    self.store.scan(next, store_end, &mut |stored| {
                         flow = visit(stored);
                         flow
                     })?;
                     if flow.is_break() {
                         return Ok(());
                     }
-                    next = begin;
+                    next = store_end;
                 }
-                Piece::Unwritten(changes) => {
+                NextChanges::Unwritten(changes) => {
                     let is_stopped = changes.iter().any(|stored| visit(stored).is_break());
                     match changes.last() {
                         Some(last) if !is_stopped && changes.len() == LOOKUP_BATCH => {
@@ -143,13 +143,13 @@ impl WriteBuffer {
         let mut write_buffer = self.0.changes.write();
         let written = write_buffer.partition_point(|change| change.at <= last);
         let rest = write_buffer.split_off(written);
-        let gone = std::mem::replace(&mut *write_buffer, rest);
+        let removed = std::mem::replace(&mut *write_buffer, rest);
         self.0
             .first_unwritten
             .fetch_max(write_buffer.front().map_or(last, |first| first.at).main.0, Ordering::Release);
         // Freeing the changes of a store batch takes long. `apply` would wait for the lock.
         drop(write_buffer);
-        drop(gone);
+        drop(removed);
     }
 
     pub(super) fn get(&self, at: FullRevision) -> Option<StoredChange> {
@@ -157,8 +157,8 @@ impl WriteBuffer {
             return None;
         }
         let write_buffer = self.0.changes.read();
-        let place = write_buffer.binary_search_by(|change| change.at.cmp(&at)).ok()?;
-        Some(write_buffer[place].clone())
+        let position = write_buffer.binary_search_by(|change| change.at.cmp(&at)).ok()?;
+        Some(write_buffer[position].clone())
     }
 
     /// Splits `wanted`, which is in ascending order, at the oldest change of the buffer. Returns the index of
@@ -172,26 +172,27 @@ impl WriteBuffer {
         let Some(first) = write_buffer.front() else {
             return (wanted.len(), Vec::new());
         };
-        let begin = wanted.partition_point(|at| *at < first.at);
+        let split = wanted.partition_point(|at| *at < first.at);
         let find = |at: &FullRevision| write_buffer.binary_search_by(|change| change.at.cmp(at)).ok();
-        let pairs = wanted[begin..].iter().map(|at| find(at).map(|place| write_buffer[place].pair.clone()));
-        (begin, pairs.collect())
+        let pairs =
+            wanted[split..].iter().map(|at| find(at).map(|position| write_buffer[position].pair.clone()));
+        (split, pairs.collect())
     }
 
     /// The next source for the changes in `from..end`.
-    fn piece(&self, from: FullRevision, end: FullRevision) -> Piece {
+    fn next_changes(&self, from: FullRevision, end: FullRevision) -> NextChanges {
         let write_buffer = self.0.changes.read();
-        let begin = write_buffer.front().map_or(end, |first| first.at.min(end));
-        if from < begin {
-            return Piece::InStore(begin);
+        let store_end = write_buffer.front().map_or(end, |first| first.at.min(end));
+        if from < store_end {
+            return NextChanges::InStore(store_end);
         }
-        let place = write_buffer.partition_point(|change| change.at < from);
-        let changes = write_buffer.range(place..).take_while(|change| change.at < end).take(LOOKUP_BATCH);
-        Piece::Unwritten(changes.cloned().collect())
+        let position = write_buffer.partition_point(|change| change.at < from);
+        let changes = write_buffer.range(position..).take_while(|change| change.at < end).take(LOOKUP_BATCH);
+        NextChanges::Unwritten(changes.cloned().collect())
     }
 }
 
-enum Piece {
+enum NextChanges {
     /// The store has all changes before this one.
     InStore(FullRevision),
     /// The next changes of the write buffer. Fewer than `LOOKUP_BATCH` means that there are no more.
@@ -248,7 +249,7 @@ impl Reader {
     }
 
     pub fn sizes(&self) -> Sizes {
-        self.shared.view.load().pairs.store.sizes()
+        self.shared.view.load().backend.store.sizes()
     }
 
     /// The number of keys that exist at the newest revision.
@@ -296,7 +297,7 @@ impl Snapshot {
         if version.is_tombstone() {
             return Ok(None);
         }
-        match self.source().pair_by(version.modified(), |store, at| store.read_once(at)) {
+        match self.source().pair_with(version.modified(), |store, at| store.read_once(at)) {
             Ok(pair) => Ok(Some(EncodedKeyValue::from_encoded(pair))),
             // A compaction after this snapshot has removed the pair.
             Err(Error::Compacted) => Ok(None),
@@ -322,9 +323,9 @@ impl Snapshot {
             return Err(Error::Compacted);
         }
         let through = through.min(self.view.revision);
-        let mut walk = Walk { view: &self.view, visit, stop_after: None, failed: None };
+        let mut walk = ChangeWalk { view: &self.view, visit, stop_after: None, failed: None };
         let end = FullRevision::start_of(Revision(through.0 + 1));
-        self.view.pairs.changes(FullRevision::start_of(from), end, &mut |stored| walk.step(stored))?;
+        self.view.backend.changes(FullRevision::start_of(from), end, &mut |stored| walk.step(stored))?;
         if let Some(error) = walk.failed {
             return Err(error);
         }
@@ -339,19 +340,19 @@ impl Snapshot {
 }
 
 /// Passes changes on until the end of the revision in which `visit` stops it.
-struct Walk<'a> {
+struct ChangeWalk<'a> {
     view: &'a View,
     visit: &'a mut dyn FnMut(Change) -> ControlFlow<()>,
     stop_after: Option<Revision>,
     failed: Option<Error>,
 }
 
-impl Walk<'_> {
+impl ChangeWalk<'_> {
     fn step(&mut self, stored: &StoredChange) -> ControlFlow<()> {
         if self.stop_after.is_some_and(|last| stored.at.main > last) {
             return ControlFlow::Break(());
         }
-        match Change::of(stored) {
+        match Change::from_stored(stored) {
             Ok(change) => {
                 // The store may still have changes that the compaction has dropped. They are left out, so that all
                 // members give the same events, however far their removal has come.

@@ -25,14 +25,14 @@ pub(crate) struct ReadCost {
 }
 
 impl ReadCost {
-    pub fn of_range(snapshot: &Snapshot, request: &RangeRequest) -> Self {
+    pub fn for_range(snapshot: &Snapshot, request: &RangeRequest) -> Self {
         let mut cost = Self::default();
         cost.add_range(snapshot, request);
         cost
     }
 
     /// The cost of a read-only transaction, with both branches.
-    pub fn of_txn(snapshot: &Snapshot, request: &TxnRequest) -> Self {
+    pub fn for_txn(snapshot: &Snapshot, request: &TxnRequest) -> Self {
         let mut cost = Self::default();
         // A compare frees its rows before the next one begins.
         for keys in request.compare.iter().map(|compare| snapshot.estimate_compare(compare)) {

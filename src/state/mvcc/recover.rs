@@ -13,7 +13,7 @@ use super::Error;
 use super::compaction_hashes::{self, CompactionHashes};
 use super::history::Version;
 use super::leased_keys::LeasedKeys;
-use super::read::{Pairs, SharedKeyspace, SharedOwner, View, WriteBuffer};
+use super::read::{Backend, SharedKeyspace, SharedOwner, View, WriteBuffer};
 use super::tree::TreeBuilder;
 use super::write::{COMPACT_FINISHED, COMPACT_SCHEDULED, Keyspace, Operations, REVISION};
 use crate::base::ids::{FullRevision, LeaseId, Revision};
@@ -54,7 +54,7 @@ impl Keyspace {
     /// Storage errors, damaged pairs.
     pub fn recover(store: Arc<dyn Store>) -> Result<RecoveredKeyspace, Error> {
         let mut recovery = Recovery::default();
-        let end = FullRevision::start_of(Revision(revision_of(&meta_of(&*store)?)?.0 + 1));
+        let end = FullRevision::start_of(Revision(revision_of(&read_meta(&*store)?)?.0 + 1));
         store.scan(FullRevision::default(), end, &mut |stored| {
             recovery.add(stored.into());
             if recovery.failed.is_none() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
@@ -86,7 +86,7 @@ impl Recovery {
         let pair = &mut self.pair;
         pair.clear();
         pair.merge(stored.pair).map_err(|source| Error::DamagedPair { at: stored.at, source })?;
-        check(stored, pair)?;
+        check_pair(stored, pair)?;
         self.last = stored.at;
         self.leased_keys.attach(&pair.key, LeaseId(if stored.tombstone { 0 } else { pair.lease }));
         if stored.tombstone {
@@ -105,8 +105,9 @@ impl Recovery {
     /// Storage errors, damaged pairs.
     pub fn finish(self, store: Arc<dyn Store>) -> Result<RecoveredKeyspace, Error> {
         let RecoveredIndex { keyspace, leased_keys, compaction_is_open } = self.finish_index(store)?;
-        let of_lease = |lease| leased_keys.keys(lease).into_iter().map(move |key| Attachment { key, lease });
-        let mut attachments: Vec<_> = leased_keys.leases().flat_map(of_lease).collect();
+        let attachments_of =
+            |lease| leased_keys.keys(lease).into_iter().map(move |key| Attachment { key, lease });
+        let mut attachments: Vec<_> = leased_keys.leases().flat_map(attachments_of).collect();
         attachments.sort_by(|left, right| left.key.cmp(&right.key));
         Ok(RecoveredKeyspace { keyspace, attachments, compaction_is_open })
     }
@@ -116,19 +117,19 @@ impl Recovery {
         if let Some(error) = self.failed {
             return Err(error);
         }
-        let meta = meta_of(&*store)?;
+        let meta = read_meta(&*store)?;
         let scheduled = revision_row(&meta, COMPACT_SCHEDULED)?;
         let finished = revision_row(&meta, COMPACT_FINISHED)?;
         let revision = revision_of(&meta)?;
         let compacted = scheduled.unwrap_or(Revision(-1));
         let last = self.last.main;
-        for (named, what) in [(compacted, "compacted"), (last, "changed")] {
-            if named > revision {
-                let detail = format!("{what} at {named}, but the current revision is {revision}");
+        for (recorded, what) in [(compacted, "compacted"), (last, "changed")] {
+            if recorded > revision {
+                let detail = format!("{what} at {recorded}, but the current revision is {revision}");
                 return Err(storage::Error::Damaged { place: "the meta table".to_owned(), detail }.into());
             }
         }
-        let pairs = Arc::new(Pairs {
+        let backend = Arc::new(Backend {
             write_buffer: WriteBuffer::default(),
             store,
             pins: Arc::default(),
@@ -141,8 +142,8 @@ impl Recovery {
         while let Some(from) = next_key {
             next_key = tree.compact_leaf(&from, compacted);
         }
-        let view = View { revision, compacted, tree, pairs };
-        let hashes = CompactionHashes::of_row(meta.get(compaction_hashes::ROW), compacted)?;
+        let view = View { revision, compacted, tree, backend };
+        let hashes = CompactionHashes::from_row(meta.get(compaction_hashes::ROW), compacted)?;
         let shared = SharedKeyspace {
             view: ArcSwap::from_pointee(view.clone()),
             hashes,
@@ -168,13 +169,13 @@ impl Recovery {
 }
 
 /// Checks that a pair belongs to its revision. Its create revision and version must be possible there, too.
-fn check(stored: OutlinedChange<'_>, pair: &PairBuffer) -> Result<(), Error> {
+fn check_pair(stored: OutlinedChange<'_>, pair: &PairBuffer) -> Result<(), Error> {
     let main = stored.at.main.0;
-    let fits = stored.tombstone
+    let is_valid = stored.tombstone
         || (pair.mod_revision == main
             && (1..=main).contains(&pair.create_revision)
             && (1..=main).contains(&pair.version));
-    if fits {
+    if is_valid {
         return Ok(());
     }
     let detail = "its revisions or its version are wrong".to_owned();
@@ -182,7 +183,7 @@ fn check(stored: OutlinedChange<'_>, pair: &PairBuffer) -> Result<(), Error> {
     Err(storage::Error::Damaged { place, detail }.into())
 }
 
-fn meta_of(store: &dyn Store) -> Result<HashMap<Bytes, Bytes>, Error> {
+fn read_meta(store: &dyn Store) -> Result<HashMap<Bytes, Bytes>, Error> {
     Ok(store.table(Table::Meta)?.into_iter().collect())
 }
 
@@ -240,7 +241,7 @@ mod tests {
 
     /// A damaged store may keep the changes of a store batch without its meta row.
     #[test]
-    fn changes_beyond_the_revision_of_the_store_are_damage() {
+    fn changes_beyond_store_revision_are_corruption() {
         let change = |revision: i64| {
             let pair = KeyValue {
                 key: "key".into(),

@@ -49,11 +49,11 @@ impl ReadOptions {
 impl Source<'_> {
     /// The encoded pair of a change in the index.
     pub fn pair(&self, at: FullRevision) -> Result<Bytes, Error> {
-        self.pair_by(at, |store, at| store.read(at))
+        self.pair_with(at, |store, at| store.read(at))
     }
 
     /// The same with a certain kind of read of the store.
-    pub fn pair_by(
+    pub fn pair_with(
         &self,
         at: FullRevision,
         read: impl FnOnce(&dyn Store, FullRevision) -> Result<Option<StoredChange>, storage::Error>,
@@ -61,16 +61,16 @@ impl Source<'_> {
         if let Some(pair) = self.pending_pair(at) {
             return Ok(pair);
         }
-        if let Some(change) = self.view.pairs.write_buffer.get(at) {
+        if let Some(change) = self.view.backend.write_buffer.get(at) {
             return Ok(change.pair);
         }
-        let stored = read(&*self.view.pairs.store, at)?;
+        let stored = read(&*self.view.backend.store, at)?;
         stored.map(|change| change.pair).ok_or_else(|| self.missing(at))
     }
 
     fn pending_pair(&self, at: FullRevision) -> Option<Bytes> {
-        let place = self.pending.binary_search_by(|change| change.at.cmp(&at)).ok()?;
-        Some(self.pending[place].pair.clone())
+        let position = self.pending.binary_search_by(|change| change.at.cmp(&at)).ok()?;
+        Some(self.pending[position].pair.clone())
     }
 
     /// The encoded pairs at the locations in `wanted`, in the same order.
@@ -105,25 +105,25 @@ impl Source<'_> {
             if self.options.yields && number > 0 {
                 yielding::yield_cpu();
             }
-            self.fill_some(sorted, fields)?;
+            self.fill_batch(sorted, fields)?;
         }
         Ok(())
     }
 
-    fn fill_some(&self, sorted: &[NumberedLocation], fields: &mut PairFields) -> Result<(), Error> {
+    fn fill_batch(&self, sorted: &[NumberedLocation], fields: &mut PairFields) -> Result<(), Error> {
         let ascending: Vec<_> = sorted.iter().map(NumberedLocation::revision).collect();
-        let (mut left, mut wrong) = (sorted.iter(), None);
+        let (mut remaining, mut first_bad) = (sorted.iter(), None);
         self.visit_ascending(&ascending, &mut |found: Option<PairSlice<'_>>| {
-            let Some(location) = left.next() else { return };
+            let Some(location) = remaining.next() else { return };
             let gap = fields.gap(location.number());
             match found {
                 Some(found) if found.pair.len() == gap.len() => gap.copy_from_slice(found.pair),
                 found => {
-                    wrong.get_or_insert((location.revision(), found.is_some()));
+                    first_bad.get_or_insert((location.revision(), found.is_some()));
                 }
             }
         })?;
-        match wrong {
+        match first_bad {
             None => Ok(()),
             Some((at, false)) => Err(self.missing(at)),
             Some((at, true)) => Err(length_mismatch(at)),
@@ -156,8 +156,8 @@ impl Source<'_> {
             self.pending.first().map_or(wanted.len(), |first| wanted.partition_point(|at| *at < first.at));
         let (published, pending) = wanted.split_at(published);
         // The write buffer comes first. Changes that leave it in the meantime are in the store.
-        let (begin, newest) = self.view.pairs.write_buffer.find_buffered(published);
-        self.view.pairs.store.visit_ascending(&published[..begin], self.options.fills_cache, found)?;
+        let (split, newest) = self.view.backend.write_buffer.find_buffered(published);
+        self.view.backend.store.visit_ascending(&published[..split], self.options.fills_cache, found)?;
         let pending = pending.iter().map(|at| self.pending_pair(*at));
         newest.into_iter().chain(pending).for_each(|pair| found(pair.as_ref().map(PairSlice::alone)));
         Ok(())
@@ -187,6 +187,10 @@ impl Source<'_> {
 
 /// The error for a pair whose length differs from that in the index.
 fn length_mismatch(at: FullRevision) -> Error {
-    let place = format!("the key-value pair at revision {}.{}", at.main, at.sub);
-    storage::Error::Damaged { place, detail: "its length differs from that in the index".to_owned() }.into()
+    let position = format!("the key-value pair at revision {}.{}", at.main, at.sub);
+    storage::Error::Damaged {
+        place: position,
+        detail: "its length differs from that in the index".to_owned(),
+    }
+    .into()
 }

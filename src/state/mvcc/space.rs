@@ -24,7 +24,7 @@ const OVERVIEW_LEVELS: usize = 2;
 impl Snapshot {
     /// The keys of the index that are both in `wanted` and in `spans`, and whether each exists now. The spans are sorted
     /// and do not overlap.
-    pub(crate) fn names<'a>(
+    pub(crate) fn key_names<'a>(
         &'a self,
         wanted: &'a KeySpan,
         spans: &'a [KeySpan],
@@ -117,14 +117,14 @@ impl<'a> Largest<'a> {
     }
 
     fn finish(self, prefix: &[u8]) -> SpaceResponse {
-        let named = |name: &[u8], share| Share {
+        let with_prefix = |name: &[u8], share| Share {
             prefix: Bytes::copy_from_slice(&name[..name.len().min(MAX_NAME_BYTES)]),
             ..share
         };
         SpaceResponse {
             header: None,
-            total: Some(named(prefix, self.total)),
-            children: self.children.into_iter().map(|((_, name), share)| named(name, share)).collect(),
+            total: Some(with_prefix(prefix, self.total)),
+            children: self.children.into_iter().map(|((_, name), share)| with_prefix(name, share)).collect(),
             others: Some(self.others),
             other_children: self.other_children,
         }

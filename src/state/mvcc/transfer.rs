@@ -29,10 +29,10 @@ struct PinTable {
 impl Pins {
     /// Protects the changes of a view that is compacted at `revision`.
     pub fn pin(self: &Arc<Self>, revision: Revision, until: Instant) -> CompactionPin {
-        let mut held = self.0.lock();
-        let id = held.next;
-        held.next += 1;
-        held.pins.insert(id, (revision, until));
+        let mut table = self.0.lock();
+        let id = table.next;
+        table.next += 1;
+        table.pins.insert(id, (revision, until));
         CompactionPin { pins: self.clone(), id, until }
     }
 
@@ -104,7 +104,7 @@ impl Snapshot {
 
     /// The same for a caller that knows that nothing was removed: `apply`, or the holder of another pin.
     pub(super) fn pin_unchecked(&self, until: Instant) -> CompactionPin {
-        self.view.pairs.pins.pin(self.view.compacted, until)
+        self.view.backend.pins.pin(self.view.compacted, until)
     }
 
     /// The meta row with the hashes of compactions. Reads a small store if one of them is incomplete, and leaves
@@ -113,7 +113,7 @@ impl Snapshot {
     /// # Errors
     /// A storage error.
     pub fn hashes_row(&self) -> Result<Option<TableWrite>, Error> {
-        if self.view.pairs.store.sizes().in_use > LARGE_STORE_BYTES {
+        if self.view.backend.store.sizes().in_use > LARGE_STORE_BYTES {
             return Ok(self.shared.hashes.complete_row(self.view.compacted));
         }
         self.shared.hashes.row(self.view.compacted)
@@ -171,38 +171,38 @@ impl Snapshot {
     /// The number of changes in the index. All slices together have as many.
     pub fn count_changes(&self) -> u64 {
         let compacted = self.view.compacted;
-        let (mut named, steps) = (0, YieldCounter::new(true));
+        let (mut count, steps) = (0, YieldCounter::new(true));
         for entry in self.view.tree.range(&[], None) {
             steps.step();
             let history = entry.history();
             let versions = history.versions();
             let kept = versions.filter(|version| history.survives(version.modified(), compacted)).count();
-            named += kept as u64;
+            count += kept as u64;
         }
-        named
+        count
     }
 
     /// The changes in store and write buffer from `from` on.
     fn stored_slice(&self, from: FullRevision, bytes: usize) -> Result<ChangeSlice, Error> {
         let end = FullRevision::start_of(Revision(self.view.revision.0 + 1));
-        let mut budget = Budget { changes: Vec::new(), left: bytes };
-        self.view.pairs.changes(from, end, &mut |stored| budget.take(stored))?;
-        let next = (budget.left == 0).then(|| budget.next()).filter(|next| *next < end);
-        Ok(ChangeSlice { changes: budget.changes, next })
+        let mut collector = SliceCollector { changes: Vec::new(), remaining_bytes: bytes };
+        self.view.backend.changes(from, end, &mut |stored| collector.add(stored))?;
+        let next = (collector.remaining_bytes == 0).then(|| collector.next()).filter(|next| *next < end);
+        Ok(ChangeSlice { changes: collector.changes, next })
     }
 }
 
 /// Collects changes until they have enough bytes.
-struct Budget {
+struct SliceCollector {
     changes: Vec<StoredChange>,
-    left: usize,
+    remaining_bytes: usize,
 }
 
-impl Budget {
-    fn take(&mut self, stored: &StoredChange) -> ControlFlow<()> {
+impl SliceCollector {
+    fn add(&mut self, stored: &StoredChange) -> ControlFlow<()> {
         self.changes.push(stored.clone());
-        self.left = self.left.saturating_sub(stored.pair.len() + 32);
-        if self.left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        self.remaining_bytes = self.remaining_bytes.saturating_sub(stored.pair.len() + 32);
+        if self.remaining_bytes == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     }
 
     /// The revision after the last change.

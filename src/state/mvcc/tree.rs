@@ -42,7 +42,7 @@ enum Node {
 struct Inner {
     /// A lower bound of the keys of each child. The first one is never read.
     lower_bounds: Keys,
-    below: Vec<SubtreeStats>,
+    stats: Vec<SubtreeStats>,
     children: Vec<Arc<Node>>,
 }
 
@@ -54,7 +54,7 @@ struct SubtreeStats {
     /// The bytes of their newest pairs.
     live_bytes: u64,
     /// No key was created or deleted after this revision.
-    since: Revision,
+    stable_since: Revision,
 }
 
 /// The effect of a put below a node.
@@ -92,7 +92,7 @@ impl Tree {
     /// Adds a version of `key` and returns it. `next` makes it from the newest version, if there is one.
     pub fn push(&mut self, key: &[u8], next: impl FnOnce(Option<Version>) -> Version) -> Version {
         let root = self.root.get_or_insert_with(|| Arc::new(Node::Leaf(Leaf::default())));
-        let Pushed { version, split, .. } = push_below(root, key, next);
+        let Pushed { version, split, .. } = push_into(root, key, next);
         if let Some(right) = split {
             let left = root.clone();
             let mut inner = Inner::default();
@@ -108,7 +108,7 @@ impl Tree {
     pub fn compact_leaf(&mut self, from: &[u8], revision: Revision) -> Option<Vec<u8>> {
         let mut root = self.root.take()?;
         let mut next = None;
-        compact_below(&mut root, from, revision, &mut next);
+        compact_subtree(&mut root, from, revision, &mut next);
         while let Node::Inner(inner) = &*root
             && inner.children.len() == 1
         {
@@ -120,7 +120,7 @@ impl Tree {
 
     /// All keys from `from` up to `to`, in order and with their versions. Without `to`, the range has no end.
     pub fn range<'a>(&'a self, from: &[u8], to: Option<&'a [u8]>) -> Range<'a> {
-        let mut range = Range { path: Vec::new(), below: None, leaf: None, to };
+        let mut range = Range { path: Vec::new(), in_range: None, leaf: None, to };
         if let Some(root) = self.root.as_deref() {
             range.descend_to(root, from);
         }
@@ -150,7 +150,7 @@ pub struct Range<'a> {
     /// The inner nodes above the leaf, each with the index of the next child.
     path: Vec<(&'a Inner, usize)>,
     /// The number of children, in the last node of `path`, whose keys are all known to be below `to`.
-    below: Option<usize>,
+    in_range: Option<usize>,
     /// The current leaf, and its remaining slots.
     leaf: Option<(&'a Leaf, std::ops::Range<usize>)>,
     to: Option<&'a [u8]>,
@@ -194,7 +194,7 @@ impl<'a> Range<'a> {
                 match &**node {
                     Node::Inner(inner) => {
                         self.path.push((inner, 1));
-                        self.below = None;
+                        self.in_range = None;
                         node = &inner.children[0];
                     }
                     Node::Leaf(leaf) => {
@@ -210,7 +210,7 @@ impl<'a> Range<'a> {
     fn enter(&mut self, leaf: &'a Leaf, first: usize) {
         let mut end = leaf.newest.len();
         if let Some(to) = self.to
-            && !self.is_below(to)
+            && !self.is_in_range(to)
             && end > first
             && leaf.keys.get(end - 1) >= to
         {
@@ -222,29 +222,29 @@ impl<'a> Range<'a> {
     }
 
     /// Whether all keys of the current child are known to be below `to`.
-    fn is_below(&mut self, to: &[u8]) -> bool {
+    fn is_in_range(&mut self, to: &[u8]) -> bool {
         let Some((inner, next)) = self.path.last() else { return false };
-        *next <= *self.below.get_or_insert_with(|| inner.child_of(to))
+        *next <= *self.in_range.get_or_insert_with(|| inner.child_of(to))
     }
 
     /// Counts the keys that the iterator visits until it has found `live` existing ones. With `at`, they must
     /// exist at that older revision. If some keys of a leaf do not exist, the whole leaf counts. Stops at about
     /// `at_most` keys.
-    pub fn passed(mut self, live: usize, at: Option<Revision>, at_most: usize) -> usize {
-        let (mut passed, mut found) = (0, 0);
+    pub fn count_visited(mut self, live: usize, at: Option<Revision>, at_most: usize) -> usize {
+        let (mut visited, mut found) = (0, 0);
         while found < live
-            && passed < at_most
+            && visited < at_most
             && let Some((leaf, slots)) = self.leaf.take()
         {
             let length = slots.len();
             let live_here =
                 at.map_or_else(|| leaf.live_in(slots.clone()), |at| leaf.live_at(slots.clone(), at));
             let live_here = usize::try_from(live_here).unwrap_or(usize::MAX);
-            passed += if live_here == length { length.min(live - found) } else { length };
+            visited += if live_here == length { length.min(live - found) } else { length };
             found += live_here;
             self.next_leaf();
         }
-        passed
+        visited
     }
 }
 
@@ -264,17 +264,17 @@ impl<'a> Iterator for Range<'a> {
 }
 
 impl Node {
-    fn below(&self) -> SubtreeStats {
+    fn stats(&self) -> SubtreeStats {
         match self {
             Self::Leaf(leaf) => SubtreeStats {
                 live: leaf.live_in(0..leaf.newest.len()),
                 live_bytes: leaf.live_bytes_before(leaf.newest.len()),
-                since: leaf.newest.iter().map(Version::since).max().unwrap_or_default(),
+                stable_since: leaf.newest.iter().map(Version::since).max().unwrap_or_default(),
             },
             Self::Inner(inner) => SubtreeStats {
-                live: inner.below.iter().map(|below| below.live).sum(),
-                live_bytes: inner.below.iter().map(|below| below.live_bytes).sum(),
-                since: inner.below.iter().map(|below| below.since).max().unwrap_or_default(),
+                live: inner.stats.iter().map(|stats| stats.live).sum(),
+                live_bytes: inner.stats.iter().map(|stats| stats.live_bytes).sum(),
+                stable_since: inner.stats.iter().map(|stats| stats.stable_since).max().unwrap_or_default(),
             },
         }
     }
@@ -335,20 +335,20 @@ impl Inner {
 
     fn insert(&mut self, at: usize, low: &[u8], child: Arc<Node>) {
         self.lower_bounds.insert(at, low);
-        self.below.insert(at, child.below());
+        self.stats.insert(at, child.stats());
         self.children.insert(at, child);
     }
 
     fn remove(&mut self, at: usize) -> Arc<Node> {
         self.lower_bounds.remove(at);
-        self.below.remove(at);
+        self.stats.remove(at);
         self.children.remove(at)
     }
 
     fn split_off(&mut self, at: usize) -> Self {
         Self {
             lower_bounds: self.lower_bounds.split_off(at),
-            below: self.below.split_off(at),
+            stats: self.stats.split_off(at),
             children: self.children.split_off(at),
         }
     }
@@ -374,12 +374,12 @@ impl Inner {
             }
             _ => unreachable!("the children of a node are all leaves or all inner nodes"),
         }
-        self.below[left] = self.children[left].below();
+        self.stats[left] = self.children[left].stats();
     }
 }
 
 /// See `Tree::push`.
-fn push_below(node: &mut Arc<Node>, key: &[u8], next: impl FnOnce(Option<Version>) -> Version) -> Pushed {
+fn push_into(node: &mut Arc<Node>, key: &[u8], next: impl FnOnce(Option<Version>) -> Version) -> Pushed {
     match Arc::make_mut(node) {
         Node::Leaf(leaf) => {
             let found = leaf.keys.find(key);
@@ -403,16 +403,16 @@ fn push_below(node: &mut Arc<Node>, key: &[u8], next: impl FnOnce(Option<Version
         }
         Node::Inner(inner) => {
             let child = inner.child_for(key);
-            let mut pushed = push_below(&mut inner.children[child], key, next);
+            let mut pushed = push_into(&mut inner.children[child], key, next);
             if let Some(right) = pushed.split.take() {
-                inner.below[child] = inner.children[child].below();
+                inner.stats[child] = inner.children[child].stats();
                 inner.insert(child + 1, &right.low, right.node);
                 pushed.split = split_inner(inner);
             } else {
-                let below = &mut inner.below[child];
-                below.live = below.live.wrapping_add_signed(pushed.live);
-                below.live_bytes = below.live_bytes.wrapping_add_signed(pushed.live_bytes);
-                below.since = below.since.max(pushed.version.since());
+                let stats = &mut inner.stats[child];
+                stats.live = stats.live.wrapping_add_signed(pushed.live);
+                stats.live_bytes = stats.live_bytes.wrapping_add_signed(pushed.live_bytes);
+                stats.stable_since = stats.stable_since.max(pushed.version.since());
             }
             pushed
         }
@@ -440,7 +440,12 @@ fn split_inner(inner: &mut Inner) -> Option<Split> {
 }
 
 /// Compacts one leaf. Nodes without changes are not copied.
-fn compact_below(node: &mut Arc<Node>, from: &[u8], revision: Revision, next: &mut Option<Vec<u8>>) -> bool {
+fn compact_subtree(
+    node: &mut Arc<Node>,
+    from: &[u8],
+    revision: Revision,
+    next: &mut Option<Vec<u8>>,
+) -> bool {
     match &**node {
         Node::Leaf(leaf) => {
             let changes = leaf.compaction(revision);
@@ -461,11 +466,11 @@ fn compact_below(node: &mut Arc<Node>, from: &[u8], revision: Revision, next: &m
                 *next = Some(inner.lower_bounds.get(following).to_vec());
             }
             let mut child = inner.children[at].clone();
-            if !compact_below(&mut child, from, revision, next) {
+            if !compact_subtree(&mut child, from, revision, next) {
                 return false;
             }
             if let Node::Inner(inner) = Arc::make_mut(node) {
-                inner.below[at] = child.below();
+                inner.stats[at] = child.stats();
                 inner.children[at] = child;
                 if inner.children[at].is_empty() {
                     inner.remove(at);

@@ -1,7 +1,7 @@
 //! The reads of a transaction: the path through its compares, and the ranges on that path. Read-only
 //! transactions and those that are being applied share this code.
 
-use super::compare::Judge;
+use super::compare::CompareEvaluator;
 use super::{Error, RangeResult, Readable};
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::request_op::Request;
@@ -17,20 +17,20 @@ impl<'a> TxnPath<'a> {
     /// # Errors
     /// A storage error.
     pub fn choose(state: &impl Readable, request: &'a pb::TxnRequest) -> Result<Self, Error> {
-        Self::choose_by(&mut Judge::new(request), state, request)
+        Self::choose_with(&mut CompareEvaluator::new(request), state, request)
     }
 
-    fn choose_by(
-        judge: &mut Judge<'a>,
+    fn choose_with(
+        evaluator: &mut CompareEvaluator<'a>,
         state: &impl Readable,
         request: &'a pb::TxnRequest,
     ) -> Result<Self, Error> {
-        let succeeded = judge.all_hold(state, &request.compare)?;
+        let succeeded = evaluator.all_hold(state, &request.compare)?;
         let branch = if succeeded { &request.success } else { &request.failure };
         let mut operations = Vec::with_capacity(branch.len());
         for operation in branch {
             let nested = match &operation.request {
-                Some(Request::RequestTxn(nested)) => Some(Self::choose_by(judge, state, nested)?),
+                Some(Request::RequestTxn(nested)) => Some(Self::choose_with(evaluator, state, nested)?),
                 _ => None,
             };
             operations.push((operation, nested));

@@ -27,19 +27,19 @@ const PIN_TIME: Duration = Duration::from_secs(600);
 pub struct UnreadRanges {
     /// The unread ones, each with its number among all ranges.
     unread: Vec<(usize, Snapshot, RangeRequest)>,
-    ranges: usize,
+    range_count: usize,
     /// The size of the ranges so far. Once one is too large, all later ones stay unread.
     read_keys: u64,
     read_bytes: usize,
     /// Ranges with `keys_only` have the leases of their keys.
-    gives_leases: bool,
+    includes_leases: bool,
     pin: Option<Arc<CompactionPin>>,
 }
 
 impl UnreadRanges {
     /// From now on, ranges with `keys_only` have the leases of their keys.
-    pub(crate) fn give_leases(&mut self) {
-        self.gives_leases = true;
+    pub(crate) fn include_leases(&mut self) {
+        self.includes_leases = true;
     }
 
     /// Returns the response to a small range. For another one it returns an empty response, which `answer` replaces.
@@ -48,11 +48,11 @@ impl UnreadRanges {
         write: &TxnWrite<'_>,
         request: &RangeRequest,
     ) -> Result<RangeResponse, Error> {
-        let number = self.ranges;
-        self.ranges += 1;
+        let number = self.range_count;
+        self.range_count += 1;
         let source = write.source_for_range();
         // The leases are read with the values, which may be large.
-        if !(request.keys_only && self.gives_leases)
+        if !(request.keys_only && self.includes_leases)
             && let Some(result) = self.read_if_small(&source, request)?
         {
             return Ok(response_of(result));
@@ -70,11 +70,11 @@ impl UnreadRanges {
         request: &RangeRequest,
     ) -> Result<Option<RangeResult>, Error> {
         // A sort by value reads all pairs of the range, whatever its limit.
-        let whole = (request.sort_target() == SortTarget::Value).then(|| {
+        let unlimited = (request.sort_target() == SortTarget::Value).then(|| {
             let RangeRequest { key, range_end, revision, .. } = request.clone();
             RangeRequest { key, range_end, revision, ..RangeRequest::default() }
         });
-        let read = whole.as_ref().unwrap_or(request);
+        let read = unlimited.as_ref().unwrap_or(request);
         self.read_keys += source.estimate(read);
         if self.read_keys > MAX_READ_KEYS {
             return Ok(None);
@@ -84,7 +84,7 @@ impl UnreadRanges {
         if self.read_bytes > MAX_READ_BYTES {
             return Ok(None);
         }
-        if whole.is_some() { source.range(request) } else { source.load(selection) }.map(Some)
+        if unlimited.is_some() { source.range(request) } else { source.load(selection) }.map(Some)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -96,26 +96,26 @@ impl UnreadRanges {
     /// # Errors
     /// `TooLong`, a storage error.
     pub fn answer(&self, response: TxnResponse) -> Result<RangeOutput, Error> {
-        self.answer_within(response, &mut |_| true)
+        self.respond_within(response, &mut |_| true)
     }
 
     pub(crate) fn cost(&self) -> ReadCost {
         let mut cost = ReadCost::default();
         self.unread.iter().for_each(|(_, snapshot, request)| cost.add_range(snapshot, request));
-        cost.with_leases(self.gives_leases)
+        cost.with_leases(self.includes_leases)
     }
 
-    pub(crate) fn answer_within(
+    pub(crate) fn respond_within(
         &self,
         mut response: TxnResponse,
         may_load: MayLoad<'_>,
     ) -> Result<RangeOutput, Error> {
         let (mut gaps, mut unread) = (TxnGaps::default(), self.unread.iter().peekable());
         for (number, range) in ranges_of(&mut response).into_iter().enumerate() {
-            match unread.next_if(|(its, ..)| *its == number) {
+            match unread.next_if(|(position, ..)| *position == number) {
                 Some((_, snapshot, request)) => {
                     *range = gaps.select(snapshot, request)?;
-                    if request.keys_only && self.gives_leases {
+                    if request.keys_only && self.includes_leases {
                         snapshot.add_leases(&mut range.kvs)?;
                     }
                 }

@@ -71,7 +71,7 @@ impl Keyspace {
     }
 
     pub fn write_buffer(&self) -> WriteBuffer {
-        self.view.pairs.write_buffer.clone()
+        self.view.backend.write_buffer.clone()
     }
 
     pub fn revision(&self) -> Revision {
@@ -90,15 +90,15 @@ impl Keyspace {
     /// Begins a command that may change data.
     pub fn write(&mut self) -> TxnWrite<'_> {
         let main = Revision(self.view.revision.0 + 1);
-        TxnWrite { keyspace: self, main, next_sub: 0, asked: Operations::default(), ranges: Cell::new(0) }
+        TxnWrite { keyspace: self, main, next_sub: 0, requested: Operations::default(), ranges: Cell::new(0) }
     }
 
     /// Publishes everything since the last call to all readers at once.
     pub fn publish(&mut self) -> Publication {
         // The pairs come first, because a reader of the new view may ask for them at once.
-        self.view.pairs.write_buffer.append(&self.pending);
+        self.view.backend.write_buffer.append(&self.pending);
         // Whoever sees the compaction may ask for its hash, or begin to remove the changes that the hash needs.
-        self.hashes.drain(..).for_each(|hash| self.shared.hashes.begin(hash));
+        self.hashes.drain(..).for_each(|hash| self.shared.hashes.add(hash));
         self.shared.view.store(Arc::new(self.view.clone()));
         let mut tables = std::mem::take(&mut self.tables);
         if !self.pending.is_empty() {
@@ -120,7 +120,7 @@ pub struct TxnWrite<'a> {
     main: Revision,
     next_sub: u32,
     /// The operations of this command so far. Ranges have their own counter, because reads have no `&mut self`.
-    asked: Operations,
+    requested: Operations,
     ranges: Cell<u64>,
 }
 
@@ -128,7 +128,7 @@ impl TxnWrite<'_> {
     /// Counts the operations so far as a separate command. The reads that choose the branch of a transaction
     /// count like this in etcd.
     pub fn count_as_command(&mut self) {
-        let Operations { puts, put_bytes, deletes, .. } = std::mem::take(&mut self.asked);
+        let Operations { puts, put_bytes, deletes, .. } = std::mem::take(&mut self.requested);
         let ranges = self.ranges.take();
         let total = &mut self.keyspace.operations;
         total.ranges += ranges;
@@ -206,8 +206,8 @@ impl TxnWrite<'_> {
     }
 
     pub fn put(&mut self, key: Bytes, value: Bytes, lease: LeaseId) {
-        self.asked.puts += 1;
-        self.asked.put_bytes += (key.len() + value.len()) as u64;
+        self.requested.puts += 1;
+        self.requested.put_bytes += (key.len() + value.len()) as u64;
         let modified = self.next_change();
         let mut pair = KeyValue {
             key: key.clone(),
@@ -236,7 +236,7 @@ impl TxnWrite<'_> {
 
     /// Deletes all existing keys of the range. Returns them in order.
     pub fn delete_range(&mut self, range: &KeyRange) -> Vec<Bytes> {
-        self.asked.deletes += 1;
+        self.requested.deletes += 1;
         let source = self.keyspace.source();
         let rows = source.rows(range, self.revision(), usize::MAX);
         let keys: Vec<_> = rows.into_iter().map(|(key, _)| Bytes::copy_from_slice(key)).collect();
@@ -250,11 +250,11 @@ impl TxnWrite<'_> {
     fn delete(&mut self, key: Bytes) {
         let at = self.next_change();
         let stored = KeyValue { key: key.clone(), ..KeyValue::default() };
-        let seen = KeyValue { key: key.clone(), mod_revision: at.main.0, ..KeyValue::default() };
+        let event_pair = KeyValue { key: key.clone(), mod_revision: at.main.0, ..KeyValue::default() };
         self.keyspace.view.tree.push(&key, |_| Version::tombstone(at));
         let pair = stored.encode_to_vec().into();
         self.keyspace.pending.push(StoredChange { at, tombstone: true, pair });
-        let pair = (&seen).into();
+        let pair = (&event_pair).into();
         self.keyspace.changes.push(Change { at, kind: ChangeKind::Delete, key, pair, created: false });
     }
 

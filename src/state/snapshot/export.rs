@@ -15,7 +15,7 @@ use crate::storage::{Table, TableWrite};
 const SLICE_BYTES: usize = 256 << 10;
 /// A piece is sent after this many reads, even an empty one. Gigabytes of compacted changes may follow each other, and
 /// the receiver would give up during the silence.
-const MAX_READS_PER_PIECE: usize = 64;
+const MAX_READS_PER_CHUNK: usize = 64;
 
 /// The state after one log entry. Compactions keep its data until it is dropped or its pin expires.
 pub struct SnapshotSource {
@@ -46,9 +46,9 @@ impl SnapshotSource {
         bytes: u64,
     ) -> Self {
         let rows = snapshot.meta_rows().into_iter().chain(members.rows()).chain(rows);
-        let mut capture = Self { position, snapshot, pin, members, rows: Vec::new(), bytes };
-        capture.add_rows(rows);
-        capture
+        let mut source = Self { position, snapshot, pin, members, rows: Vec::new(), bytes };
+        source.add_rows(rows);
+        source
     }
 
     fn add_rows(&mut self, rows: impl IntoIterator<Item = TableWrite>) {
@@ -94,7 +94,7 @@ impl SnapshotSource {
     }
 
     /// Moves the time at which the pin expires, unless it has expired.
-    pub(crate) fn hold_until(&mut self, until: Instant) {
+    pub(crate) fn renew_pin(&mut self, until: Instant) {
         self.pin.renew(until);
     }
 
@@ -106,7 +106,7 @@ impl SnapshotSource {
 
     /// The whole snapshot in pieces. Reads the store, so it needs a thread that may block.
     pub fn pieces(self) -> Pieces {
-        Pieces { capture: self, part: Part::Header, encoder: Encoder::default(), rows: 0, changes: 0 }
+        Pieces { source: self, section: Section::Header, encoder: Encoder::default(), rows: 0, changes: 0 }
     }
 
     fn header(&self) -> Header {
@@ -116,7 +116,7 @@ impl SnapshotSource {
 }
 
 /// The next part of the snapshot.
-enum Part {
+enum Section {
     Header,
     /// The number of the next row.
     Rows(usize),
@@ -127,8 +127,8 @@ enum Part {
 
 /// The pieces of a snapshot. The iterator ends after the last piece, or after an error.
 pub struct Pieces {
-    capture: SnapshotSource,
-    part: Part,
+    source: SnapshotSource,
+    section: Section,
     encoder: Encoder,
     /// Numbers of the rows and changes that the encoder has.
     rows: u64,
@@ -138,38 +138,38 @@ pub struct Pieces {
 impl Pieces {
     /// Passes the next records to the encoder.
     fn read(&mut self) -> Result<(), Error> {
-        self.part = match self.part {
-            Part::Header => {
-                self.encoder.push(&Record::Header(self.capture.header()))?;
+        self.section = match self.section {
+            Section::Header => {
+                self.encoder.push(&Record::Header(self.source.header()))?;
                 // Read here, because `apply` must not wait for an incomplete hash.
-                let hashes = self.capture.snapshot.hashes_row()?;
-                self.capture.add_rows(hashes);
-                Part::Rows(0)
+                let hashes = self.source.snapshot.hashes_row()?;
+                self.source.add_rows(hashes);
+                Section::Rows(0)
             }
-            Part::Rows(number) => match self.capture.rows.get(number).cloned() {
+            Section::Rows(number) => match self.source.rows.get(number).cloned() {
                 Some(row) => {
                     self.encoder.push(&Record::Row(row))?;
                     self.rows += 1;
-                    Part::Rows(number + 1)
+                    Section::Rows(number + 1)
                 }
-                None => Part::Changes(FullRevision::default()),
+                None => Section::Changes(FullRevision::default()),
             },
-            Part::Changes(from) => self.read_changes(from)?.map_or(Part::Trailer, Part::Changes),
-            Part::Trailer => {
-                let (named, found) = (self.capture.snapshot.count_changes(), self.changes);
-                if named != found {
-                    return Err(Error::Incomplete { named, found });
+            Section::Changes(from) => self.read_changes(from)?.map_or(Section::Trailer, Section::Changes),
+            Section::Trailer => {
+                let (indexed, found) = (self.source.snapshot.count_changes(), self.changes);
+                if indexed != found {
+                    return Err(Error::Incomplete { named: indexed, found });
                 }
                 self.encoder.push_trailer(self.rows, self.changes);
-                Part::Done
+                Section::Done
             }
-            Part::Done => Part::Done,
+            Section::Done => Section::Done,
         };
         Ok(())
     }
 
     fn read_changes(&mut self, from: FullRevision) -> Result<Option<FullRevision>, Error> {
-        let slice = self.capture.changes(from)?;
+        let slice = self.source.changes(from)?;
         for change in slice.changes {
             self.encoder.push(&Record::Change(change))?;
             self.changes += 1;
@@ -183,17 +183,17 @@ impl Iterator for Pieces {
 
     fn next(&mut self) -> Option<Self::Item> {
         let mut reads = 0;
-        while !self.encoder.has_enough() && !matches!(self.part, Part::Done) {
-            reads += usize::from(matches!(self.part, Part::Changes(_)));
-            if reads > MAX_READS_PER_PIECE {
-                return Some(Ok(self.encoder.piece()));
+        while !self.encoder.is_chunk_ready() && !matches!(self.section, Section::Done) {
+            reads += usize::from(matches!(self.section, Section::Changes(_)));
+            if reads > MAX_READS_PER_CHUNK {
+                return Some(Ok(self.encoder.take_chunk()));
             }
             if let Err(error) = self.read() {
-                self.part = Part::Done;
+                self.section = Section::Done;
                 self.encoder = Encoder::default();
                 return Some(Err(error));
             }
         }
-        self.encoder.next_piece().map(Ok)
+        self.encoder.next_chunk().map(Ok)
     }
 }

@@ -19,9 +19,9 @@ use crate::storage::{StoredChange, Table};
 
 /// Maximum size of a piece. With 128 KiB, a new member needs a third more time.
 pub const MAX_PIECE_BYTES: usize = 1 << 20;
-const PIECE_HEADER_BYTES: usize = 16;
+const CHUNK_HEADER_BYTES: usize = 16;
 /// A piece is sent when it has this size. The next record then rarely needs two pieces.
-const ENOUGH_BYTES: usize = MAX_PIECE_BYTES * 3 / 4;
+const TARGET_CHUNK_BYTES: usize = MAX_PIECE_BYTES * 3 / 4;
 /// Maximum size of a record's body. It is far above the limit of a request.
 pub(super) const MAX_RECORD_BYTES: usize = 1 << 30;
 const RECORD_HEADER_BYTES: usize = 5;
@@ -77,12 +77,12 @@ fn damaged<T>(what: &str) -> Result<T, Error> {
 
 /// Length and checksum of processed bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Sum {
+struct RunningChecksum {
     bytes: u64,
     checksum: u32,
 }
 
-impl Sum {
+impl RunningChecksum {
     /// Callers pass long runs, because each call costs as much as the checksum of some hundred bytes.
     fn with(self, bytes: &[u8]) -> Self {
         Self { bytes: self.bytes + bytes.len() as u64, checksum: crc32c::crc32c_append(self.checksum, bytes) }
@@ -95,19 +95,19 @@ pub(super) struct Encoder {
     buffer: BytesMut,
     number: u64,
     /// Covers the records in all earlier pieces.
-    sent: Sum,
+    sent: RunningChecksum,
 }
 
 impl Default for Encoder {
     fn default() -> Self {
-        Self { buffer: Self::begin(), number: 0, sent: Sum::default() }
+        Self { buffer: Self::new_buffer(), number: 0, sent: RunningChecksum::default() }
     }
 }
 
 impl Encoder {
-    fn begin() -> BytesMut {
+    fn new_buffer() -> BytesMut {
         let mut buffer = BytesMut::with_capacity(MAX_PIECE_BYTES);
-        buffer.put_bytes(0, PIECE_HEADER_BYTES);
+        buffer.put_bytes(0, CHUNK_HEADER_BYTES);
         buffer
     }
 
@@ -119,43 +119,43 @@ impl Encoder {
 
     /// Appends the trailer after all other records. `rows` and `changes` are their numbers.
     pub fn push_trailer(&mut self, rows: u64, changes: u64) {
-        let Sum { bytes, checksum } = self.sent.with(&self.buffer[PIECE_HEADER_BYTES..]);
+        let RunningChecksum { bytes, checksum } = self.sent.with(&self.buffer[CHUNK_HEADER_BYTES..]);
         let trailer = Record::Trailer(Trailer { rows, changes, bytes, checksum });
         self.push(&trailer).expect("a trailer is small");
     }
 
-    pub fn has_enough(&self) -> bool {
-        self.buffer.len() >= ENOUGH_BYTES
+    pub fn is_chunk_ready(&self) -> bool {
+        self.buffer.len() >= TARGET_CHUNK_BYTES
     }
 
     /// The next piece, if any data is left.
-    pub fn next_piece(&mut self) -> Option<Bytes> {
-        (self.buffer.len() > PIECE_HEADER_BYTES).then(|| self.piece())
+    pub fn next_chunk(&mut self) -> Option<Bytes> {
+        (self.buffer.len() > CHUNK_HEADER_BYTES).then(|| self.take_chunk())
     }
 
     /// The next piece, even if it is empty.
-    pub fn piece(&mut self) -> Bytes {
-        let mut piece = if self.buffer.len() <= MAX_PIECE_BYTES {
-            std::mem::replace(&mut self.buffer, Self::begin())
+    pub fn take_chunk(&mut self) -> Bytes {
+        let mut chunk = if self.buffer.len() <= MAX_PIECE_BYTES {
+            std::mem::replace(&mut self.buffer, Self::new_buffer())
         } else {
-            let piece = BytesMut::from(&self.buffer[..MAX_PIECE_BYTES]);
+            let chunk = BytesMut::from(&self.buffer[..MAX_PIECE_BYTES]);
             // The end of the copied part becomes the space for the next header.
-            self.buffer.advance(MAX_PIECE_BYTES - PIECE_HEADER_BYTES);
+            self.buffer.advance(MAX_PIECE_BYTES - CHUNK_HEADER_BYTES);
             if self.buffer.len() <= MAX_PIECE_BYTES {
                 // Copied, because the last part of a long record would keep the memory of the whole record.
-                let rest = std::mem::replace(&mut self.buffer, Self::begin());
-                self.buffer.put_slice(&rest[PIECE_HEADER_BYTES..]);
+                let rest = std::mem::replace(&mut self.buffer, Self::new_buffer());
+                self.buffer.put_slice(&rest[CHUNK_HEADER_BYTES..]);
             }
-            piece
+            chunk
         };
-        let (mut header, payload) = piece.split_at_mut(PIECE_HEADER_BYTES);
+        let (mut header, payload) = chunk.split_at_mut(CHUNK_HEADER_BYTES);
         self.sent = self.sent.with(payload);
         let length = u32::try_from(payload.len()).expect("a payload has at most 1 MiB");
         header.put_u64_le(self.number);
         header.put_u32_le(length);
-        header.put_u32_le(piece_checksum(self.number, length, payload));
+        header.put_u32_le(chunk_checksum(self.number, length, payload));
         self.number += 1;
-        piece.freeze()
+        chunk.freeze()
     }
 }
 
@@ -163,24 +163,24 @@ impl Encoder {
 ///
 /// # Errors
 /// `Damaged` for any other piece.
-pub(super) fn decode_piece(awaited: u64, piece: &Bytes) -> Result<Bytes, Error> {
-    if piece.len() < PIECE_HEADER_BYTES || piece.len() > MAX_PIECE_BYTES {
+pub(super) fn decode_chunk(expected_number: u64, chunk: &Bytes) -> Result<Bytes, Error> {
+    if chunk.len() < CHUNK_HEADER_BYTES || chunk.len() > MAX_PIECE_BYTES {
         return damaged("a chunk has a wrong length");
     }
-    let mut payload = piece.clone();
+    let mut payload = chunk.clone();
     let (number, length, checksum) = (payload.get_u64_le(), payload.get_u32_le(), payload.get_u32_le());
-    if length as usize != payload.len() || checksum != piece_checksum(number, length, &payload) {
+    if length as usize != payload.len() || checksum != chunk_checksum(number, length, &payload) {
         return damaged("a chunk fails its checksum");
     }
-    if number != awaited {
-        return Err(Error::Damaged(format!("chunk {number} arrived instead of chunk {awaited}")));
+    if number != expected_number {
+        return Err(Error::Damaged(format!("chunk {number} arrived instead of chunk {expected_number}")));
     }
     Ok(payload)
 }
 
-fn piece_checksum(number: u64, length: u32, payload: &[u8]) -> u32 {
-    let place = crc32c::crc32c_append(crc32c::crc32c(&number.to_le_bytes()), &length.to_le_bytes());
-    crc32c::crc32c_append(place, payload)
+fn chunk_checksum(number: u64, length: u32, payload: &[u8]) -> u32 {
+    let header_checksum = crc32c::crc32c_append(crc32c::crc32c(&number.to_le_bytes()), &length.to_le_bytes());
+    crc32c::crc32c_append(header_checksum, payload)
 }
 
 impl Record {
@@ -320,27 +320,27 @@ pub(super) struct Decoder {
     payload: Bytes,
     /// The end of the decoded part of the payload, and the end of the part that `taken` covers.
     at: usize,
-    summed: usize,
+    checksummed: usize,
     /// The first part of a record that continues in the payload.
-    begun: BytesMut,
-    taken: Sum,
+    partial: BytesMut,
+    consumed: RunningChecksum,
 }
 
 impl Decoder {
     /// Adds the next payload, after `next` has returned `None`.
     pub fn push(&mut self, payload: Bytes) {
         debug_assert!(self.at == self.payload.len(), "the previous payload was decoded");
-        (self.payload, self.at, self.summed) = (payload, 0, 0);
+        (self.payload, self.at, self.checksummed) = (payload, 0, 0);
     }
 
     /// Whether all data was decoded.
     pub fn is_empty(&self) -> bool {
-        self.begun.is_empty() && self.at == self.payload.len()
+        self.partial.is_empty() && self.at == self.payload.len()
     }
 
     /// Length and checksum of the records before the trailer. Complete after `next` has returned the trailer.
-    pub fn taken(&self) -> (u64, u32) {
-        (self.taken.bytes, self.taken.checksum)
+    pub fn consumed(&self) -> (u64, u32) {
+        (self.consumed.bytes, self.consumed.checksum)
     }
 
     /// The next complete record, or `None` until the next payload is added.
@@ -348,7 +348,8 @@ impl Decoder {
     /// # Errors
     /// `Damaged`.
     pub fn next(&mut self) -> Result<Option<Record>, Error> {
-        let record = if self.begun.is_empty() { self.next_of_payload()? } else { self.next_begun()? };
+        let record =
+            if self.partial.is_empty() { self.next_from_payload()? } else { self.continue_partial()? };
         let Some(mut record) = record else {
             return Ok(None);
         };
@@ -362,15 +363,15 @@ impl Decoder {
         }))
     }
 
-    fn next_of_payload(&mut self) -> Result<Option<Bytes>, Error> {
+    fn next_from_payload(&mut self) -> Result<Option<Bytes>, Error> {
         let rest = &self.payload[self.at..];
         let whole = record_bytes(rest)?.filter(|bytes| *bytes <= rest.len());
         if whole.is_none() || rest[0] == TRAILER {
-            self.taken = self.taken.with(&self.payload[self.summed..self.at]);
-            self.summed = self.at + whole.unwrap_or(rest.len());
+            self.consumed = self.consumed.with(&self.payload[self.checksummed..self.at]);
+            self.checksummed = self.at + whole.unwrap_or(rest.len());
         }
         let Some(bytes) = whole else {
-            self.begun.extend_from_slice(rest);
+            self.partial.extend_from_slice(rest);
             self.at = self.payload.len();
             return Ok(None);
         };
@@ -378,25 +379,25 @@ impl Decoder {
         Ok(Some(self.payload.slice(self.at - bytes..self.at)))
     }
 
-    fn next_begun(&mut self) -> Result<Option<Bytes>, Error> {
-        self.extend_begun(RECORD_HEADER_BYTES);
-        if !record_bytes(&self.begun)?.is_some_and(|bytes| self.extend_begun(bytes)) {
+    fn continue_partial(&mut self) -> Result<Option<Bytes>, Error> {
+        self.extend_partial(RECORD_HEADER_BYTES);
+        if !record_bytes(&self.partial)?.is_some_and(|bytes| self.extend_partial(bytes)) {
             return Ok(None);
         }
-        let record = std::mem::take(&mut self.begun).freeze();
+        let record = std::mem::take(&mut self.partial).freeze();
         if record[0] != TRAILER {
-            self.taken = self.taken.with(&record);
+            self.consumed = self.consumed.with(&record);
         }
         Ok(Some(record))
     }
 
     /// Extends the begun record to the given length. Returns whether the payload has enough data.
-    fn extend_begun(&mut self, bytes: usize) -> bool {
-        let more = bytes.saturating_sub(self.begun.len()).min(self.payload.len() - self.at);
-        self.begun.extend_from_slice(&self.payload[self.at..self.at + more]);
+    fn extend_partial(&mut self, bytes: usize) -> bool {
+        let more = bytes.saturating_sub(self.partial.len()).min(self.payload.len() - self.at);
+        self.partial.extend_from_slice(&self.payload[self.at..self.at + more]);
         self.at += more;
-        self.summed = self.at;
-        self.begun.len() >= bytes
+        self.checksummed = self.at;
+        self.partial.len() >= bytes
     }
 }
 
@@ -404,8 +405,8 @@ impl Decoder {
 ///
 /// # Errors
 /// `Damaged`.
-fn record_bytes(begun: &[u8]) -> Result<Option<usize>, Error> {
-    let Some([kind, length @ ..]) = begun.first_chunk::<RECORD_HEADER_BYTES>() else {
+fn record_bytes(partial: &[u8]) -> Result<Option<usize>, Error> {
+    let Some([kind, length @ ..]) = partial.first_chunk::<RECORD_HEADER_BYTES>() else {
         return Ok(None);
     };
     let length = u32::from_le_bytes(*length) as usize;
@@ -427,31 +428,31 @@ mod tests {
     /// Encodes changes with pairs of these lengths, and decodes them again.
     fn check_round_trip(lengths: impl IntoIterator<Item = usize>, is_read_meanwhile: bool) {
         let sent: Vec<_> = (1..).zip(lengths).map(|(main, bytes)| change(main, bytes)).collect();
-        let (mut encoder, mut pieces) = (Encoder::default(), Vec::new());
+        let (mut encoder, mut chunks) = (Encoder::default(), Vec::new());
         for record in &sent {
             encoder.push(record).expect("not too large");
-            while is_read_meanwhile && encoder.has_enough() {
-                pieces.extend(encoder.next_piece());
+            while is_read_meanwhile && encoder.is_chunk_ready() {
+                chunks.extend(encoder.next_chunk());
             }
         }
         encoder.push_trailer(0, sent.len() as u64);
-        pieces.extend(std::iter::from_fn(|| encoder.next_piece()));
+        chunks.extend(std::iter::from_fn(|| encoder.next_chunk()));
 
         let (mut decoder, mut decoded) = (Decoder::default(), Vec::new());
-        for (number, piece) in (0..).zip(&pieces) {
-            assert!(piece.len() <= MAX_PIECE_BYTES);
-            decoder.push(decode_piece(number, piece).expect("a valid piece"));
+        for (number, chunk) in (0..).zip(&chunks) {
+            assert!(chunk.len() <= MAX_PIECE_BYTES);
+            decoder.push(decode_chunk(number, chunk).expect("a valid piece"));
             decoded.extend(std::iter::from_fn(|| decoder.next().expect("nothing is damaged")));
         }
         assert!(decoder.is_empty());
         let Some(Record::Trailer(trailer)) = decoded.pop() else { panic!("the trailer is last") };
-        assert_eq!((trailer.bytes, trailer.checksum), decoder.taken());
+        assert_eq!((trailer.bytes, trailer.checksum), decoder.consumed());
         assert!(decoded == sent, "the decoded records differ");
     }
 
     #[test]
-    fn records_survive_any_piece_boundary() {
-        let full = MAX_PIECE_BYTES - PIECE_HEADER_BYTES;
+    fn records_survive_any_chunk_boundary() {
+        let full = MAX_PIECE_BYTES - CHUNK_HEADER_BYTES;
         // The first record ends with a piece. The next ones begin 0, 1, 3, 6... bytes before the end of a piece.
         let lengths = || (0..8).map(|less| full - 18 - less).chain([0, 1, 3 * full, 500, 0]);
         check_round_trip(lengths(), false);

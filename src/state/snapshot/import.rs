@@ -9,7 +9,7 @@ use std::thread::JoinHandle;
 
 use bytes::Bytes;
 
-use super::format::{Decoder, Header, Record, Row, Trailer, decode_piece};
+use super::format::{Decoder, Header, Record, Row, Trailer, decode_chunk};
 use super::{Error, StagedStore, StoreSwap};
 use crate::base::ids::{FullRevision, LogPosition, Revision};
 use crate::state::ReplicatedState;
@@ -26,12 +26,12 @@ const BATCH_BYTES: usize = 512 << 10;
 /// Estimated overhead of a row or change in memory.
 const ITEM_BYTES: usize = 64;
 
-type Begin = dyn Fn() -> Result<Arc<dyn Store>, storage::Error> + Send + Sync;
+type CreateStore = dyn Fn() -> Result<Arc<dyn Store>, storage::Error> + Send + Sync;
 
 /// Receives snapshots, one at a time. Clones are cheap and share this limit.
 #[derive(Clone)]
 pub struct Importer {
-    begin: Arc<Begin>,
+    create_store: Arc<CreateStore>,
     is_busy: Arc<AtomicBool>,
     /// The format of the target directory, if that already belongs to a member.
     format: Option<Format>,
@@ -39,8 +39,10 @@ pub struct Importer {
 
 impl Importer {
     /// `begin` creates an empty staged store.
-    pub fn new(begin: impl Fn() -> Result<Arc<dyn Store>, storage::Error> + Send + Sync + 'static) -> Self {
-        Self { begin: Arc::new(begin), is_busy: Arc::default(), format: None }
+    pub fn new(
+        create_store: impl Fn() -> Result<Arc<dyn Store>, storage::Error> + Send + Sync + 'static,
+    ) -> Self {
+        Self { create_store: Arc::new(create_store), is_busy: Arc::default(), format: None }
     }
 
     /// Raises the format of this directory when a snapshot has data that earlier releases do not know.
@@ -52,17 +54,17 @@ impl Importer {
     /// `Busy`; I/O errors.
     pub fn begin(&self) -> Result<IncomingSnapshot, Error> {
         Ok(IncomingSnapshot {
-            staged_store: StagedStore::begin(&self.is_busy, || (self.begin)())?,
+            staged_store: StagedStore::create(&self.is_busy, || (self.create_store)())?,
             format: self.format.clone(),
-            indexing: Indexing::begin()?,
+            indexing: IndexThread::start()?,
             decoder: Decoder::default(),
-            pieces: 0,
+            chunks: 0,
             header: None,
-            last: Last::Nothing,
+            last: LastRecord::Nothing,
             batch: StoreBatch::default(),
             batch_bytes: 0,
             counted: Trailer::default(),
-            is_whole: false,
+            is_complete: false,
             has_failed: false,
         })
     }
@@ -73,20 +75,20 @@ pub struct IncomingSnapshot {
     staged_store: StagedStore,
     format: Option<Format>,
     decoder: Decoder,
-    pieces: u64,
+    chunks: u64,
     header: Option<Header>,
-    last: Last,
+    last: LastRecord,
     batch: StoreBatch,
     batch_bytes: usize,
-    indexing: Indexing,
+    indexing: IndexThread,
     counted: Trailer,
-    is_whole: bool,
+    is_complete: bool,
     has_failed: bool,
 }
 
 /// The last record. All rows come first, then all changes, each in ascending order.
 #[derive(Clone, PartialEq, Eq)]
-enum Last {
+enum LastRecord {
     Nothing,
     Row(Table, Bytes),
     Change(FullRevision),
@@ -97,16 +99,16 @@ impl IncomingSnapshot {
     ///
     /// # Errors
     /// `Damaged`; `Full` and other I/O errors.
-    pub fn write(&mut self, piece: &Bytes) -> Result<(), Error> {
-        if self.has_failed || self.is_whole {
+    pub fn write(&mut self, chunk: &Bytes) -> Result<(), Error> {
+        if self.has_failed || self.is_complete {
             return Err(Error::Damaged("a chunk arrived after its end".to_owned()));
         }
         self.has_failed = true;
-        let payload = decode_piece(self.pieces, piece)?;
-        self.pieces += 1;
+        let payload = decode_chunk(self.chunks, chunk)?;
+        self.chunks += 1;
         self.decoder.push(payload);
         while let Some(record) = self.decoder.next()? {
-            self.record(record)?;
+            self.add_record(record)?;
             if self.batch_bytes >= BATCH_BYTES {
                 self.write_batch()?;
             }
@@ -120,7 +122,7 @@ impl IncomingSnapshot {
     /// # Errors
     /// `Damaged` if data is missing or invalid; I/O errors.
     pub fn finish(mut self) -> Result<ReceivedSnapshot, Error> {
-        let Some(header) = self.header.filter(|_| self.is_whole && !self.has_failed) else {
+        let Some(header) = self.header.filter(|_| self.is_complete && !self.has_failed) else {
             return Err(Error::Damaged(INCOMPLETE.to_owned()));
         };
         self.batch.applied = header.position;
@@ -145,10 +147,10 @@ impl IncomingSnapshot {
         (revision, compacted): (Revision, Revision),
         mut rows: Vec<TableWrite>,
     ) -> Result<(), Error> {
-        self.record(Record::Header(Header { position, revision, compacted, bytes: 0 }))?;
+        self.add_record(Record::Header(Header { position, revision, compacted, bytes: 0 }))?;
         rows.sort_unstable_by(|left, right| (left.table, &left.key).cmp(&(right.table, &right.key)));
         for TableWrite { table, key, value } in rows {
-            self.record(Record::Row(Row { table, key, value: value.unwrap_or_default() }))?;
+            self.add_record(Record::Row(Row { table, key, value: value.unwrap_or_default() }))?;
             if self.batch_bytes >= BATCH_BYTES {
                 self.write_batch()?;
             }
@@ -161,7 +163,7 @@ impl IncomingSnapshot {
     /// # Errors
     /// `Damaged`; I/O errors.
     pub fn add(&mut self, change: StoredChange) -> Result<(), Error> {
-        self.record(Record::Change(change))?;
+        self.add_record(Record::Change(change))?;
         if self.batch_bytes >= BATCH_BYTES { self.write_batch() } else { Ok(()) }
     }
 
@@ -170,7 +172,7 @@ impl IncomingSnapshot {
     /// # Errors
     /// As `finish`.
     pub fn finish_local(mut self) -> Result<ReceivedSnapshot, Error> {
-        self.is_whole = true;
+        self.is_complete = true;
         self.finish()
     }
 
@@ -181,10 +183,10 @@ impl IncomingSnapshot {
         Ok(self.staged_store.store.write(&batch)?)
     }
 
-    fn record(&mut self, record: Record) -> Result<(), Error> {
-        let out_of_place = |what: &str| Error::Damaged(format!("{what} is in the wrong place"));
-        if self.is_whole {
-            return Err(out_of_place("a record after the trailer"));
+    fn add_record(&mut self, record: Record) -> Result<(), Error> {
+        let out_of_order = |what: &str| Error::Damaged(format!("{what} is in the wrong place"));
+        if self.is_complete {
+            return Err(out_of_order("a record after the trailer"));
         }
         match (record, self.header) {
             (Record::Header(header), None) => {
@@ -192,50 +194,50 @@ impl IncomingSnapshot {
                 self.header = Some(header);
                 Ok(())
             }
-            (Record::Row(row), Some(_)) => self.row(row).ok_or_else(|| out_of_place("a row")),
+            (Record::Row(row), Some(_)) => self.add_row(row).ok_or_else(|| out_of_order("a row")),
             (Record::Change(change), Some(header)) => {
-                self.change(change, header.revision).ok_or_else(|| out_of_place("a change"))
+                self.add_change(change, header.revision).ok_or_else(|| out_of_order("a change"))
             }
-            (Record::Trailer(trailer), Some(_)) => self.trailer(trailer),
-            (Record::Header(_), Some(_)) => Err(out_of_place("a header")),
-            (_, None) => Err(out_of_place("a record before the header")),
+            (Record::Trailer(trailer), Some(_)) => self.check_trailer(trailer),
+            (Record::Header(_), Some(_)) => Err(out_of_order("a header")),
+            (_, None) => Err(out_of_order("a record before the header")),
         }
     }
 
-    fn row(&mut self, row: Row) -> Option<()> {
+    fn add_row(&mut self, row: Row) -> Option<()> {
         let Row { table, key, value } = row;
-        let here = Last::Row(table, key.clone());
+        let current = LastRecord::Row(table, key.clone());
         match &self.last {
-            Last::Nothing => {}
-            Last::Row(last, last_key) if (*last, last_key) < (table, &key) => {}
+            LastRecord::Nothing => {}
+            LastRecord::Row(last, last_key) if (*last, last_key) < (table, &key) => {}
             _ => return None,
         }
-        self.last = here;
+        self.last = current;
         self.batch_bytes += key.len() + value.len() + ITEM_BYTES;
         self.counted.rows += 1;
         self.batch.tables.push(TableWrite { table, key, value: Some(value) });
         Some(())
     }
 
-    fn change(&mut self, change: StoredChange, newest: Revision) -> Option<()> {
+    fn add_change(&mut self, change: StoredChange, newest: Revision) -> Option<()> {
         let at = change.at;
-        let rises = !matches!(self.last, Last::Change(last) if at <= last);
-        if !rises || !(1..=newest.0).contains(&at.main.0) {
+        let is_ascending = !matches!(self.last, LastRecord::Change(last) if at <= last);
+        if !is_ascending || !(1..=newest.0).contains(&at.main.0) {
             return None;
         }
-        self.last = Last::Change(at);
+        self.last = LastRecord::Change(at);
         self.batch_bytes += change.pair.len() + ITEM_BYTES;
         self.counted.changes += 1;
         self.batch.changes.push(change);
         Some(())
     }
 
-    fn trailer(&mut self, trailer: Trailer) -> Result<(), Error> {
-        let (bytes, checksum) = self.decoder.taken();
+    fn check_trailer(&mut self, trailer: Trailer) -> Result<(), Error> {
+        let (bytes, checksum) = self.decoder.consumed();
         if trailer != (Trailer { bytes, checksum, ..self.counted }) || !self.decoder.is_empty() {
             return Err(Error::Damaged("its trailer does not match".to_owned()));
         }
-        self.is_whole = true;
+        self.is_complete = true;
         Ok(())
     }
 }
@@ -243,17 +245,17 @@ impl IncomingSnapshot {
 /// Builds the index of the written changes on its own thread, which ends when this value is dropped. The queue has no
 /// capacity, because a batch can have a record of [`MAX_RECORD_BYTES`](super::format::MAX_RECORD_BYTES). So at most
 /// two batches are in memory.
-struct Indexing {
+struct IndexThread {
     batches: SyncSender<Arc<StoreBatch>>,
     thread: JoinHandle<Recovery>,
 }
 
-impl Indexing {
-    fn begin() -> Result<Self, Error> {
-        let (batches, waiting) = sync_channel::<Arc<StoreBatch>>(0);
+impl IndexThread {
+    fn start() -> Result<Self, Error> {
+        let (batches, receiver) = sync_channel::<Arc<StoreBatch>>(0);
         let index = move || {
             let mut recovery = Recovery::default();
-            for batch in waiting {
+            for batch in receiver {
                 batch.changes.iter().for_each(|change| recovery.add(change.into()));
             }
             recovery
@@ -276,7 +278,7 @@ impl Indexing {
 fn recover(staged_store: StagedStore, recovery: Recovery, header: Header) -> Result<ReceivedSnapshot, Error> {
     let store = &staged_store.store;
     let recovered = recovery.finish_index(store.clone())?;
-    let (state, compaction_is_open) = ReplicatedState::of_index(recovered, &**store)?;
+    let (state, compaction_is_open) = ReplicatedState::from_index(recovered, &**store)?;
     let keyspace = &state.keyspace;
     if (keyspace.revision(), keyspace.compacted()) != (header.revision, header.compacted) {
         return Err(Error::Damaged("its rows and its header have different revisions".to_owned()));

@@ -10,7 +10,7 @@ use super::block::{self, BlockEntry, MAX_PAIR_BYTES, MIN_BYTES_IN_FILE};
 use super::cache::IndexEntry;
 use super::files::Extent;
 use super::rows::{self, BlockLocation};
-use super::{BlockIndex, Blocks, outline, pair_outline};
+use super::{BlockIndex, Blocks, pair_summary, summary};
 use crate::base::ids::FullRevision;
 
 /// The newest block until it is full. Each store batch writes it again.
@@ -23,7 +23,7 @@ pub struct OpenBlock {
 
 impl OpenBlock {
     /// The open block after a step of the cleaner. If that has rewritten it, new changes begin another one.
-    pub fn after(&self, moved: &BlockChanges) -> Self {
+    pub fn after_cleaning(&self, moved: &BlockChanges) -> Self {
         let first = self.entries.first().map(|entry| entry.at);
         if moved.added.iter().any(|block| Some(block.first) == first) {
             Self::default()
@@ -38,18 +38,18 @@ impl OpenBlock {
         let (mut blocks, mut pairs) = (Vec::new(), pairs.iter());
         for change in changes {
             let external = if change.pair.len() > MAX_PAIR_BYTES { pairs.next() } else { None };
-            let entry = BlockEntry::of(change, external.copied());
+            let entry = BlockEntry::from_change(change, external.copied());
             self.fill += entry.fill();
             let is_full = entry.ends_block(self.fill);
             self.entries.push(entry);
             if is_full {
-                blocks.extend(NewBlock::of(&self.entries, false));
+                blocks.extend(NewBlock::from_entries(&self.entries, false));
                 self.entries.clear();
                 self.fill = 0;
             }
         }
         if !changes.is_empty() {
-            blocks.extend(NewBlock::of(&self.entries, true));
+            blocks.extend(NewBlock::from_entries(&self.entries, true));
         }
         blocks
     }
@@ -60,18 +60,18 @@ pub struct NewBlock {
     first: FullRevision,
     bytes: Vec<u8>,
     /// A start reads this instead of the block. Only blocks in files have one.
-    outline: Option<Vec<u8>>,
+    summary: Option<Vec<u8>>,
     /// The next store batch writes the block again.
     is_open: bool,
 }
 
 impl NewBlock {
     /// A block with these changes, if there are any.
-    fn of(entries: &[BlockEntry], is_open: bool) -> Option<Self> {
+    fn from_entries(entries: &[BlockEntry], is_open: bool) -> Option<Self> {
         let first = entries.first()?.at;
-        let mut block = Self { first, bytes: block::encode(entries), outline: None, is_open };
-        if block.goes_to_a_file() {
-            block.outline = outline::encode(entries, block.bytes.len());
+        let mut block = Self { first, bytes: block::encode(entries), summary: None, is_open };
+        if block.is_stored_in_file() {
+            block.summary = summary::encode(entries, block.bytes.len());
         }
         Some(block)
     }
@@ -81,16 +81,16 @@ impl NewBlock {
         let mut filled = 0;
         let blocks = entries.chunk_by(move |entry, next| {
             filled += entry.fill();
-            let ends = entry.ends_block(filled) || next.fill() > MAX_PAIR_BYTES;
-            filled = if ends { 0 } else { filled };
-            !ends
+            let ends_block = entry.ends_block(filled) || next.fill() > MAX_PAIR_BYTES;
+            filled = if ends_block { 0 } else { filled };
+            !ends_block
         });
-        blocks.filter_map(|entries| Self::of(entries, false))
+        blocks.filter_map(|entries| Self::from_entries(entries, false))
     }
 
     /// The open block is soon replaced, which costs less in a row. Closed blocks would make the database large, and
     /// each compaction would rewrite its pages.
-    fn goes_to_a_file(&self) -> bool {
+    fn is_stored_in_file(&self) -> bool {
         !self.is_open
     }
 }
@@ -105,7 +105,7 @@ pub struct BlockChanges {
     /// Extents of the large pairs that the batch removes.
     pub dropped: Vec<Extent>,
     /// Blocks that stay at their extents, while their outlines move. An unreadable outline is dropped.
-    pub outlines: Vec<(FullRevision, Extent, Option<Vec<u8>>)>,
+    pub summaries: Vec<(FullRevision, Extent, Option<Vec<u8>>)>,
 }
 
 /// The same after they were written, with everything to publish them or to undo that.
@@ -149,7 +149,7 @@ impl Blocks {
         let large = changes.iter().filter(|change| change.pair.len() > MAX_PAIR_BYTES);
         let sealed: Vec<_> = large.clone().map(|change| checksum::seal(&change.pair)).collect();
         let extents = self.write_to_files(&sealed.iter().map(Vec::as_slice).collect::<Vec<_>>())?;
-        extents.iter().zip(large).for_each(|(extent, change)| self.files.note_pair(*extent, change.at));
+        extents.iter().zip(large).for_each(|(extent, change)| self.files.record_pair(*extent, change.at));
         Ok(extents)
     }
 
@@ -158,8 +158,8 @@ impl Blocks {
     /// # Errors
     /// `Full`: no block is kept. I/O errors.
     pub fn write_blocks(&self, blocks: &[NewBlock]) -> Result<Vec<Extent>, Error> {
-        let large = blocks.iter().filter(|block| block.goes_to_a_file());
-        self.write_to_files(&large.map(|block| block.bytes.as_slice()).collect::<Vec<_>>())
+        let closed = blocks.iter().filter(|block| block.is_stored_in_file());
+        self.write_to_files(&closed.map(|block| block.bytes.as_slice()).collect::<Vec<_>>())
     }
 
     fn write_to_files(&self, all: &[&[u8]]) -> Result<Vec<Extent>, Error> {
@@ -191,52 +191,58 @@ impl Blocks {
             removed,
             pairs: mut new_extents,
             dropped: mut old_extents,
-            outlines: mut in_files,
+            summaries: mut in_files,
         } = changes;
         for first in &removed {
             batch.remove(rows::key(*first), MIN_BYTES_IN_FILE);
         }
-        pair_outline::remove(&old_extents, batch);
-        let staying: BTreeSet<_> = in_files.iter().map(|(_, block, _)| *block).collect();
+        pair_summary::remove(&old_extents, batch);
+        let unmoved: BTreeSet<_> = in_files.iter().map(|(_, block, _)| *block).collect();
         let (mut extents, mut added) = (extents.into_iter(), Vec::new());
         for mut block in blocks {
-            if block.goes_to_a_file()
+            if block.is_stored_in_file()
                 && let Some(extent) = extents.next()
             {
-                block.outline.iter_mut().for_each(|outline| outline::set_block(outline, extent));
-                in_files.push((block.first, extent, block.outline));
+                block.summary.iter_mut().for_each(|summary| summary::set_block(summary, extent));
+                in_files.push((block.first, extent, block.summary));
             } else {
                 batch.put(rows::key(block.first), block.bytes);
                 added.push((block.first, BlockLocation::Row));
             }
         }
-        let outlines: Vec<_> = in_files.iter().filter_map(|(_, _, outline)| outline.as_deref()).collect();
-        let mut outlines = self.write_outlines(&outlines).into_iter();
-        for (first, block, outline) in in_files {
-            let outline = outline.and_then(|_| outlines.next());
-            batch.put(rows::key(first), rows::encode_location(block, outline));
-            added.push((first, BlockLocation::File(block, outline)));
+        let summaries: Vec<_> = in_files.iter().filter_map(|(_, _, summary)| summary.as_deref()).collect();
+        let mut summaries = self.write_summaries(&summaries).into_iter();
+        for (first, block, summary) in in_files {
+            let summary = summary.and_then(|_| summaries.next());
+            batch.put(rows::key(first), rows::encode_location(block, summary));
+            added.push((first, BlockLocation::File(block, summary)));
         }
         added.sort_unstable_by_key(|(first, _)| *first);
         let replaced: Vec<_> = {
             let index = self.index.read();
-            let firsts: BTreeSet<_> = added.iter().map(|(first, _)| first).chain(&removed).collect();
-            firsts.into_iter().filter_map(|first| Some((*first, index.get(*first)?.place))).collect()
+            let first_revisions: BTreeSet<_> = added.iter().map(|(first, _)| first).chain(&removed).collect();
+            first_revisions
+                .into_iter()
+                .filter_map(|first| Some((*first, index.get(*first)?.location)))
+                .collect()
         };
         for (extents, blocks) in [(&mut new_extents, &added), (&mut old_extents, &replaced)] {
             extents.extend(
-                blocks.iter().flat_map(|(_, place)| place.extents()).filter(|it| !staying.contains(it)),
+                blocks
+                    .iter()
+                    .flat_map(|(_, location)| location.extents())
+                    .filter(|candidate| !unmoved.contains(candidate)),
             );
         }
         WrittenBlocks { added, removed, replaced, new_extents, old_extents }
     }
 
     /// A start can do without outlines, so a failed write does not fail the batch. It returns no extents.
-    fn write_outlines(&self, outlines: &[&[u8]]) -> Vec<Extent> {
-        if outlines.is_empty() {
+    fn write_summaries(&self, summaries: &[&[u8]]) -> Vec<Extent> {
+        if summaries.is_empty() {
             return Vec::new();
         }
-        let written = self.files.write_outlines(outlines).inspect_err(|error| {
+        let written = self.files.write_summaries(summaries).inspect_err(|error| {
             tracing::debug!(%error, "cannot write the outlines of blocks");
         });
         written.unwrap_or_default()
@@ -247,10 +253,10 @@ impl Blocks {
     ///
     /// # Errors
     /// `Damaged` and I/O errors.
-    pub fn has_rows_of(&self, written: &WrittenBlocks) -> Result<bool, Error> {
+    pub fn rows_were_written(&self, written: &WrittenBlocks) -> Result<bool, Error> {
         let WrittenBlocks { added, removed, replaced, .. } = written;
-        if let Some((first, place)) = added.iter().find(|placed| !replaced.contains(placed)) {
-            return Ok(self.location_in_rows(*first)? == Some(*place));
+        if let Some((first, location)) = added.iter().find(|block| !replaced.contains(block)) {
+            return Ok(self.location_in_rows(*first)? == Some(*location));
         }
         let is_added = |first: &FullRevision| added.iter().any(|(added, _)| added == first);
         match removed.iter().find(|first| !is_added(first)) {
@@ -275,15 +281,15 @@ impl Blocks {
     }
 }
 
-fn remove_from_index<'a>(index: &mut BlockIndex, firsts: impl Iterator<Item = &'a FullRevision>) {
-    for first in firsts {
+fn remove_from_index<'a>(index: &mut BlockIndex, first_revisions: impl Iterator<Item = &'a FullRevision>) {
+    for first in first_revisions {
         index.remove(*first);
     }
 }
 
 /// Adds blocks without their cached contents, which may be outdated.
 fn add_to_index(index: &mut BlockIndex, blocks: &[(FullRevision, BlockLocation)]) {
-    for (first, place) in blocks {
-        index.insert(*first, IndexEntry::at(*place));
+    for (first, location) in blocks {
+        index.insert(*first, IndexEntry::new(*location));
     }
 }

@@ -52,7 +52,7 @@ pub(super) enum Pair {
 
 impl BlockEntry {
     /// An entry with its pair in the block, or in an extent if one is given.
-    pub fn of(change: &StoredChange, external: Option<Extent>) -> Self {
+    pub fn from_change(change: &StoredChange, external: Option<Extent>) -> Self {
         let pair = external.map_or_else(|| Pair::Inline(change.pair.clone()), Pair::External);
         Self { at: change.at, tombstone: change.tombstone, pair }
     }
@@ -184,7 +184,7 @@ struct Change<'a> {
 }
 
 /// The name of a block in errors.
-fn name(first: FullRevision) -> String {
+fn block_name(first: FullRevision) -> String {
     format!("the block of revision {}.{}", first.main, first.sub)
 }
 
@@ -194,7 +194,7 @@ impl Block {
     /// # Errors
     /// `Damaged` unless `encode` made them for this first revision.
     pub fn decode(first: FullRevision, row: &[u8]) -> Result<Self, Error> {
-        Self::from_bytes(first, checksum::check(row, || name(first))?)
+        Self::from_bytes(first, checksum::check(row, || block_name(first))?)
     }
 
     /// The same without a copy.
@@ -202,16 +202,16 @@ impl Block {
     /// # Errors
     /// See `decode`.
     pub fn decode_owned(first: FullRevision, bytes: impl Into<Bytes>) -> Result<Self, Error> {
-        Self::from_bytes(first, checksum::check_owned(bytes.into(), || name(first))?)
+        Self::from_bytes(first, checksum::check_owned(bytes.into(), || block_name(first))?)
     }
 
     fn from_bytes(first: FullRevision, data: Bytes) -> Result<Self, Error> {
-        let damaged = |detail: &str| Error::Damaged { place: name(first), detail: detail.to_owned() };
+        let damaged = |detail: &str| Error::Damaged { place: block_name(first), detail: detail.to_owned() };
         let changes =
             Self::positions(&data).ok_or_else(|| damaged("its length does not match its changes"))?;
-        let rising = changes.windows(2).all(|pair| pair[0].at() < pair[1].at());
+        let is_ascending = changes.windows(2).all(|pair| pair[0].at() < pair[1].at());
         match (changes.first(), changes.last()) {
-            (Some(begin), Some(last)) if rising && begin.at() == first => {
+            (Some(begin), Some(last)) if is_ascending && begin.at() == first => {
                 let last = last.at();
                 Ok(Self {
                     data,
@@ -239,8 +239,8 @@ impl Block {
             let start = u32::try_from(data.len() - rest.len()).ok()?;
             let flags = rest.try_get_u8().ok()?;
             let length = rest.try_get_u32_le().ok()?;
-            let has_place = (0..i64::MAX).contains(&main);
-            if !has_place || flags & !(TOMBSTONE | EXTERNAL) != 0 {
+            let is_valid_revision = (0..i64::MAX).contains(&main);
+            if !is_valid_revision || flags & !(TOMBSTONE | EXTERNAL) != 0 {
                 return None;
             }
             rest = rest.get(if flags & EXTERNAL == 0 { length as usize } else { 8 }..)?;
@@ -267,7 +267,7 @@ impl Block {
     }
 
     /// Whether the block was read since the last call for this `reason`.
-    pub fn take_read(&self, reason: EvictionReason) -> bool {
+    pub fn take_read_mark(&self, reason: EvictionReason) -> bool {
         self.read_marks.fetch_and(!(reason as u8), Ordering::Relaxed) & reason as u8 != 0
     }
 
@@ -282,7 +282,7 @@ impl Block {
 
     /// Its part of `BLOCK_BYTES`.
     pub fn fill(&self) -> usize {
-        let changes = (0..self.len()).map(|place| self.change(place));
+        let changes = (0..self.len()).map(|position| self.change(position));
         changes.map(|change| fill(change.length as usize, change.flags & EXTERNAL != 0)).sum()
     }
 
@@ -313,42 +313,42 @@ impl Block {
             return None;
         }
         let (begin, end) = (self.first.main.0, self.last.main.0);
-        let share = (at.main.0 - begin) as f64 / (end - begin).max(1) as f64;
-        let guess = (share * (self.changes.len() - 1) as f64) as usize;
+        let fraction = (at.main.0 - begin) as f64 / (end - begin).max(1) as f64;
+        let guess = (fraction * (self.changes.len() - 1) as f64) as usize;
         if self.changes[guess].at() == at {
             return Some(guess);
         }
         let near = guess.saturating_sub(NEAR)..=(guess + NEAR).min(self.changes.len() - 1);
         let is_near = (self.changes[*near.start()].at()..=self.changes[*near.end()].at()).contains(&at);
-        let (from, among) =
+        let (from, candidates) =
             if is_near { (*near.start(), &self.changes[near]) } else { (0, &self.changes[..]) };
-        among.binary_search_by(|change| change.at().cmp(&at)).ok().map(|place| from + place)
+        candidates.binary_search_by(|change| change.at().cmp(&at)).ok().map(|position| from + position)
     }
 
     /// The same for a caller that knows the index of the previous change. The next wanted change is
     /// often the next one in the block.
-    pub fn find_after(&self, before: Option<usize>, at: FullRevision) -> Option<usize> {
-        let next = before.map(|before| before + 1);
+    pub fn find_after(&self, previous: Option<usize>, at: FullRevision) -> Option<usize> {
+        let next = previous.map(|previous| previous + 1);
         let is_next = |next: &usize| self.changes.get(*next).is_some_and(|change| change.at() == at);
         next.filter(is_next).or_else(|| self.find(at))
     }
 
-    fn change(&self, place: usize) -> Change<'_> {
-        let (flags, rest) = self.data[self.changes[place].start as usize..].split_at(1);
+    fn change(&self, position: usize) -> Change<'_> {
+        let (flags, rest) = self.data[self.changes[position].start as usize..].split_at(1);
         let (length, rest) = rest.split_at(4);
         Change { flags: flags[0], length: u32::from_le_bytes(length.try_into().expect("four bytes")), rest }
     }
 
     /// The pair of a change, if it is stored in the block.
-    pub fn pair(&self, place: usize) -> Option<PairSlice<'_>> {
-        let Change { flags, length, rest } = self.change(place);
+    pub fn pair(&self, position: usize) -> Option<PairSlice<'_>> {
+        let Change { flags, length, rest } = self.change(position);
         (flags & EXTERNAL == 0).then(|| PairSlice { buffer: &self.data, pair: &rest[..length as usize] })
     }
 
     /// A change with its pair, if that is stored in the block.
-    pub fn outlined(&self, place: usize) -> Option<OutlinedChange<'_>> {
-        let Change { flags, length, rest } = self.change(place);
-        let (at, tombstone) = (self.changes[place].at(), flags & TOMBSTONE != 0);
+    pub fn inline_change(&self, position: usize) -> Option<OutlinedChange<'_>> {
+        let Change { flags, length, rest } = self.change(position);
+        let (at, tombstone) = (self.changes[position].at(), flags & TOMBSTONE != 0);
         let pair_bytes = length as usize;
         (flags & EXTERNAL == 0).then(|| OutlinedChange {
             at,
@@ -363,16 +363,16 @@ impl Block {
         self.changes.partition_point(|change| change.at() < at)..self.changes.len()
     }
 
-    pub fn entry(&self, place: usize) -> BlockEntry {
-        let Change { flags, length, mut rest } = self.change(place);
-        let pair = self.pair(place).map_or_else(
+    pub fn entry(&self, position: usize) -> BlockEntry {
+        let Change { flags, length, mut rest } = self.change(position);
+        let pair = self.pair(position).map_or_else(
             || Pair::External(Extent { file: rest.get_u32_le(), start: rest.get_u32_le(), length }),
             |pair| Pair::Inline(pair.to_bytes()),
         );
-        BlockEntry { at: self.changes[place].at(), tombstone: flags & TOMBSTONE != 0, pair }
+        BlockEntry { at: self.changes[position].at(), tombstone: flags & TOMBSTONE != 0, pair }
     }
 
     pub fn entries(&self) -> impl Iterator<Item = BlockEntry> {
-        (0..self.len()).map(|place| self.entry(place))
+        (0..self.len()).map(|position| self.entry(position))
     }
 }

@@ -26,7 +26,7 @@ pub(super) type IndexedBlock = (FullRevision, BlockLocation);
 
 /// A block in the index: its location, and its contents while it is cached.
 pub struct IndexEntry {
-    pub(super) place: BlockLocation,
+    pub(super) location: BlockLocation,
     /// Last revision of a block in a file, which never changes. It is 0 until the block is first cached. Two fields
     /// need less memory than one `FullRevision`. There are many blocks, and a page reads the entries of hundreds.
     last_main: AtomicI64,
@@ -59,19 +59,19 @@ impl Deref for BlockRef {
 /// Bytes that count for the cache until this is dropped.
 pub(super) struct MemoryCharge {
     bytes: u64,
-    all: Arc<AtomicU64>,
+    total: Arc<AtomicU64>,
 }
 
 impl Drop for MemoryCharge {
     fn drop(&mut self) {
-        self.all.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
 impl IndexEntry {
-    pub(super) fn at(place: BlockLocation) -> Self {
+    pub(super) fn new(location: BlockLocation) -> Self {
         Self {
-            place,
+            location,
             last_main: AtomicI64::new(0),
             last_sub: AtomicU32::new(0),
             cached: ArcSwapOption::empty(),
@@ -79,7 +79,7 @@ impl IndexEntry {
     }
 
     /// The cached block and its last revision, unless `at` is after that. The reader must call `mark_read`.
-    pub(super) fn block(&self, at: FullRevision) -> Option<(BlockRef, FullRevision)> {
+    pub(super) fn cached_block(&self, at: FullRevision) -> Option<(BlockRef, FullRevision)> {
         let block = self.cached.load();
         // The last revision is read from here if possible. Access to many blocks, one after the other, would wait for
         // memory each time. A block in a row may grow, so its own revision counts.
@@ -90,8 +90,8 @@ impl IndexEntry {
         (block.is_some() && at <= last).then(|| (BlockRef(block), last))
     }
 
-    fn keep(&self, block: Arc<Block>) {
-        if self.place != BlockLocation::Row {
+    fn set_cached(&self, block: Arc<Block>) {
+        if self.location != BlockLocation::Row {
             self.last_sub.store(block.last().sub, Ordering::Relaxed);
             self.last_main.store(block.last().main.0, Ordering::Release);
         }
@@ -104,7 +104,7 @@ impl IndexEntry {
 
     /// Evicts the block unless it was read since the last call for this `reason`. Returns whether it was evicted.
     fn evict_unread(&self, reason: EvictionReason) -> bool {
-        let is_unread = self.cached.load().as_ref().is_some_and(|block| !block.take_read(reason));
+        let is_unread = self.cached.load().as_ref().is_some_and(|block| !block.take_read_mark(reason));
         is_unread && self.cached.swap(None).is_some()
     }
 }
@@ -135,16 +135,21 @@ impl BlockCache {
 
     /// Whether to cache a missing block. It must have been missing a short time ago, too.
     pub fn admits(&self, first: FullRevision) -> bool {
-        self.admission.has_seen(first)
+        self.admission.check_and_record(first)
     }
 
     /// Caches a block that was read from this location, unless the index has a different one by now.
-    pub fn keep(&self, index: &RwLock<BlockIndex>, (first, place): IndexedBlock, block: Block) -> BlockRef {
+    pub fn insert(
+        &self,
+        index: &RwLock<BlockIndex>,
+        (first, location): IndexedBlock,
+        block: Block,
+    ) -> BlockRef {
         let bytes = block.memory() as u64;
         self.charged.fetch_add(bytes, Ordering::Relaxed);
-        let block = Arc::new(block.with_charge(MemoryCharge { bytes, all: self.charged.clone() }));
-        if let Some(indexed) = index.read().get(first).filter(|indexed| indexed.place == place) {
-            indexed.keep(block.clone());
+        let block = Arc::new(block.with_charge(MemoryCharge { bytes, total: self.charged.clone() }));
+        if let Some(indexed) = index.read().get(first).filter(|indexed| indexed.location == location) {
+            indexed.set_cached(block.clone());
         }
         self.evict_for_space(index);
         BlockRef(Guard::from_inner(Some(block)))
@@ -176,14 +181,14 @@ impl BlockCache {
             // Requests from before this round do not show regular use.
             self.admission.clear();
         }
-        let mut left = MAX_EVICTED;
+        let mut remaining = MAX_EVICTED;
         loop {
-            let following = evict_some(index, *next, EvictionReason::Age, |forgotten| {
-                left -= usize::from(forgotten);
-                left > 0
+            let following = evict_some(index, *next, EvictionReason::Age, |was_evicted| {
+                remaining -= usize::from(was_evicted);
+                remaining > 0
             });
             *next = following.unwrap_or_default();
-            if following.is_none() || left == 0 {
+            if following.is_none() || remaining == 0 {
                 return following.is_some();
             }
         }
@@ -197,12 +202,12 @@ fn evict_some(
     index: &RwLock<BlockIndex>,
     from: FullRevision,
     reason: EvictionReason,
-    mut proceed: impl FnMut(bool) -> bool,
+    mut should_continue: impl FnMut(bool) -> bool,
 ) -> Option<FullRevision> {
     let index = index.read();
     let mut blocks = index.iter_from(Bound::Included(from));
     for (_, indexed) in blocks.by_ref().take(MAX_EXAMINED) {
-        if !proceed(indexed.evict_unread(reason)) {
+        if !should_continue(indexed.evict_unread(reason)) {
             break;
         }
     }
@@ -229,7 +234,7 @@ impl AdmissionFilter {
         self.bits.iter().for_each(|bits| bits.store(0, Ordering::Relaxed));
     }
 
-    fn has_seen(&self, first: FullRevision) -> bool {
+    fn check_and_record(&self, first: FullRevision) -> bool {
         if self.seen.fetch_add(1, Ordering::Relaxed) >= self.capacity {
             self.clear();
         }
@@ -248,20 +253,20 @@ mod tests {
 
     fn index_of(firsts: std::ops::Range<i64>) -> RwLock<BlockIndex> {
         let mut index = BlockIndex::default();
-        firsts.for_each(|main| index.insert(FullRevision::new(main, 0), IndexEntry::at(BlockLocation::Row)));
+        firsts.for_each(|main| index.insert(FullRevision::new(main, 0), IndexEntry::new(BlockLocation::Row)));
         RwLock::new(index)
     }
 
     /// Caches a block with one pair.
-    fn keep(cache: &BlockCache, index: &RwLock<BlockIndex>, main: i64) {
+    fn cache_block(cache: &BlockCache, index: &RwLock<BlockIndex>, main: i64) {
         let at = FullRevision::new(main, 0);
         let entry = BlockEntry { at, tombstone: false, pair: Pair::Inline(vec![7; 100].into()) };
-        cache.keep(index, (at, BlockLocation::Row), Block::decode(at, &encode(&[entry])).expect("whole"));
+        cache.insert(index, (at, BlockLocation::Row), Block::decode(at, &encode(&[entry])).expect("whole"));
     }
 
     fn read(index: &RwLock<BlockIndex>, main: i64) -> bool {
         let at = FullRevision::new(main, 0);
-        let found = index.read().get(at).expect("indexed").block(at);
+        let found = index.read().get(at).expect("indexed").cached_block(at);
         found.as_ref().inspect(|(block, _)| block.mark_read()).is_some_and(|(block, _)| block.first() == at)
     }
 
@@ -283,7 +288,7 @@ mod tests {
     #[test]
     fn unread_blocks_are_evicted() {
         let (cache, index) = (BlockCache::new(64 * BLOCK_BYTES as u64), index_of(1..3));
-        (1..3).for_each(|main| keep(&cache, &index, main));
+        (1..3).for_each(|main| cache_block(&cache, &index, main));
         assert!(!cache.evict_unread(&index));
         assert_eq!(cached(&index), [1, 2], "both were just cached");
         assert!(read(&index, 1));
@@ -298,19 +303,19 @@ mod tests {
     #[test]
     fn eviction_for_space_does_not_make_blocks_old() {
         let (cache, index) = (BlockCache::new(1), index_of(1..3));
-        keep(&cache, &index, 1);
+        cache_block(&cache, &index, 1);
         assert_eq!(cached(&index), [1], "the first round for space");
         assert!(!cache.evict_unread(&index));
         assert_eq!(cached(&index), [1], "the first round for old blocks");
-        keep(&cache, &index, 2);
+        cache_block(&cache, &index, 2);
         assert_eq!(cached(&index), [2], "the second round for space");
     }
 
     #[test]
-    fn blocks_in_use_stay_and_others_are_evicted() {
+    fn recently_read_blocks_survive_eviction() {
         let (cache, index) = (BlockCache::new(64 << 10), index_of(1..3000));
         for main in 1..3000 {
-            keep(&cache, &index, main);
+            cache_block(&cache, &index, main);
             assert!(main == 1 || read(&index, 2));
             // The cache may exceed its limit until a round is complete.
             assert!(cache.charged.load(Ordering::Relaxed) < 72 << 10);
@@ -319,7 +324,7 @@ mod tests {
         assert!(cached.len() > 5 && cached.contains(&2) && cached.contains(&2999), "{cached:?}");
         // A new index entry has no cached block, and the replaced block does not count.
         let before = cache.charged.load(Ordering::Relaxed);
-        index.write().insert(FullRevision::new(2, 0), IndexEntry::at(BlockLocation::Row));
+        index.write().insert(FullRevision::new(2, 0), IndexEntry::new(BlockLocation::Row));
         assert_eq!(cache.charged.load(Ordering::Relaxed), before - before / cached.len() as u64);
     }
 
@@ -327,21 +332,21 @@ mod tests {
     fn a_block_is_admitted_at_its_second_miss() {
         let admission = AdmissionFilter::new(128);
         let first = FullRevision::new(1000, 0);
-        assert!(!admission.has_seen(first));
-        assert!(admission.has_seen(first));
+        assert!(!admission.check_and_record(first));
+        assert!(admission.check_and_record(first));
         let mut missing: Vec<_> =
             (2000..100_000).step_by(50).map(|main| FullRevision::new(main, 0)).collect();
         // A scan of much of the store.
-        let admitted = missing.iter().filter(|first| admission.has_seen(**first)).count();
+        let admitted = missing.iter().filter(|first| admission.check_and_record(**first)).count();
         assert!(admitted < 40, "{admitted} of 1960 admitted, but only one in 64 may share its bit");
-        assert!(!admission.has_seen(first), "the last request was long ago");
+        assert!(!admission.check_and_record(first), "the last request was long ago");
         // Blocks in regular use that fit into the cache.
         missing.truncate(60);
-        let mut rounds = 0;
+        let mut passes = 0;
         while !missing.is_empty() {
-            missing.retain(|first| !admission.has_seen(*first));
-            rounds += 1;
+            missing.retain(|first| !admission.check_and_record(*first));
+            passes += 1;
         }
-        assert!(rounds <= 4, "{rounds} rounds until all were admitted");
+        assert!(passes <= 4, "{passes} rounds until all were admitted");
     }
 }

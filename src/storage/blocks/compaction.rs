@@ -41,7 +41,7 @@ impl Blocks {
         while let Some((found, is_adjacent)) = self.next_to_compact(rest, removal) {
             rest = Bound::Excluded(found.0);
             if !is_adjacent {
-                slice.close_run();
+                slice.repack_run();
             }
             if slice.examined >= removal.limit || slice.examined_bytes >= max_bytes {
                 next = Some(found.0.max(range.start));
@@ -49,7 +49,7 @@ impl Blocks {
                 let blocks = std::iter::successors(Some(found), |(first, _)| {
                     Some(self.next_to_compact(Bound::Excluded(*first), removal)?.0)
                 });
-                self.read_ahead(blocks.take(slice.examined_blocks).map(|(_, place)| place));
+                self.read_ahead(blocks.take(slice.examined_blocks).map(|(_, location)| location));
                 break;
             }
             yielding::yield_cpu();
@@ -58,16 +58,17 @@ impl Blocks {
             };
             let mut changes = Vec::with_capacity(block.len());
             for entry in block.entries() {
-                changes.push(self.resolve_pair(entry).inspect_err(|fault| self.files.note_damage(fault))?);
+                changes
+                    .push(self.resolve_pair(entry).inspect_err(|fault| self.files.mark_if_corrupt(fault))?);
             }
-            let is_all_within = (removal.range_reaching(block.first()))
+            let is_all_within = (removal.first_range_ending_after(block.first()))
                 .is_some_and(|range| range.start <= block.first() && block.last() < range.end);
-            slice.block((&block, found.1), &changes, &mut |change| {
+            slice.add_block((&block, found.1), &changes, &mut |change| {
                 let is_examined = range.contains(&change.at) && (is_all_within || removal.covers(change.at));
                 !is_examined || keep(change)
             });
         }
-        slice.close_run();
+        slice.repack_run();
         Ok(CompactedSlice { changes: slice.changes, dropped_bytes: slice.dropped_bytes, next })
     }
 
@@ -79,8 +80,9 @@ impl Blocks {
     ) -> Option<(IndexedBlock, bool)> {
         let index = self.index.read();
         let start = *index.iter_from(from).next()?.0;
-        let (first, indexed) = index.at_or_before(removal.range_reaching(start)?.start.max(start))?;
-        (*first < removal.end()).then_some(((*first, indexed.place), *first == start))
+        let (first, indexed) =
+            index.at_or_before(removal.first_range_ending_after(start)?.start.max(start))?;
+        (*first < removal.end()).then_some(((*first, indexed.location), *first == start))
     }
 }
 
@@ -100,9 +102,9 @@ struct Slice {
 
 impl Slice {
     /// Examines a block with its `changes`.
-    fn block(
+    fn add_block(
         &mut self,
-        (block, place): (&Block, BlockLocation),
+        (block, location): (&Block, BlockLocation),
         changes: &[StoredChange],
         keep: &mut dyn FnMut(&StoredChange) -> bool,
     ) {
@@ -119,14 +121,14 @@ impl Slice {
             }
         }
         let is_mostly_kept = || dropped_bytes < kept.iter().map(|entry| entry.fill() as u64).sum::<u64>();
-        let is_packed = || block.fill() >= SMALL_BLOCK_BYTES && place != BlockLocation::Row;
-        let stays = match self.effort {
+        let is_packed = || block.fill() >= SMALL_BLOCK_BYTES && location != BlockLocation::Row;
+        let is_unchanged = match self.effort {
             Effort::Full => dropped_bytes == 0 && is_packed(),
             Effort::Cheap => is_mostly_kept() && is_packed(),
             Effort::Minimal => is_mostly_kept(),
         };
-        if stays {
-            return self.close_run();
+        if is_unchanged {
+            return self.repack_run();
         }
         self.dropped_bytes += dropped_bytes;
         self.changes.dropped.extend(pairs);
@@ -134,7 +136,7 @@ impl Slice {
         self.run.extend(kept);
     }
 
-    fn close_run(&mut self) {
+    fn repack_run(&mut self) {
         self.changes.added.extend(NewBlock::pack(&self.run));
         self.run.clear();
     }

@@ -18,13 +18,13 @@ use crate::base::yielding;
 /// Exchanging the row of a block costs about as much as copying this many bytes.
 const ROW_COST_BYTES: u64 = 1 << 10;
 /// The most that one step cuts off. With the mount option `discard`, freeing 64 MiB blocks the disk for 30 ms.
-const MAX_CUT_BYTES: u64 = 16 << 20;
+const MAX_TRUNCATE_BYTES: u64 = 16 << 20;
 
 /// A file that is being emptied.
 pub struct Emptying {
     pub file: u32,
     /// The extents that were in use at the beginning, in order, each with a revision of its block.
-    survivors: Vec<(Extent, FullRevision)>,
+    live_extents: Vec<(Extent, FullRevision)>,
 }
 
 impl FileUsage {
@@ -43,26 +43,33 @@ impl Blocks {
     }
 
     /// All batches must be durable. After `Full`, the call can be repeated.
-    pub fn begin_emptying(&self, file: u32) -> Result<Emptying, Error> {
+    pub fn start_emptying(&self, file: u32) -> Result<Emptying, Error> {
         self.files.seal(file)?;
-        let (mut survivors, count) = (self.files.pairs_in(file), self.usage()[&file].extents);
+        let (mut live_extents, count) = (self.files.pairs_in(file), self.usage()[&file].extents);
         if count > 0 {
             // Readers share the lock of the index, and only this thread writes.
             for (first, indexed) in self.index.read().iter_from(Bound::Unbounded) {
-                survivors.extend(indexed.place.extents().filter(|it| it.file == file).map(|it| (it, *first)));
+                live_extents.extend(
+                    indexed
+                        .location
+                        .extents()
+                        .filter(|extent| extent.file == file)
+                        .map(|extent| (extent, *first)),
+                );
             }
         }
-        assert_eq!(survivors.len() as u64, count, "every extent in use has a block");
-        survivors.sort_unstable();
-        Ok(Emptying { file, survivors })
+        assert_eq!(live_extents.len() as u64, count, "every extent in use has a block");
+        live_extents.sort_unstable();
+        Ok(Emptying { file, live_extents })
     }
 
     /// Reads and verifies the last extents in use, about `bytes` of them. The caller writes the changed blocks.
     ///
     /// # Errors
     /// `Damaged` and I/O errors.
-    pub fn copy_end(&self, emptying: &Emptying, bytes: u64) -> Result<BlockChanges, Error> {
-        let mut rest = emptying.survivors.iter().rev().filter_map(|it| Some((it.0, self.block_using(*it)?)));
+    pub fn copy_tail(&self, emptying: &Emptying, bytes: u64) -> Result<BlockChanges, Error> {
+        let mut rest =
+            emptying.live_extents.iter().rev().filter_map(|live| Some((live.0, self.block_using(*live)?)));
         let [step, next_step] = [(); 2].map(|()| {
             let (mut step, mut cost) = (Vec::new(), 0);
             while cost < bytes
@@ -76,30 +83,30 @@ impl Blocks {
         // The disk reads the next step while the store writes its batches.
         self.read_ahead(next_step.iter().rev().map(|(extent, _)| BlockLocation::File(*extent, None)));
         let start = step.last().map_or(0, |(extent, _)| extent.start);
-        let moves = |extent: Extent| extent.file == emptying.file && extent.start >= start;
+        let must_move = |extent: Extent| extent.file == emptying.file && extent.start >= start;
         let blocks: BTreeMap<_, _> = step.into_iter().map(|(_, found)| found).collect();
-        let outlines = blocks.values().filter_map(|place| place.extents().nth(1));
-        let mut outlines = self.files.read_many(outlines.filter(|outline| moves(*outline)).collect());
+        let summaries = blocks.values().filter_map(|location| location.extents().nth(1));
+        let mut summaries = self.files.read_many(summaries.filter(|summary| must_move(*summary)).collect());
         let mut changes = BlockChanges::default();
-        for (first, place) in blocks {
-            match place {
+        for (first, location) in blocks {
+            match location {
                 // Only the outline moves. It is copied unchecked, because a start reads the block if it is damaged.
-                BlockLocation::File(block, Some(outline)) if moves(outline) => {
-                    changes.outlines.push((first, block, outlines.remove(&outline)));
+                BlockLocation::File(block, Some(summary)) if must_move(summary) => {
+                    changes.summaries.push((first, block, summaries.remove(&summary)));
                 }
-                _ => self.copy_block((first, place), &moves, &mut changes)?,
+                _ => self.copy_block((first, location), &must_move, &mut changes)?,
             }
         }
         Ok(changes)
     }
 
     /// Frees the dead end of the file, or a part of it. Returns `false` if there is none. All batches must be durable.
-    pub fn cut_end(&self, emptying: &mut Emptying) -> Result<bool, Error> {
-        while emptying.survivors.pop_if(|last| self.block_using(*last).is_none()).is_some() {}
-        let used_end = emptying.survivors.last().map_or(0, |(extent, _)| extent.end());
+    pub fn truncate_dead_tail(&self, emptying: &mut Emptying) -> Result<bool, Error> {
+        while emptying.live_extents.pop_if(|last| self.block_using(*last).is_none()).is_some() {}
+        let used_end = emptying.live_extents.last().map_or(0, |(extent, _)| extent.end());
         let end = self.usage()[&emptying.file].end;
         if used_end < end {
-            self.files.shorten(emptying.file, used_end.max(end.saturating_sub(MAX_CUT_BYTES)))?;
+            self.files.truncate(emptying.file, used_end.max(end.saturating_sub(MAX_TRUNCATE_BYTES)))?;
         }
         Ok(used_end < end)
     }
@@ -107,23 +114,24 @@ impl Blocks {
     /// The block of a survivor, unless the extent is dead by now.
     fn block_using(&self, (extent, at): (Extent, FullRevision)) -> Option<IndexedBlock> {
         let found = self.find_block(at)?;
-        (found.1.extents().any(|it| it == extent) || self.files.has_pair(extent)).then_some(found)
+        (found.1.extents().any(|used| used == extent) || self.files.has_pair(extent)).then_some(found)
     }
 
     /// Copies a block, and those of its large pairs that must move. Each of these becomes a block.
     fn copy_block(
         &self,
         found: IndexedBlock,
-        moves: &dyn Fn(Extent) -> bool,
+        must_move: &dyn Fn(Extent) -> bool,
         changes: &mut BlockChanges,
     ) -> Result<(), Error> {
         yielding::yield_cpu();
-        let block = self.load(found, |_| true)?.ok_or_else(|| self.missing(found.0))?;
+        let block = self.load(found, |_| true)?.ok_or_else(|| self.missing_block_error(found.0))?;
         let mut entries: Vec<_> = block.entries().collect();
-        for entry in entries.iter_mut().filter(|entry| entry.extent().is_some_and(moves)) {
+        for entry in entries.iter_mut().filter(|entry| entry.extent().is_some_and(must_move)) {
             changes.dropped.extend(entry.extent());
-            let change = self.change(entry.clone())?.ok_or_else(|| self.missing(entry.at))?;
-            *entry = BlockEntry::of(&change, None);
+            let change =
+                self.load_change(entry.clone())?.ok_or_else(|| self.missing_block_error(entry.at))?;
+            *entry = BlockEntry::from_change(&change, None);
         }
         // A block in a file stays readable until the index names its copy. One in a row is overwritten, so it counts as
         // removed, which locks readers out during the write.

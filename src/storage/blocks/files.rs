@@ -25,7 +25,7 @@ use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
 
 use super::super::device::count_failed_read;
-use super::super::disk::{io_error, make_directory, private_file, sync_names};
+use super::super::disk::{fsync_dir, io_error, make_directory, private_file};
 use super::super::{Error, btrfs};
 use crate::base::descriptors;
 use crate::base::ids::FullRevision;
@@ -35,7 +35,7 @@ use crate::base::system;
 /// of different ages to choose from. An outline file has one part in `PARTS` of that size.
 const MIN_FILE_BYTES: u64 = 16 << 20;
 const FILE_BYTES: u64 = 256 << 20;
-const PARTS: u64 = 16;
+const FILE_SIZE_DIVISOR: u64 = 16;
 /// `read_many` reads over gaps of this size, and up to `MAX_JOINED_BYTES` with one call.
 const MAX_GAP_BYTES: u64 = 4 << 10;
 const MAX_JOINED_BYTES: u32 = 256 << 10;
@@ -43,19 +43,19 @@ const MAX_JOINED_BYTES: u32 = 256 << 10;
 const READ_BYTES: usize = 4 << 20;
 /// Outlines are passed to the device in portions of this size. Otherwise the system would collect tens of MiB and write
 /// them at once. Every sync of the log would then wait.
-const OUTLINE_WRITEBACK_BYTES: u64 = 256 << 10;
+const SUMMARY_WRITEBACK_BYTES: u64 = 256 << 10;
 
 /// File numbers for one kind of content.
-type Numbers = Range<u32>;
+type FileNumbers = Range<u32>;
 
-const BLOCKS: Numbers = 1..1 << 31;
-const OUTLINES: Numbers = BLOCKS.end..u32::MAX;
+const BLOCKS: FileNumbers = 1..1 << 31;
+const SUMMARIES: FileNumbers = BLOCKS.end..u32::MAX;
 /// Prefix of the names of outline files.
-const OUTLINES_NAME: &str = "outlines-";
+const SUMMARY_FILE_PREFIX: &str = "outlines-";
 
 /// The range that contains a file number.
-fn numbers_with(number: u32) -> Numbers {
-    if BLOCKS.contains(&number) { BLOCKS } else { OUTLINES }
+fn range_containing(number: u32) -> FileNumbers {
+    if BLOCKS.contains(&number) { BLOCKS } else { SUMMARIES }
 }
 
 /// Location of a block, an outline or a large pair: number of the file, offset and length in bytes.
@@ -87,7 +87,7 @@ pub(super) struct BlockFiles {
     /// This many of the newest block files stay open. All other files are opened for each use.
     max_open: usize,
     /// An earlier process has found damage, so outlines prove nothing about their values.
-    pub(super) was_suspect: bool,
+    pub(super) has_corruption_marker: bool,
     open: RwLock<BTreeMap<u32, Arc<File>>>,
     ledger: Mutex<Ledger>,
 }
@@ -142,7 +142,7 @@ impl FileUsage {
     }
 
     fn update_on_disk(&mut self, file: &File) {
-        self.on_disk = file.metadata().map_or(self.end, |found| found.blocks() * 512);
+        self.on_disk = file.metadata().map_or(self.end, |metadata| metadata.blocks() * 512);
     }
 }
 
@@ -153,11 +153,11 @@ impl BlockFiles {
     /// I/O errors.
     pub fn open(directory: PathBuf) -> Result<Self, Error> {
         let found = files_in(&directory).map_err(|source| io_error(&directory, source))?;
-        let was_suspect = directory.join(damage::SUSPECT).exists();
+        let has_corruption_marker = directory.join(damage::CORRUPTION_MARKER).exists();
         let (open, ledger) = Default::default();
         let limit = getrlimit(Resource::Nofile).current.and_then(|limit| usize::try_from(limit).ok());
-        let max_open = descriptors::of_store(limit.unwrap_or(usize::MAX));
-        let files = Self { directory, file_bytes: FILE_BYTES, max_open, was_suspect, open, ledger };
+        let max_open = descriptors::for_store(limit.unwrap_or(usize::MAX));
+        let files = Self { directory, file_bytes: FILE_BYTES, max_open, has_corruption_marker, open, ledger };
         for (number, path) in found {
             let file = files.file(number)?;
             let end = file.metadata().map_err(|source| io_error(&path, source))?.len();
@@ -173,7 +173,7 @@ impl BlockFiles {
     ///
     /// # Errors
     /// `Damaged` if one of them is missing or overlaps another.
-    pub fn keep(&self, mut blocks: Vec<Extent>) -> Result<(), Error> {
+    pub fn mark_in_use(&self, mut blocks: Vec<Extent>) -> Result<(), Error> {
         blocks.sort_unstable();
         let mut ledger = self.ledger.lock();
         for used in blocks.chunk_by(|left, right| left.file == right.file) {
@@ -209,15 +209,15 @@ impl BlockFiles {
     ///
     /// # Errors
     /// See `write`.
-    pub fn write_outlines(&self, outlines: &[&[u8]]) -> Result<Vec<Extent>, Error> {
-        self.append(OUTLINES, outlines)
+    pub fn write_summaries(&self, summaries: &[&[u8]]) -> Result<Vec<Extent>, Error> {
+        self.append(SUMMARIES, summaries)
     }
 
-    fn append(&self, numbers: Numbers, blocks: &[&[u8]]) -> Result<Vec<Extent>, Error> {
+    fn append(&self, numbers: FileNumbers, blocks: &[&[u8]]) -> Result<Vec<Extent>, Error> {
         let mut ledger = self.ledger.lock();
         let used: u64 = ledger.files.values().map(|usage| usage.used_bytes).sum();
-        let file_bytes = (used / PARTS).max(MIN_FILE_BYTES).min(self.file_bytes);
-        let file_bytes = if numbers == OUTLINES { file_bytes / PARTS } else { file_bytes };
+        let file_bytes = (used / FILE_SIZE_DIVISOR).max(MIN_FILE_BYTES).min(self.file_bytes);
+        let file_bytes = if numbers == SUMMARIES { file_bytes / FILE_SIZE_DIVISOR } else { file_bytes };
         let last =
             ledger.files.range(numbers.clone()).next_back().map(|(number, usage)| (*number, usage.end));
         let number = match last {
@@ -227,7 +227,7 @@ impl BlockFiles {
         let (file, path) = (self.file(number)?, self.path(number));
         let usage = ledger.files.get_mut(&number).expect("the ledger has every file");
         let bytes = blocks.iter().map(|block| block.len() as u64).sum();
-        let written = btrfs::allocate_in_pieces(&file, usage.end, bytes)
+        let written = btrfs::allocate_in_chunks(&file, usage.end, bytes)
             .and_then(|()| write_all(&file, usage.end, blocks));
         if written.is_err()
             && let Err(error) = file.set_len(usage.end)
@@ -244,8 +244,8 @@ impl BlockFiles {
         let extents: Vec<_> = extents.collect();
         extents.iter().for_each(|extent| usage.add(*extent));
         usage.update_on_disk(&file);
-        if numbers == OUTLINES {
-            if usage.end - usage.writeback_end >= OUTLINE_WRITEBACK_BYTES {
+        if numbers == SUMMARIES {
+            if usage.end - usage.writeback_end >= SUMMARY_WRITEBACK_BYTES {
                 usage.start_writeback(&file);
             }
         } else if !ledger.unsynced.contains(&number) {
@@ -306,17 +306,19 @@ impl BlockFiles {
             .retain(|extent| ledger.files.get(&extent.file).is_some_and(|usage| extent.end() <= usage.end));
         drop(ledger);
         extents.sort_unstable();
-        let part = |extent: &Extent| (extent.file, extent.start / MAX_JOINED_BYTES);
+        let window = |extent: &Extent| (extent.file, extent.start / MAX_JOINED_BYTES);
         let is_near = |left: &Extent, right: &Extent| {
-            part(left) == part(right) && u64::from(right.start) <= left.end() + MAX_GAP_BYTES
+            window(left) == window(right) && u64::from(right.start) <= left.end() + MAX_GAP_BYTES
         };
         let mut found = Vec::with_capacity(extents.len());
-        for near in extents.chunk_by(is_near) {
-            let offset = |extent: &Extent| extent.start - near[0].start;
-            let length = near.iter().fold(0, |most, it| offset(it).saturating_add(it.length).max(most));
-            match self.read(Extent { length, ..near[0] }) {
-                Ok(bytes) => found.extend(near.iter().filter_map(|it| {
-                    Some((*it, bytes[offset(it) as usize..].get(..it.length as usize)?.to_vec()))
+        for group in extents.chunk_by(is_near) {
+            let offset = |extent: &Extent| extent.start - group[0].start;
+            let length = group
+                .iter()
+                .fold(0, |max_end, wanted| offset(wanted).saturating_add(wanted.length).max(max_end));
+            match self.read(Extent { length, ..group[0] }) {
+                Ok(bytes) => found.extend(group.iter().filter_map(|wanted| {
+                    Some((*wanted, bytes[offset(wanted) as usize..].get(..wanted.length as usize)?.to_vec()))
                 })),
                 Err(error) => tracing::debug!(%error, "cannot read the outlines of blocks"),
             }
@@ -338,14 +340,14 @@ impl BlockFiles {
     /// Makes sure that nothing more is written to a file.
     pub fn seal(&self, number: u32) -> Result<(), Error> {
         let mut ledger = self.ledger.lock();
-        if ledger.files.range(number + 1..numbers_with(number).end).next().is_none() {
+        if ledger.files.range(number + 1..range_containing(number).end).next().is_none() {
             self.add_file(&mut ledger, number + 1)?;
         }
         Ok(())
     }
 
     /// Cuts off the dead end of a sealed file. An empty file is removed.
-    pub fn shorten(&self, number: u32, end: u64) -> Result<(), Error> {
+    pub fn truncate(&self, number: u32, end: u64) -> Result<(), Error> {
         let (mut ledger, path) = (self.ledger.lock(), self.path(number));
         let usage = ledger.files.get_mut(&number).expect("the ledger has every file");
         assert!(usage.used_bytes <= end, "only dead bytes are cut off");
@@ -363,7 +365,7 @@ impl BlockFiles {
     }
 
     /// Notes whose large pair an extent is.
-    pub fn note_pair(&self, pair: Extent, at: FullRevision) {
+    pub fn record_pair(&self, pair: Extent, at: FullRevision) {
         self.ledger.lock().pairs.insert(pair, at);
     }
 
@@ -391,7 +393,7 @@ impl BlockFiles {
         let add = || {
             make_directory(&self.directory)?;
             let file = private_file().read(true).truncate(true).open(&path)?;
-            sync_names(&self.directory)?;
+            fsync_dir(&self.directory)?;
             Ok(file)
         };
         let file = add().map_err(|source| io_error(&path, source))?;
@@ -426,8 +428,8 @@ impl BlockFiles {
     }
 
     fn damaged(&self, block: Extent, detail: &str) -> Error {
-        let place = format!("{}, the block at {}", self.path(block.file).display(), block.start);
-        Error::Damaged { place, detail: detail.to_owned() }
+        let digits = format!("{}, the block at {}", self.path(block.file).display(), block.start);
+        Error::Damaged { place: digits, detail: detail.to_owned() }
     }
 }
 
@@ -450,19 +452,19 @@ fn write_all(file: &File, mut offset: u64, blocks: &[&[u8]]) -> io::Result<()> {
 }
 
 pub(super) fn file_name(number: u32) -> String {
-    match number.checked_sub(OUTLINES.start) {
-        Some(outlines) => format!("{OUTLINES_NAME}{}", outlines + 1),
+    match number.checked_sub(SUMMARIES.start) {
+        Some(ordinal) => format!("{SUMMARY_FILE_PREFIX}{}", ordinal + 1),
         None => number.to_string(),
     }
 }
 
 /// The number of a file with this name.
 fn number_of(name: &str) -> Option<u32> {
-    let (numbers, place) = match name.strip_prefix(OUTLINES_NAME) {
-        Some(place) => (OUTLINES, place),
+    let (numbers, digits) = match name.strip_prefix(SUMMARY_FILE_PREFIX) {
+        Some(digits) => (SUMMARIES, digits),
         None => (BLOCKS, name),
     };
-    let number = numbers.start.checked_add(place.parse::<u32>().ok()?.checked_sub(1)?)?;
+    let number = numbers.start.checked_add(digits.parse::<u32>().ok()?.checked_sub(1)?)?;
     numbers.contains(&number).then_some(number)
 }
 

@@ -6,19 +6,20 @@ use super::super::checksum::CHECKSUM_BYTES;
 use super::super::{Error, StoredChange, VisitChange};
 use super::block::{self, Block, BlockEntry};
 use super::files::Extent;
-use super::outline;
 use super::rows::{self, BlockLocation};
+use super::summary;
 use crate::base::ids::{FullRevision, Revision};
 
 const EXTENT: Extent = Extent { file: 1, start: 4096, length: 100 };
 
 /// These changes as a block, and as an outline without its extent. Then a block with large pairs, and a location.
 pub fn encode(changes: &[StoredChange]) -> [Vec<u8>; 4] {
-    let entries = |extent| changes.iter().map(|change| BlockEntry::of(change, extent)).collect::<Vec<_>>();
-    let mut outline = outline::encode(&entries(None), block::BLOCK_BYTES).expect("the changes are few");
+    let entries =
+        |extent| changes.iter().map(|change| BlockEntry::from_change(change, extent)).collect::<Vec<_>>();
+    let mut summary = summary::encode(&entries(None), block::BLOCK_BYTES).expect("the changes are few");
     [
         block::encode(&entries(None)),
-        outline.split_off(size_of::<Extent>()),
+        summary.split_off(size_of::<Extent>()),
         block::encode(&entries(Some(EXTENT))),
         rows::encode_location(EXTENT, Some(EXTENT)),
     ]
@@ -29,18 +30,18 @@ pub fn encode(changes: &[StoredChange]) -> [Vec<u8>; 4] {
 /// # Errors
 /// `Damaged`.
 pub fn decode_and_encode(row: &[u8], visit: &mut VisitChange<'_>) -> Result<Vec<u8>, Error> {
-    if let BlockLocation::File(block, outline) = rows::decode_location(row)? {
-        return Ok(rows::encode_location(block, outline));
+    if let BlockLocation::File(block, summary) = rows::decode_location(row)? {
+        return Ok(rows::encode_location(block, summary));
     }
     // A store knows the first revision from the key of the row.
     let mut first = row.get(CHECKSUM_BYTES + 4..).and_then(|changes| changes.get(..12)).unwrap_or(&[0; 12]);
     let first = FullRevision { main: Revision(first.get_i64_le()), sub: first.get_u32_le() };
     let block = Block::decode(first, row)?;
     let entries: Vec<_> = block.entries().collect();
-    for (place, entry) in entries.iter().enumerate() {
-        assert_eq!(block.find(entry.at), Some(place), "a change of a valid block is found");
-        if let Some(change) = block.outlined(place) {
-            visit(outline::split_length(change));
+    for (position, entry) in entries.iter().enumerate() {
+        assert_eq!(block.find(entry.at), Some(position), "a change of a valid block is found");
+        if let Some(change) = block.inline_change(position) {
+            visit(summary::split_length(change));
         }
     }
     Ok(block::encode(&entries))

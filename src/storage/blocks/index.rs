@@ -24,34 +24,38 @@ pub struct BlockIndex {
 /// Revisions are apart from their entries, so that a search reads little memory.
 #[derive(Default)]
 struct Page {
-    firsts: Vec<FullRevision>,
+    first_revisions: Vec<FullRevision>,
     entries: Vec<IndexEntry>,
 }
 
 impl Page {
     fn len(&self) -> usize {
-        self.firsts.len()
+        self.first_revisions.len()
     }
 
     /// Makes the capacity suit this number of blocks.
-    fn fit(&mut self, blocks: usize) {
-        if !(blocks..blocks + 2 * SPARE_BLOCKS).contains(&self.firsts.capacity()) {
+    fn resize_for(&mut self, blocks: usize) {
+        if !(blocks..blocks + 2 * SPARE_BLOCKS).contains(&self.first_revisions.capacity()) {
             // The allocator would ignore `shrink_to` until half of the memory is unused.
             let capacity = (blocks + SPARE_BLOCKS).min(PAGE_BLOCKS);
-            let new = Self { firsts: Vec::with_capacity(capacity), entries: Vec::with_capacity(capacity) };
+            let new =
+                Self { first_revisions: Vec::with_capacity(capacity), entries: Vec::with_capacity(capacity) };
             let old = std::mem::replace(self, new);
             self.append(old);
         }
     }
 
     fn append(&mut self, other: Self) {
-        self.firsts.extend(other.firsts);
+        self.first_revisions.extend(other.first_revisions);
         self.entries.extend(other.entries);
     }
 
     fn split_off(&mut self, slot: usize) -> Self {
-        let rest = Self { firsts: self.firsts.split_off(slot), entries: self.entries.split_off(slot) };
-        self.fit(slot);
+        let rest = Self {
+            first_revisions: self.first_revisions.split_off(slot),
+            entries: self.entries.split_off(slot),
+        };
+        self.resize_for(slot);
         rest
     }
 }
@@ -60,7 +64,7 @@ impl BlockIndex {
     /// The page that `at` belongs to, and its slot there, as by `binary_search`.
     fn search(&self, at: FullRevision) -> (usize, Result<usize, usize>) {
         let number = self.starts.partition_point(|start| *start <= at).saturating_sub(1);
-        (number, self.pages.get(number).map_or(Err(0), |page| page.firsts.binary_search(&at)))
+        (number, self.pages.get(number).map_or(Err(0), |page| page.first_revisions.binary_search(&at)))
     }
 
     pub(super) fn get(&self, first: FullRevision) -> Option<&IndexEntry> {
@@ -72,11 +76,11 @@ impl BlockIndex {
     pub(super) fn at_or_before(&self, at: FullRevision) -> Option<(&FullRevision, &IndexEntry)> {
         let (number, slot) = self.search(at);
         let slot = slot.map_or_else(|next| next.checked_sub(1), Some)?;
-        Some((&self.pages[number].firsts[slot], &self.pages[number].entries[slot]))
+        Some((&self.pages[number].first_revisions[slot], &self.pages[number].entries[slot]))
     }
 
     pub(super) fn last(&self) -> Option<(&FullRevision, &IndexEntry)> {
-        self.pages.last().and_then(|page| page.firsts.last().zip(page.entries.last()))
+        self.pages.last().and_then(|page| page.first_revisions.last().zip(page.entries.last()))
     }
 
     /// The blocks from `start` on, in order.
@@ -94,7 +98,7 @@ impl BlockIndex {
         };
         self.pages[number..].iter().flat_map(move |page| {
             let slot = std::mem::take(&mut skipped);
-            page.firsts[slot..].iter().zip(&page.entries[slot..])
+            page.first_revisions[slot..].iter().zip(&page.entries[slot..])
         })
     }
 
@@ -111,15 +115,15 @@ impl BlockIndex {
             self.pages.push(Page::default());
         } else if self.pages[number].len() == PAGE_BLOCKS {
             let half = self.pages[number].split_off(PAGE_BLOCKS / 2);
-            self.starts.insert(number + 1, half.firsts[0]);
+            self.starts.insert(number + 1, half.first_revisions[0]);
             self.pages.insert(number + 1, half);
             return self.insert(first, entry);
         }
         let page = &mut self.pages[number];
-        page.fit(page.len() + 1);
-        page.firsts.insert(slot, first);
+        page.resize_for(page.len() + 1);
+        page.first_revisions.insert(slot, first);
         page.entries.insert(slot, entry);
-        self.starts[number] = page.firsts[0];
+        self.starts[number] = page.first_revisions[0];
     }
 
     pub(super) fn remove(&mut self, first: FullRevision) {
@@ -128,10 +132,10 @@ impl BlockIndex {
         if page.len() == 1 {
             self.take_page(number);
         } else {
-            page.firsts.remove(slot);
+            page.first_revisions.remove(slot);
             page.entries.remove(slot);
-            page.fit(page.len());
-            self.starts[number] = page.firsts[0];
+            page.resize_for(page.len());
+            self.starts[number] = page.first_revisions[0];
         }
         self.join_if_small(number);
         self.join_if_small(number.saturating_sub(1));
@@ -143,7 +147,7 @@ impl BlockIndex {
         let blocks = left.len() + right.len();
         if blocks <= PAGE_BLOCKS * 3 / 4 {
             let right = self.take_page(number + 1);
-            self.pages[number].fit(blocks);
+            self.pages[number].resize_for(blocks);
             self.pages[number].append(right);
         }
     }
@@ -168,8 +172,8 @@ mod tests {
         FullRevision::new(main, 0)
     }
 
-    fn placed((first, entry): (&FullRevision, &IndexEntry)) -> (FullRevision, BlockLocation) {
-        (*first, entry.place)
+    fn with_location((first, entry): (&FullRevision, &IndexEntry)) -> (FullRevision, BlockLocation) {
+        (*first, entry.location)
     }
 
     proptest! {
@@ -182,7 +186,7 @@ mod tests {
         ) {
             let (mut index, mut map) = (BlockIndex::default(), BTreeMap::new());
             for (file, (inserts, start, count, stride)) in (0..).zip(steps) {
-                let entry = || IndexEntry::at(BlockLocation::File(Extent { file, ..Extent::default() }, None));
+                let entry = || IndexEntry::new(BlockLocation::File(Extent { file, ..Extent::default() }, None));
                 for first in (start..).step_by(stride).take(count).map(at) {
                     if inserts {
                         index.insert(first, entry());
@@ -192,22 +196,22 @@ mod tests {
                         map.remove(&first);
                     }
                 }
-                prop_assert!(index.iter_from(Bound::Unbounded).map(placed).eq(map.iter().map(placed)));
-                prop_assert_eq!(index.last().map(placed), map.last_key_value().map(placed));
+                prop_assert!(index.iter_from(Bound::Unbounded).map(with_location).eq(map.iter().map(with_location)));
+                prop_assert_eq!(index.last().map(with_location), map.last_key_value().map(with_location));
             }
             for probe in (0..2200).map(at) {
-                prop_assert_eq!(index.get(probe).map(|it| it.place), map.get(&probe).map(|it| it.place));
-                prop_assert_eq!(index.at_or_before(probe).map(placed), map.range(..=probe).next_back().map(placed));
+                prop_assert_eq!(index.get(probe).map(|indexed| indexed.location), map.get(&probe).map(|indexed| indexed.location));
+                prop_assert_eq!(index.at_or_before(probe).map(with_location), map.range(..=probe).next_back().map(with_location));
                 for from in [Bound::Included(probe), Bound::Excluded(probe)] {
-                    let expected = map.range((from, Bound::Unbounded)).map(placed).take(2);
-                    prop_assert!(index.iter_from(from).map(placed).take(2).eq(expected));
+                    let expected = map.range((from, Bound::Unbounded)).map(with_location).take(2);
+                    prop_assert!(index.iter_from(from).map(with_location).take(2).eq(expected));
                 }
             }
         }
     }
 
     #[test]
-    fn memory_follows_the_number_of_blocks() {
+    fn memory_is_proportional_to_the_number_of_blocks() {
         const BLOCKS: i64 = 100_000;
         let bytes_per_block = |index: &BlockIndex| {
             let slot_bytes = size_of::<FullRevision>() + size_of::<IndexEntry>();
@@ -216,7 +220,7 @@ mod tests {
             pages.sum::<usize>() / index.iter_from(Bound::Unbounded).count()
         };
         let mut index = BlockIndex::default();
-        (0..BLOCKS).for_each(|main| index.insert(at(main), IndexEntry::at(BlockLocation::Row)));
+        (0..BLOCKS).for_each(|main| index.insert(at(main), IndexEntry::new(BlockLocation::Row)));
         assert_eq!(bytes_per_block(&index), 64);
         for kept_one_in in [2, 4, 20, 200] {
             (0..BLOCKS).filter(|main| main % kept_one_in != 0).for_each(|main| index.remove(at(main)));

@@ -38,16 +38,16 @@ impl AdjacentBlocks {
 impl Blocks {
     /// The block that may hold `at`.
     pub(super) fn find_block(&self, at: FullRevision) -> Option<IndexedBlock> {
-        self.index.read().at_or_before(at).map(|(first, indexed)| (*first, indexed.place))
+        self.index.read().at_or_before(at).map(|(first, indexed)| (*first, indexed.location))
     }
 
     /// The same, with the cached block if there is one.
     pub(super) fn find_cached(&self, at: FullRevision) -> Option<(IndexedBlock, Option<BlockRef>)> {
         let index = self.index.read();
         let (first, indexed) = index.at_or_before(at)?;
-        let cached = indexed.block(at).map(|(block, _)| block);
+        let cached = indexed.cached_block(at).map(|(block, _)| block);
         cached.iter().for_each(|block| block.mark_read());
-        Some(((*first, indexed.place), cached))
+        Some(((*first, indexed.location), cached))
     }
 
     /// Reads a block that is not cached, to get the change at `at`. Returns `None` if the block is gone.
@@ -64,7 +64,7 @@ impl Blocks {
         // Blocks in rows are always cached, because they are the newest. While the database is reopened, they can only
         // be read from the cache.
         let is_cached = found.1 == BlockLocation::Row || fills_cache && self.cache.admits(found.0);
-        Ok(Some(if is_cached { self.cache.keep(&self.index, found, block) } else { block.into() }))
+        Ok(Some(if is_cached { self.cache.insert(&self.index, found, block) } else { block.into() }))
     }
 
     /// The same for the first revision in `wanted`, which is sorted. Adjacent blocks that hold other wanted changes are
@@ -79,18 +79,18 @@ impl Blocks {
         let (first, at) = (found.0, wanted[0]);
         if let BlockLocation::File(extent, _) = found.1 {
             if adjacent.slice(extent).is_none() {
-                let all = self.neighbours(first, extent, wanted);
-                if all != extent
-                    && let Ok(bytes) = self.files.read(all)
+                let combined = self.adjacent_extent(first, extent, wanted);
+                if combined != extent
+                    && let Ok(bytes) = self.files.read(combined)
                 {
-                    *adjacent = AdjacentBlocks { extent: all, bytes: bytes.into() };
+                    *adjacent = AdjacentBlocks { extent: combined, bytes: bytes.into() };
                 }
             }
             let block = adjacent.slice(extent).and_then(|bytes| Block::decode_owned(first, bytes).ok());
             if let Some(block) = block.filter(|block| block.covers(at)) {
                 let is_cached = fills_cache && self.cache.admits(first);
                 return Ok(Some(if is_cached {
-                    self.cache.keep(&self.index, found, block.detached())
+                    self.cache.insert(&self.index, found, block.detached())
                 } else {
                     block.into()
                 }));
@@ -102,41 +102,46 @@ impl Blocks {
 
     /// Extent of a block and of the adjacent blocks that should be read with it. Each of these may hold a change in
     /// `wanted`, which is sorted.
-    pub(super) fn neighbours(&self, first: FullRevision, extent: Extent, wanted: &[FullRevision]) -> Extent {
-        let (mut all, mut rest) = (extent, wanted);
+    pub(super) fn adjacent_extent(
+        &self,
+        first: FullRevision,
+        extent: Extent,
+        wanted: &[FullRevision],
+    ) -> Extent {
+        let (mut combined, mut rest) = (extent, wanted);
         let index = self.index.read();
-        let mut behind = index.iter_from(Bound::Excluded(first)).peekable();
-        while let Some((next, indexed)) = behind.next()
-            && let BlockLocation::File(extent, _) = indexed.place
+        let mut later = index.iter_from(Bound::Excluded(first)).peekable();
+        while let Some((next, indexed)) = later.next()
+            && let BlockLocation::File(extent, _) = indexed.location
         {
             rest = &rest[rest.partition_point(|at| at < next)..];
             let is_wanted =
-                rest.first().is_some_and(|at| behind.peek().is_none_or(|(following, _)| at < *following));
-            match all.followed_by(extent) {
+                rest.first().is_some_and(|at| later.peek().is_none_or(|(following, _)| at < *following));
+            match combined.followed_by(extent) {
                 Some(longer) if is_wanted && longer.length <= MAX_ADJACENT_BYTES && !indexed.is_cached() => {
-                    all = longer;
+                    combined = longer;
                 }
                 _ => break,
             }
         }
-        all
+        combined
     }
 
     /// Loads a block. Returns `None` if it is gone. `is_wanted`: see `BlockRows::read`.
     pub(super) fn load(
         &self,
-        (first, place): IndexedBlock,
+        (first, location): IndexedBlock,
         is_wanted: impl Fn(&Block) -> bool,
     ) -> Result<Option<Block>, Error> {
-        let loaded = match place {
+        let loaded = match location {
             BlockLocation::File(extent, _) => self.load_from_file(first, extent),
             BlockLocation::Row => {
                 let is_wanted = |row: &[u8]| match rows::decode_location(row) {
                     Ok(BlockLocation::Row) => Block::decode(first, row).is_ok_and(|block| is_wanted(&block)),
-                    named => named.is_ok(),
+                    decoded => decoded.is_ok(),
                 };
                 let row = self.rows.read(&rows::key(first), &is_wanted);
-                let Some(row) = row.inspect_err(|fault| self.note_failed_read(first, fault))? else {
+                let Some(row) = row.inspect_err(|fault| self.record_failed_read(first, fault))? else {
                     return Ok(None);
                 };
                 match locate_damage(&self.directory, rows::decode_location(&row))? {
@@ -150,9 +155,11 @@ impl Blocks {
         match loaded {
             Ok(block) => Ok(Some(block)),
             // The block was replaced, and its space was freed.
-            Err(_) if self.index.read().get(first).is_none_or(|indexed| indexed.place != place) => Ok(None),
+            Err(_) if self.index.read().get(first).is_none_or(|indexed| indexed.location != location) => {
+                Ok(None)
+            }
             Err(fault) => {
-                self.note_failed_read(first, &fault);
+                self.record_failed_read(first, &fault);
                 Err(fault)
             }
         }
@@ -169,7 +176,7 @@ impl Blocks {
     }
 
     /// A change with its pair. Returns `None` if it was removed meanwhile.
-    pub(super) fn change(&self, entry: BlockEntry) -> Result<Option<StoredChange>, Error> {
+    pub(super) fn load_change(&self, entry: BlockEntry) -> Result<Option<StoredChange>, Error> {
         let (at, extent) = (entry.at, entry.extent());
         let fault = match self.resolve_pair(entry) {
             Ok(change) => return Ok(Some(change)),
@@ -177,7 +184,7 @@ impl Blocks {
         };
         // The read of a large pair has failed. The cleaner may have moved it, or a compaction removed it, since its
         // block was loaded. It is damage only if the present block still names the same extent.
-        let now = loop {
+        let current = loop {
             let found = self.find_block(at);
             let block = found.map(|found| self.load(found, |_| true)).transpose()?.flatten();
             // The block may have moved once more.
@@ -185,13 +192,13 @@ impl Blocks {
                 break block.and_then(|block| Some(block.entry(block.find(at)?)));
             }
         };
-        match now {
-            Some(now) if now.extent() == extent => {
-                self.note_failed_read(at, &fault);
+        match current {
+            Some(current) if current.extent() == extent => {
+                self.record_failed_read(at, &fault);
                 Err(fault)
             }
             // The pair was moved to another location.
-            Some(now) => self.resolve_pair(now).map(Some),
+            Some(current) => self.resolve_pair(current).map(Some),
             None => Ok(None),
         }
     }
@@ -226,7 +233,7 @@ impl Blocks {
                 loads += 1;
                 if loads % PROBE_INTERVAL == 2
                     && !reads_ahead
-                    && found.is_some_and(|found| self.is_only_on_disk(found.1))
+                    && found.is_some_and(|found| self.is_outside_page_cache(found.1))
                 {
                     self.read_ahead_for(rest);
                     reads_ahead = true;
@@ -235,16 +242,16 @@ impl Blocks {
                     found.map(|found| self.read_with_adjacent(found, rest, fills_cache, &mut adjacent));
                 let Some(block) = block.transpose()?.flatten() else {
                     // The change does not exist, or its block was replaced meanwhile.
-                    report(visit, self.read(*first)?);
+                    visit_change(visit, self.read(*first)?);
                     rest = &rest[1..];
                     continue;
                 };
-                let own = rest.partition_point(|at| block.covers(*at)).max(1);
-                blocks.push((block, &rest[..own]));
-                rest = &rest[own..];
+                let in_block = rest.partition_point(|at| block.covers(*at)).max(1);
+                blocks.push((block, &rest[..in_block]));
+                rest = &rest[in_block..];
             }
-            for (block, own) in blocks.drain(..) {
-                self.visit_in(&block, own, visit)?;
+            for (block, in_block) in blocks.drain(..) {
+                self.visit_in_block(&block, in_block, visit)?;
             }
         }
         Ok(())
@@ -262,11 +269,11 @@ impl Blocks {
         while blocks.len() < MAX_UNCOUNTED_REFS
             && let Some(at) = rest.first()
             && let Some((_, indexed)) = index.at_or_before(*at)
-            && let Some((block, last)) = indexed.block(*at)
+            && let Some((block, last)) = indexed.cached_block(*at)
         {
-            let (own, behind) = rest.split_at(rest.partition_point(|at| *at <= last));
-            blocks.push((block, own));
-            rest = behind;
+            let (in_block, later) = rest.split_at(rest.partition_point(|at| *at <= last));
+            blocks.push((block, in_block));
+            rest = later;
         }
         drop(index);
         blocks.iter().for_each(|(block, _)| block.mark_read());
@@ -274,7 +281,7 @@ impl Blocks {
     }
 
     /// Visits the wanted changes of one block. `wanted` is sorted.
-    fn visit_in(
+    fn visit_in_block(
         &self,
         block: &Block,
         wanted: &[FullRevision],
@@ -283,17 +290,17 @@ impl Blocks {
         let mut before = None;
         for at in wanted {
             before = block.find_after(before, *at);
-            match before.map(|place| (place, block.pair(place))) {
+            match before.map(|position| (position, block.pair(position))) {
                 Some((_, Some(pair))) => visit(Some(pair)),
-                Some((place, None)) => report(visit, self.change(block.entry(place))?),
+                Some((position, None)) => visit_change(visit, self.load_change(block.entry(position))?),
                 // The change does not exist, or its block was replaced meanwhile.
-                None => report(visit, self.read(*at)?),
+                None => visit_change(visit, self.read(*at)?),
             }
         }
         Ok(())
     }
 }
 
-fn report(visit: &mut VisitPair<'_>, change: Option<StoredChange>) {
+fn visit_change(visit: &mut VisitPair<'_>, change: Option<StoredChange>) {
     visit(change.as_ref().map(|change| PairSlice::alone(&change.pair)));
 }

@@ -7,11 +7,11 @@ use super::batch::OpenBlock;
 use super::block::{Block, BlockEntry};
 use super::cache::{IndexEntry, IndexedBlock};
 use super::rows::{self, BlockLocation};
-use super::{BlockIndex, Blocks, outline};
+use super::{BlockIndex, Blocks, summary};
 
 /// A start reads this many bytes of large pairs despite their outlines. That takes milliseconds, and a small store with
 /// damage in them is then refused or replaced before it serves.
-const WHOLE_PAIRS_BYTES: u64 = 4 << 20;
+const VERIFIED_PAIR_BYTES: u64 = 4 << 20;
 /// Outlines that have moved are not in the order of their rows. So a start collects rows until they and their outlines
 /// take this much memory, and then reads those outlines together.
 const GROUP_BYTES: usize = 4 << 20;
@@ -23,43 +23,43 @@ impl Blocks {
     /// data that is read.
     pub(super) fn read_index(&self, visit: &mut VisitChange<'_>) -> Result<BlockIndex, Error> {
         let (mut index, mut extents) = (BlockIndex::default(), Vec::new());
-        let mut budget = if self.files.was_suspect { u64::MAX } else { WHOLE_PAIRS_BYTES };
-        self.visit_rows(&mut |(first, mut place), bytes| {
-            let block = match &mut place {
+        let mut budget = if self.files.has_corruption_marker { u64::MAX } else { VERIFIED_PAIR_BYTES };
+        self.visit_rows(&mut |(first, mut location), bytes| {
+            let block = match &mut location {
                 BlockLocation::Row => Block::decode_owned(first, bytes),
-                BlockLocation::File(block, outline) => {
+                BlockLocation::File(block, summary) => {
                     extents.push(*block);
                     // A power cut may have left anything in the place of an outline.
-                    match outline.and_then(|_| outline::decode(first, *block, bytes).ok()) {
+                    match summary.and_then(|_| summary::decode(first, *block, bytes).ok()) {
                         Some(found) => {
-                            if self.files.was_suspect {
+                            if self.files.has_corruption_marker {
                                 self.load_from_file(first, *block)?;
                             }
-                            extents.extend(*outline);
+                            extents.extend(*summary);
                             Ok(found)
                         }
                         None => {
-                            *outline = None;
+                            *summary = None;
                             Block::decode_owned(first, self.files.read(*block)?)
                         }
                     }
                 }
             };
-            let is_outline = matches!(place, BlockLocation::File(_, Some(_)));
+            let is_summary = matches!(location, BlockLocation::File(_, Some(_)));
             let block = locate_damage(&self.directory, block)?;
-            for place in 0..block.len() {
-                if let Some(change) = block.outlined(place) {
-                    visit(if is_outline { outline::split_length(change) } else { change });
+            for location in 0..block.len() {
+                if let Some(change) = block.inline_change(location) {
+                    visit(if is_summary { summary::split_length(change) } else { change });
                 } else {
-                    let entry = block.entry(place);
+                    let entry = block.entry(location);
                     extents.extend(entry.extent());
                     self.visit_large_pair(entry, &mut budget, visit)?;
                 }
             }
-            index.insert(first, IndexEntry::at(place));
+            index.insert(first, IndexEntry::new(location));
             Ok(())
         })?;
-        self.files.keep(extents)?;
+        self.files.mark_in_use(extents)?;
         Ok(index)
     }
 
@@ -68,20 +68,27 @@ impl Blocks {
         &self,
         visit: &mut dyn FnMut(IndexedBlock, Vec<u8>) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let outline_of = |place: BlockLocation| place.extents().nth(1);
+        let summary_of = |location: BlockLocation| location.extents().nth(1);
         let mut visit_group = |group: &mut Vec<(IndexedBlock, Vec<u8>)>| {
-            let mut outlines =
-                self.files.read_many(group.iter().filter_map(|(found, _)| outline_of(found.1)).collect());
+            let mut summaries =
+                self.files.read_many(group.iter().filter_map(|(found, _)| summary_of(found.1)).collect());
             group.drain(..).try_for_each(|(found, row)| {
-                visit(found, outline_of(found.1).and_then(|outline| outlines.remove(&outline)).unwrap_or(row))
+                visit(
+                    found,
+                    summary_of(found.1).and_then(|summary| summaries.remove(&summary)).unwrap_or(row),
+                )
             })
         };
         let (mut group, mut bytes) = (Vec::new(), 0);
         self.rows.visit(rows::PREFIX, &mut |key, row| {
             let first = locate_damage(&self.directory, rows::first_revision(key))?;
-            let place = locate_damage(&self.directory, rows::decode_location(row))?;
-            bytes += GROUP_ROW_BYTES + outline_of(place).map_or(row.len(), |outline| outline.length as usize);
-            group.push(((first, place), if place == BlockLocation::Row { row.to_vec() } else { Vec::new() }));
+            let location = locate_damage(&self.directory, rows::decode_location(row))?;
+            bytes +=
+                GROUP_ROW_BYTES + summary_of(location).map_or(row.len(), |summary| summary.length as usize);
+            group.push((
+                (first, location),
+                if location == BlockLocation::Row { row.to_vec() } else { Vec::new() },
+            ));
             if bytes >= GROUP_BYTES {
                 bytes = 0;
                 visit_group(&mut group)?;
@@ -99,11 +106,11 @@ impl Blocks {
         visit: &mut VisitChange<'_>,
     ) -> Result<(), Error> {
         let extent = entry.extent().expect("a pair outside its block has an extent");
-        self.files.note_pair(extent, entry.at);
-        let outline = if *budget == 0 { self.read_pair_outline(entry.at, extent)? } else { None };
+        self.files.record_pair(extent, entry.at);
+        let summary = if *budget == 0 { self.read_pair_summary(entry.at, extent)? } else { None };
         *budget = budget.saturating_sub(extent.length.into());
         let pair_bytes = (extent.length as usize).saturating_sub(CHECKSUM_BYTES);
-        match &outline {
+        match &summary {
             Some(pair) => {
                 visit(OutlinedChange { at: entry.at, tombstone: entry.tombstone, pair, pair_bytes })
             }
@@ -113,8 +120,8 @@ impl Blocks {
     }
 
     /// Removes the mark of damage that has made this start read all values. For a start that was accepted.
-    pub fn clear_suspicion(&self) {
-        self.files.clear_suspicion();
+    pub fn clear_corruption_marker(&self) {
+        self.files.clear_corruption_marker();
     }
 
     /// The newest block, unless it is full.
@@ -122,7 +129,7 @@ impl Blocks {
     /// # Errors
     /// `Damaged` and I/O errors.
     pub fn open_block(&self) -> Result<OpenBlock, Error> {
-        let last = self.index.read().last().map(|(first, indexed)| (*first, indexed.place));
+        let last = self.index.read().last().map(|(first, indexed)| (*first, indexed.location));
         let block = last.map(|last| self.load(last, |_| true)).transpose()?.flatten();
         let open = block.filter(|block| !block.entry(block.len() - 1).ends_block(block.fill()));
         let open = open.map(|block| OpenBlock { entries: block.entries().collect(), fill: block.fill() });

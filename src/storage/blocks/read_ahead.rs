@@ -14,33 +14,33 @@ const MAX_REQUEST_BYTES: u32 = 128 << 10;
 
 impl Blocks {
     /// Whether a read of this block would wait for the disk.
-    pub(super) fn is_only_on_disk(&self, place: BlockLocation) -> bool {
-        let BlockLocation::File(extent, _) = place else { return false };
+    pub(super) fn is_outside_page_cache(&self, location: BlockLocation) -> bool {
+        let BlockLocation::File(extent, _) = location else { return false };
         let middle = u64::from(extent.start) + u64::from(extent.length / 2);
         self.files.file(extent.file).is_ok_and(|file| system::is_uncached(&file, middle))
     }
 
     /// Begins to read the blocks of these sorted changes, without waiting.
     pub(super) fn read_ahead_for(&self, wanted: &[FullRevision]) {
-        let mut places: Vec<_> = wanted.iter().filter_map(|at| Some(self.find_block(*at)?.1)).collect();
-        places.dedup();
-        self.read_ahead(places.into_iter());
+        let mut locations: Vec<_> = wanted.iter().filter_map(|at| Some(self.find_block(*at)?.1)).collect();
+        locations.dedup();
+        self.read_ahead(locations.into_iter());
     }
 
     /// Begins to read these blocks, without waiting.
-    pub(super) fn read_ahead(&self, places: impl Iterator<Item = BlockLocation>) {
+    pub(super) fn read_ahead(&self, locations: impl Iterator<Item = BlockLocation>) {
         let mut joined: Option<Extent> = None;
-        for place in places {
-            let BlockLocation::File(extent, _) = place else { continue };
+        for location in locations {
+            let BlockLocation::File(extent, _) = location else { continue };
             match joined.and_then(|joined| joined.followed_by(extent)) {
                 Some(longer) if longer.length <= MAX_REQUEST_BYTES => joined = Some(longer),
-                _ => joined.replace(extent).into_iter().for_each(|joined| self.request(joined)),
+                _ => joined.replace(extent).into_iter().for_each(|joined| self.prefetch(joined)),
             }
         }
-        joined.into_iter().for_each(|joined| self.request(joined));
+        joined.into_iter().for_each(|joined| self.prefetch(joined));
     }
 
-    fn request(&self, extent: Extent) {
+    fn prefetch(&self, extent: Extent) {
         let (Ok(file), length) = (self.files.file(extent.file), NonZeroU64::new(extent.length.into())) else {
             return;
         };

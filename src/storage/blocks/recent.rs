@@ -26,8 +26,8 @@ pub(super) struct RecentBlocks(Mutex<VecDeque<(IndexedBlock, Block)>>);
 impl RecentBlocks {
     fn take(&self, found: IndexedBlock) -> Option<Block> {
         let mut blocks = self.0.lock();
-        let place = blocks.iter().position(|(known, _)| *known == found)?;
-        blocks.remove(place).map(|(_, block)| block)
+        let position = blocks.iter().position(|(known, _)| *known == found)?;
+        blocks.remove(position).map(|(_, block)| block)
     }
 
     fn put(&self, found: IndexedBlock, block: Block) {
@@ -50,11 +50,11 @@ impl Blocks {
             Some(block) => Some(block),
             None => self.load(found, |_| true)?,
         };
-        let Some((place, block)) = block.and_then(|block| Some((block.find(at)?, block))) else {
+        let Some((position, block)) = block.and_then(|block| Some((block.find(at)?, block))) else {
             return self.read(at);
         };
-        let entry = block.entry(place);
+        let entry = block.entry(position);
         self.recent.put(found, block);
-        self.change(entry)
+        self.load_change(entry)
     }
 }

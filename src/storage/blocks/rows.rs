@@ -23,7 +23,7 @@ pub(super) enum BlockLocation {
 impl BlockLocation {
     /// The extents of the block and of its outline.
     pub fn extents(self) -> impl Iterator<Item = Extent> {
-        let both = if let Self::File(block, outline) = self { [Some(block), outline] } else { [None; 2] };
+        let both = if let Self::File(block, summary) = self { [Some(block), summary] } else { [None; 2] };
         both.into_iter().flatten()
     }
 }
@@ -38,10 +38,10 @@ pub(super) fn key(first: FullRevision) -> Vec<u8> {
 
 /// The row of a block in a file: its extent and that of its outline. It begins like a block without
 /// changes, which never exists.
-pub(super) fn encode_location(block: Extent, outline: Option<Extent>) -> Vec<u8> {
+pub(super) fn encode_location(block: Extent, summary: Option<Extent>) -> Vec<u8> {
     let mut value = Vec::with_capacity(4 + 2 * EXTENT_BYTES);
     value.put_u32_le(0);
-    for extent in [Some(block), outline].into_iter().flatten() {
+    for extent in [Some(block), summary].into_iter().flatten() {
         value.put_u32_le(extent.file);
         value.put_u32_le(extent.start);
         value.put_u32_le(extent.length);
@@ -54,20 +54,20 @@ pub(super) fn encode_location(block: Extent, outline: Option<Extent>) -> Vec<u8>
 /// # Errors
 /// `Damaged` if the row was modified. A row that holds the block itself is not verified here.
 pub(super) fn decode_location(row: &[u8]) -> Result<BlockLocation, Error> {
-    let names_a_file = row.get(CHECKSUM_BYTES..).is_some_and(|value| value.starts_with(&[0; 4]));
-    if !names_a_file {
+    let is_in_file = row.get(CHECKSUM_BYTES..).is_some_and(|value| value.starts_with(&[0; 4]));
+    if !is_in_file {
         return Ok(BlockLocation::Row);
     }
     let place = "the location of a block".to_owned();
     let mut value = checksum::check(row, || place.clone())?;
     value.advance(4);
-    let has_outline = value.len() == 2 * EXTENT_BYTES;
-    if !has_outline && value.len() != EXTENT_BYTES {
+    let has_summary = value.len() == 2 * EXTENT_BYTES;
+    if !has_summary && value.len() != EXTENT_BYTES {
         return Err(damaged(place, "it has a wrong length"));
     }
     let mut extent =
         || Extent { file: value.get_u32_le(), start: value.get_u32_le(), length: value.get_u32_le() };
-    Ok(BlockLocation::File(extent(), has_outline.then(extent)))
+    Ok(BlockLocation::File(extent(), has_summary.then(extent)))
 }
 
 /// The first revision of a block, read from its key.

@@ -12,12 +12,12 @@ use prost::encoding::{DecodeContext, decode_key, skip_field};
 
 use super::super::checksum::{self, CHECKSUM_BYTES};
 use super::super::disk::io_error;
-use super::super::salvage::{ReadableBytes, SalvagedRows, names_in};
+use super::super::salvage::{ReadableBytes, SalvagedRows, list_names};
 use super::super::{Error, StoredChange, locate_damage};
 use super::block::{self, Block, BlockEntry, MAX_PAIR_BYTES, Pair};
 use super::files::{Extent, file_name};
 use super::rows::{self, BlockLocation};
-use super::{outline, pair_outline};
+use super::{pair_summary, summary};
 use crate::base::ids::FullRevision;
 use crate::wire::KeyValue;
 
@@ -31,7 +31,7 @@ const LAST_FIELD: u32 = 6;
 
 /// The remains of a change.
 pub(crate) enum SalvagedChange {
-    Whole(StoredChange),
+    Intact(StoredChange),
     /// The pair has all fields but the value. A deletion has none anyway.
     WithoutValue(StoredChange),
     /// Any number of changes, from this revision to the next known change. Even their keys are lost.
@@ -56,18 +56,18 @@ pub(crate) struct SalvagedBlocks<'a> {
 
 impl<'a> SalvagedBlocks<'a> {
     /// The blocks that the rows name.
-    pub fn of(store: &'a SalvagedRows, logged: &'a LoggedValues) -> Self {
-        let of_blocks = store.rows.iter().rev().filter(|(key, _)| key.starts_with(rows::PREFIX));
+    pub fn new(store: &'a SalvagedRows, logged: &'a LoggedValues) -> Self {
+        let block_rows = store.rows.iter().rev().filter(|(key, _)| key.starts_with(rows::PREFIX));
         let sources =
-            of_blocks.filter_map(|(key, row)| Some((rows::first_revision(key).ok()?, Source::Row(row))));
+            block_rows.filter_map(|(key, row)| Some((rows::first_revision(key).ok()?, Source::Row(row))));
         Self { store, logged, sources: sources.collect(), damage: Vec::new() }
     }
 
     /// Adds all that the files have. Changes may then repeat, and some may be from before a compaction.
     pub fn search_files(&mut self) {
-        for file in names_in(&self.store.files).iter().filter_map(|name| name.parse().ok()) {
+        for file in list_names(&self.store.files).iter().filter_map(|name| name.parse().ok()) {
             let path = self.store.files.join(file_name(file));
-            match ReadableBytes::of(&path) {
+            match ReadableBytes::read(&path) {
                 Ok(found) => self.search(file, found.bytes),
                 Err(source) => self.damage.push(io_error(&path, source).to_string()),
             }
@@ -78,44 +78,45 @@ impl<'a> SalvagedBlocks<'a> {
     /// The changes of the next block, in order.
     pub fn next_block(&mut self) -> Option<Vec<SalvagedChange>> {
         let (first, source) = self.sources.pop()?;
-        let (block, outline) = match source {
+        let (block, summary) = match source {
             Source::FoundPair(pair) => {
-                return Some(vec![self.change(BlockEntry {
+                return Some(vec![self.salvage_change(BlockEntry {
                     at: first,
                     tombstone: false,
                     pair: Pair::External(pair),
                 })]);
             }
-            Source::FoundBlock(block) => (self.block(first, block), None),
+            Source::FoundBlock(block) => (self.read_block(first, block), None),
             Source::Row(row) => match rows::decode_location(row) {
-                Ok(BlockLocation::File(block, outline)) => {
-                    (self.block(first, block), Some(block).zip(outline))
+                Ok(BlockLocation::File(block, summary)) => {
+                    (self.read_block(first, block), Some(block).zip(summary))
                 }
                 in_row => (in_row.and_then(|_| Block::decode(first, row)), None),
             },
         };
         match block {
-            Ok(block) => return Some(block.entries().map(|entry| self.change(entry)).collect()),
+            Ok(block) => return Some(block.entries().map(|entry| self.salvage_change(entry)).collect()),
             Err(error) => self.damage.push(error.to_string()),
         }
-        let outline =
-            outline.and_then(|(block, outline)| outline::decode(first, block, self.read(outline).ok()?).ok());
-        let Some(outline) = outline else { return Some(vec![SalvagedChange::Unknown(first)]) };
-        let changes =
-            (0..outline.len()).map(|place| match outline.outlined(place).map(outline::split_length) {
+        let summary =
+            summary.and_then(|(block, summary)| summary::decode(first, block, self.read(summary).ok()?).ok());
+        let Some(summary) = summary else { return Some(vec![SalvagedChange::Unknown(first)]) };
+        let changes = (0..summary.len()).map(|position| {
+            match summary.inline_change(position).map(summary::split_length) {
                 Some(change) => SalvagedChange::WithoutValue(StoredChange {
                     at: change.at,
                     tombstone: change.tombstone,
                     pair: Bytes::copy_from_slice(change.pair),
                 }),
-                None => self.change(outline.entry(place)),
-            });
+                None => self.salvage_change(summary.entry(position)),
+            }
+        });
         Some(changes.collect())
     }
 
-    fn change(&mut self, BlockEntry { at, tombstone, pair }: BlockEntry) -> SalvagedChange {
+    fn salvage_change(&mut self, BlockEntry { at, tombstone, pair }: BlockEntry) -> SalvagedChange {
         let extent = match pair {
-            Pair::Inline(pair) => return SalvagedChange::Whole(StoredChange { at, tombstone, pair }),
+            Pair::Inline(pair) => return SalvagedChange::Intact(StoredChange { at, tombstone, pair }),
             Pair::External(extent) => extent,
         };
         let files = &self.store.files;
@@ -123,11 +124,11 @@ impl<'a> SalvagedBlocks<'a> {
         match self
             .read_repaired(extent, LoggedValues::repair_pair, |bytes| checksum::check_owned(bytes, name))
         {
-            Ok(pair) => SalvagedChange::Whole(StoredChange { at, tombstone, pair }),
+            Ok(pair) => SalvagedChange::Intact(StoredChange { at, tombstone, pair }),
             Err(error) => {
                 self.damage.push(error.to_string());
-                let row = self.store.rows.get(&pair_outline::key(extent));
-                match row.and_then(|row| pair_outline::decode(at, row.clone()).ok()?) {
+                let row = self.store.rows.get(&pair_summary::key(extent));
+                match row.and_then(|row| pair_summary::decode(at, row.clone()).ok()?) {
                     Some(pair) => SalvagedChange::WithoutValue(StoredChange { at, tombstone, pair }),
                     None => SalvagedChange::Unknown(at),
                 }
@@ -135,7 +136,7 @@ impl<'a> SalvagedBlocks<'a> {
         }
     }
 
-    fn block(&mut self, first: FullRevision, extent: Extent) -> Result<Block, Error> {
+    fn read_block(&mut self, first: FullRevision, extent: Extent) -> Result<Block, Error> {
         let files = &self.store.files;
         self.read_repaired(extent, LoggedValues::repair_block, |bytes| {
             locate_damage(files, Block::decode_owned(first, bytes))

@@ -14,9 +14,9 @@ use crate::base::ids::{FullRevision, Revision};
 impl Blocks {
     /// Any thread may call this.
     #[cold]
-    pub(super) fn note_failed_read(&self, at: FullRevision, fault: &Error) {
+    pub(super) fn record_failed_read(&self, at: FullRevision, fault: &Error) {
         if matches!(fault, Error::Damaged { .. }) {
-            self.files.note_damage(fault);
+            self.files.mark_if_corrupt(fault);
             self.failed_read.lock().get_or_insert((at, Instant::now()));
         }
     }
@@ -36,12 +36,12 @@ impl Blocks {
     /// See `Store::scrub`.
     pub fn scrub(&self, from: FullRevision, max_bytes: u64) -> Result<Option<FullRevision>, Error> {
         let mut bytes = 0;
-        for (first, place) in self.blocks_between(from, FullRevision::start_of(Revision(i64::MAX))) {
-            let block = match place {
+        for (first, location) in self.blocks_between(from, FullRevision::start_of(Revision(i64::MAX))) {
+            let block = match location {
                 BlockLocation::File(extent, _) => {
                     Some(self.check_on_device(extent, |read| Block::decode_owned(first, read))?)
                 }
-                BlockLocation::Row => self.load((first, place), |_| true)?,
+                BlockLocation::Row => self.load((first, location), |_| true)?,
             };
             let Some(block) = block else { continue };
             for entry in block.entries().filter(|entry| entry.at >= from) {
@@ -69,7 +69,7 @@ impl Blocks {
         if let Err(damage @ Error::Damaged { .. }) = &checked {
             // The process ends. The next start must find the damage, so that it replaces the store.
             self.files.drop_cache(extent.file);
-            self.files.note_damage(damage);
+            self.files.mark_if_corrupt(damage);
         }
         checked
     }

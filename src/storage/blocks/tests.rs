@@ -42,14 +42,14 @@ impl BlockRows for MemoryRows {
 }
 
 /// Blocks in a directory, and their rows.
-struct Rig {
+struct Fixture {
     directory: tempfile::TempDir,
     rows: Arc<MemoryRows>,
     blocks: Blocks,
     open: OpenBlock,
 }
 
-impl Rig {
+impl Fixture {
     fn new() -> Self {
         Self::open(tempfile::tempdir().expect("a directory"), Arc::default())
     }
@@ -98,21 +98,21 @@ pub fn change(main: i64, sub: u32, length: usize, tombstone: bool) -> StoredChan
 }
 
 /// All blocks of the index, with first revision and location.
-fn all(blocks: &Blocks) -> Vec<(FullRevision, BlockLocation, Block)> {
+fn all_blocks(blocks: &Blocks) -> Vec<(FullRevision, BlockLocation, Block)> {
     let index = blocks.index.read();
     let load = |(first, indexed): (&FullRevision, &cache::IndexEntry)| {
         let block =
-            blocks.load((*first, indexed.place), |_| true).expect("loaded").expect("the block exists");
-        (*first, indexed.place, block)
+            blocks.load((*first, indexed.location), |_| true).expect("loaded").expect("the block exists");
+        (*first, indexed.location, block)
     };
     index.iter_from(Bound::Unbounded).map(load).collect()
 }
 
 /// Checks that the files have no data without a reference to it.
 pub fn assert_no_unreferenced_data(blocks: &Blocks) {
-    let referenced = all(blocks).into_iter().flat_map(|(_, place, block)| {
-        let in_files = match place {
-            BlockLocation::File(block, outline) => [Some(block), outline],
+    let referenced = all_blocks(blocks).into_iter().flat_map(|(_, location, block)| {
+        let in_files = match location {
+            BlockLocation::File(block, summary) => [Some(block), summary],
             BlockLocation::Row => [None, None],
         };
         block.entries().map(|entry| entry.extent()).chain(in_files).flatten().collect::<Vec<_>>()
@@ -122,7 +122,7 @@ pub fn assert_no_unreferenced_data(blocks: &Blocks) {
 }
 
 /// Checks that changes are the same when they are read together or one by one. Some of the revisions do not exist.
-pub fn assert_joint_reads_equal_single_reads(blocks: &Blocks, last: i64, step: usize) {
+pub fn assert_batch_reads_equal_single_reads(blocks: &Blocks, last: i64, step: usize) {
     let all = (0..=last + 1).flat_map(|main| (0..4).map(move |sub| FullRevision::new(main, sub)));
     let wanted: Vec<_> = all.step_by(step).collect();
     let mut together = Vec::new();
@@ -130,13 +130,13 @@ pub fn assert_joint_reads_equal_single_reads(blocks: &Blocks, last: i64, step: u
     blocks.visit_ascending(&wanted, true, &mut visit).expect("read");
     assert_eq!(together.len(), wanted.len());
     for (at, together) in wanted.iter().zip(together) {
-        let by_itself = blocks.read(*at).expect("read").map(|change| change.pair);
-        assert!(by_itself == together, "{at:?}, every {step}th");
+        let single = blocks.read(*at).expect("read").map(|change| change.pair);
+        assert!(single == together, "{at:?}, every {step}th");
     }
 }
 
 /// Begins a new file after this many bytes.
-pub fn limit_files(blocks: &mut Blocks, bytes: u64) {
+pub fn limit_file_size(blocks: &mut Blocks, bytes: u64) {
     blocks.files.file_bytes = bytes;
 }
 
@@ -145,7 +145,7 @@ pub fn are_any_cached(blocks: &Blocks) -> bool {
 }
 
 /// Key and value of a random row with a correct checksum. Its content may be invalid.
-pub fn any_row(random: &mut SmallRng) -> (Vec<u8>, Vec<u8>) {
+pub fn random_row(random: &mut SmallRng) -> (Vec<u8>, Vec<u8>) {
     let numbers = [0, 1, 2, 3, 500, i64::MAX - 1, i64::MAX, -1, i64::MIN];
     let subs = [0, 1, u32::MAX];
     let mut at = || FullRevision::new(numbers[random.random_range(0..9)], subs[random.random_range(0..3)]);
@@ -177,19 +177,20 @@ pub fn any_row(random: &mut SmallRng) -> (Vec<u8>, Vec<u8>) {
 }
 
 #[test]
-fn blocks_that_are_read_again_are_cached_on_request() {
-    let mut rig = Rig::new();
-    rig.write(&(1..=200).map(|main| change(main, 0, 900, false)).collect::<Vec<_>>());
+fn reread_blocks_are_cached_only_with_fills_cache() {
+    let mut fixture = Fixture::new();
+    fixture.write(&(1..=200).map(|main| change(main, 0, 900, false)).collect::<Vec<_>>());
     let wanted: Vec<_> = (1..=200).map(|main| FullRevision::new(main, 0)).collect();
-    let in_files = |indexed: &cache::IndexEntry| indexed.place != BlockLocation::Row && indexed.is_cached();
+    let in_files =
+        |indexed: &cache::IndexEntry| indexed.location != BlockLocation::Row && indexed.is_cached();
     for fills_cache in [false, true] {
         // The second range is a block that is read alone.
         for wanted in [&wanted[..], &wanted[50..51]].repeat(3) {
             let mut visit = |found: Option<PairSlice<'_>>| assert!(found.is_some());
-            rig.blocks.visit_ascending(wanted, fills_cache, &mut visit).expect("read");
+            fixture.blocks.visit_ascending(wanted, fills_cache, &mut visit).expect("read");
         }
         assert_eq!(
-            rig.blocks.index.read().iter_from(Bound::Unbounded).any(|(_, indexed)| in_files(indexed)),
+            fixture.blocks.index.read().iter_from(Bound::Unbounded).any(|(_, indexed)| in_files(indexed)),
             fills_cache
         );
     }
@@ -197,38 +198,39 @@ fn blocks_that_are_read_again_are_cached_on_request() {
 
 #[test]
 fn adjacent_wanted_blocks_are_read_at_once() {
-    let mut rig = Rig::new();
+    let mut fixture = Fixture::new();
     let changes: Vec<_> = (1..=1000).map(|main| change(main, 0, 1000, false)).collect();
     let wanted: Vec<_> = changes.iter().map(|change| change.at).collect();
-    rig.write(&changes);
-    let blocks = all(&rig.blocks);
+    fixture.write(&changes);
+    let blocks = all_blocks(&fixture.blocks);
     let (first, BlockLocation::File(extent, _), _) = blocks[0] else { panic!("a full block is in a file") };
-    let together =
-        |wanted: &[FullRevision]| rig.blocks.neighbours(first, extent, wanted).length / extent.length;
+    let together = |wanted: &[FullRevision]| {
+        fixture.blocks.adjacent_extent(first, extent, wanted).length / extent.length
+    };
     assert!((10..=16).contains(&together(&wanted)), "{}", together(&wanted));
     let third = blocks[2].0;
     assert_eq!(together(&[first, third]), 1, "the second is not wanted");
     assert_eq!(together(&[first, blocks[1].2.last(), third]), 3);
     // Cached blocks are not read again. The second block is cached because it was missing twice.
-    (0..2).for_each(|_| assert!(rig.blocks.read(blocks[1].0).expect("read").is_some()));
+    (0..2).for_each(|_| assert!(fixture.blocks.read(blocks[1].0).expect("read").is_some()));
     assert_eq!(together(&wanted), 1);
-    assert_joint_reads_equal_single_reads(&rig.blocks, 1000, 1);
+    assert_batch_reads_equal_single_reads(&fixture.blocks, 1000, 1);
 }
 
 /// A compaction loads all pairs of a block, so large pairs must count for its size.
 #[test]
 fn a_block_has_few_large_pairs() {
-    let mut rig = Rig::new();
+    let mut fixture = Fixture::new();
     for (main, length) in (1..=64).zip([1 << 20, 1 << 20, 40 << 10].into_iter().cycle()) {
-        rig.write(&[change(main, 0, length, false)]);
+        fixture.write(&[change(main, 0, length, false)]);
     }
-    let before = rig.contents();
-    let rig = rig.restart();
-    for (first, _, block) in all(&rig.blocks) {
+    let before = fixture.contents();
+    let fixture = fixture.restart();
+    for (first, _, block) in all_blocks(&fixture.blocks) {
         let bytes: u64 =
             block.entries().filter_map(|entry| entry.extent()).map(|extent| u64::from(extent.length)).sum();
         assert!(bytes <= 3 << 20, "{first:?}: {bytes}");
     }
     assert_eq!(before.len(), 64);
-    assert!(rig.contents() == before);
+    assert!(fixture.contents() == before);
 }

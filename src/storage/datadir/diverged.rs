@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::{Error, Places, io_error, replace_file};
+use super::{DataDirPaths, Error, io_error, replace_file};
 
 pub(super) const FILE: &str = "diverged";
 
@@ -13,7 +13,7 @@ pub(crate) struct DivergedMark {
 
 impl DivergedMark {
     pub fn of(root: &Path) -> Self {
-        Self { directory: Places::of(root, None).home }
+        Self { directory: DataDirPaths::of(root, None).member_dir }
     }
 
     /// The message for the operator, if the mark is set.

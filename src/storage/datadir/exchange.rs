@@ -12,15 +12,15 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{CWD, FlockOperation, RenameFlags};
 use rustix::io::Errno;
 
-use super::layout::{ETCD_DATABASE, ETCD_FOLDER, MEMBER, holds_etcd_data, is_of_member};
+use super::layout::{ETCD_DATABASE, ETCD_SNAP_DIR, MEMBER, holds_etcd_data, is_member_file};
 use super::ownership::ServiceUser;
-use super::{Error, IDENTITY, LOG, Places, io_error};
+use super::{DataDirPaths, Error, IDENTITY, LOG, io_error};
 use crate::base::system::is_mount_point;
-use crate::storage::disk::{check_free, make_directory, sync_name, sync_names};
+use crate::storage::disk::{check_free, fsync_dir, fsync_parent, make_directory};
 
 /// The program whose data a directory holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Program {
+pub(crate) enum ServerKind {
     Etcd,
     Decklog,
 }
@@ -30,14 +30,14 @@ pub(crate) struct Exchange {
     root: PathBuf,
     /// `member/` and the folder of the log, without links.
     member: PathBuf,
-    log: PathBuf,
+    wal_dir: PathBuf,
     /// The folder of the new files. After the exchange, it has the old ones.
     staging: PathBuf,
-    from: Program,
+    from: ServerKind,
     locks: Vec<File>,
 }
 
-impl Program {
+impl ServerKind {
     /// The program that can start on a data directory. `None` if it holds no member.
     ///
     /// # Errors
@@ -46,7 +46,7 @@ impl Program {
         if holds_etcd_data(&root.join(MEMBER))? {
             return Ok(Some(Self::Etcd));
         }
-        Ok(Places::of(root, None).identity().exists().then_some(Self::Decklog))
+        Ok(DataDirPaths::of(root, None).identity().exists().then_some(Self::Decklog))
     }
 
     pub fn name(self) -> &'static str {
@@ -64,7 +64,7 @@ impl Program {
     }
 
     /// Whether a file in the folder of a log belongs to this program.
-    fn owns_in_log(self, name: &str) -> bool {
+    fn owns_wal_file(self, name: &str) -> bool {
         let is_segment = name.ends_with(".wal");
         match self {
             Self::Etcd => (is_segment && name.contains('-')) || ["0.tmp", "1.tmp"].contains(&name),
@@ -80,23 +80,23 @@ impl Exchange {
     ///
     /// # Errors
     /// `Locked`, `Io`.
-    pub fn lock(root: &Path, wal_dir: Option<&Path>, from: Program) -> Result<Self, Error> {
+    pub fn lock(root: &Path, wal_dir: Option<&Path>, from: ServerKind) -> Result<Self, Error> {
         let lock = File::open(root).map_err(|source| io_error(root, source))?;
         take_lock(root, lock.try_lock())?;
-        let member = without_links(&root.join(MEMBER))?;
-        let log = without_links(wal_dir.unwrap_or(&member.join(LOG)))?;
+        let member = resolve_links(&root.join(MEMBER))?;
+        let log = resolve_links(wal_dir.unwrap_or(&member.join(LOG)))?;
         let staging = staging_of(&member, from);
-        Ok(Self { root: root.to_owned(), member, log, staging, from, locks: vec![lock] })
+        Ok(Self { root: root.to_owned(), member, wal_dir: log, staging, from, locks: vec![lock] })
     }
 
     /// Whether a conversion from etcd was interrupted, before or after its exchange.
-    pub fn import_has_begun(root: &Path) -> bool {
-        without_links(&root.join(MEMBER)).is_ok_and(|member| staging_of(&member, Program::Etcd).exists())
+    pub fn import_has_started(root: &Path) -> bool {
+        resolve_links(&root.join(MEMBER)).is_ok_and(|member| staging_of(&member, ServerKind::Etcd).exists())
     }
 
     /// The folder `member/`, and that of its log.
-    pub fn folders(&self) -> (&Path, &Path) {
-        (&self.member, &self.log)
+    pub fn dirs(&self) -> (&Path, &Path) {
+        (&self.member, &self.wal_dir)
     }
 
     /// Keeps etcd from starting. etcd locks its database, but not during a defragmentation. So its log is tried, too.
@@ -104,11 +104,11 @@ impl Exchange {
     /// # Errors
     /// `Locked`, `Io`.
     pub fn lock_etcd(&mut self) -> Result<(), Error> {
-        let path = self.member.join(ETCD_FOLDER).join(ETCD_DATABASE);
+        let path = self.member.join(ETCD_SNAP_DIR).join(ETCD_DATABASE);
         let database = File::open(&path).map_err(|source| io_error(&path, source))?;
         take_lock(&self.root, database.try_lock())?;
         self.locks.push(database);
-        for path in files_in(&self.log, |name| Program::Etcd.owns_in_log(name))? {
+        for path in files_in(&self.wal_dir, |name| ServerKind::Etcd.owns_wal_file(name))? {
             let segment = File::open(&path).map_err(|source| io_error(&path, source))?;
             let locked = rustix::fs::fcntl_lock(segment, FlockOperation::NonBlockingLockShared);
             let locked = locked.map_err(|errno| match errno {
@@ -124,60 +124,62 @@ impl Exchange {
     ///
     /// # Errors
     /// `Io`.
-    pub fn check(&self, data_bytes: u64, log_bytes: u64) -> Result<(), Error> {
-        let moved = [&self.member, &self.log].into_iter().filter(|folder| folder.starts_with(&self.member));
-        if let Some(mounted) = moved.into_iter().find(|folder| is_mount_point(folder)) {
+    pub fn check(&self, data_bytes: u64, wal_bytes: u64) -> Result<(), Error> {
+        let moved = [&self.member, &self.wal_dir].into_iter().filter(|dir| dir.starts_with(&self.member));
+        if let Some(mounted) = moved.into_iter().find(|dir| is_mount_point(dir)) {
             let why = "it is a mount point, which cannot be replaced; mount the disk elsewhere, and link to a \
                 directory on it";
             return Err(io_error(mounted, io::Error::other(why)));
         }
-        let above = self.member.parent().unwrap_or(&self.root);
-        let device = |folder: &Path| fs::metadata(folder).ok().map(|found| found.dev());
+        let parent = self.member.parent().unwrap_or(&self.root);
+        let device = |dir: &Path| fs::metadata(dir).ok().map(|metadata| metadata.dev());
         // The data of an interrupted attempt is deleted first, so its space counts as free.
         let data_bytes =
             data_bytes.saturating_sub(if self.has_old_data() { 0 } else { bytes_in(&self.staging) });
-        if self.has_log_outside() && device(&self.log) != device(above) {
-            check_space(&self.log, log_bytes)?;
-            return check_space(above, data_bytes);
+        if self.has_external_wal() && device(&self.wal_dir) != device(parent) {
+            check_space(&self.wal_dir, wal_bytes)?;
+            return check_space(parent, data_bytes);
         }
-        check_space(above, data_bytes + log_bytes)
+        check_space(parent, data_bytes + wal_bytes)
     }
 
     /// Creates empty folders for the new files. The caller has checked that the log is that of this member.
     ///
     /// # Errors
     /// `Io`.
-    pub fn begin(&self) -> Result<Places, Error> {
+    pub fn begin(&self) -> Result<DataDirPaths, Error> {
         let reverse = Self {
             staging: staging_of(&self.member, self.from.other()),
             from: self.from.other(),
             root: self.root.clone(),
             member: self.member.clone(),
-            log: self.log.clone(),
+            wal_dir: self.wal_dir.clone(),
             locks: Vec::new(),
         };
         reverse.finish()?;
         if self.has_old_data() {
-            rename(&self.staging, &self.kept_folder())?;
+            rename(&self.staging, &self.kept_dir())?;
         }
         self.discard()?;
-        self.set_log_aside(self.from.other())?;
+        self.set_wal_aside(self.from.other())?;
         make_directory(&self.staging).map_err(|source| io_error(&self.staging, source))?;
         // After a take-over by root, Decklog continues as root. Only the folder keeps the owner, until the export.
-        if let Some(user) = ServiceUser::of(&self.member).filter(|_| self.from == Program::Etcd) {
-            user.give(&self.staging)?;
+        if let Some(user) = ServiceUser::of(&self.member).filter(|_| self.from == ServerKind::Etcd) {
+            user.chown_tree(&self.staging)?;
         }
         self.try_exchange()?;
-        let log = match self.log.strip_prefix(&self.member) {
+        let wal_dir = match self.wal_dir.strip_prefix(&self.member) {
             Ok(inside) => self.staging.join(inside),
-            Err(_outside) => self.log.clone(),
+            Err(_outside) => self.wal_dir.clone(),
         };
-        make_directory(&log).map_err(|source| io_error(&log, source))?;
-        if self.member.join(LOG).is_symlink() && self.has_log_outside() {
+        make_directory(&wal_dir).map_err(|source| io_error(&wal_dir, source))?;
+        if self.member.join(LOG).is_symlink() && self.has_external_wal() {
             let link = self.staging.join(LOG);
-            symlink(&log, &link).and_then(|()| sync_name(&link)).map_err(|source| io_error(&link, source))?;
+            symlink(&wal_dir, &link)
+                .and_then(|()| fsync_parent(&link))
+                .map_err(|source| io_error(&link, source))?;
         }
-        Ok(Places { root: self.root.clone(), home: self.staging.clone(), log })
+        Ok(DataDirPaths { root: self.root.clone(), member_dir: self.staging.clone(), wal_dir })
     }
 
     /// Deletes the new files of an attempt that has not reached the exchange.
@@ -188,11 +190,11 @@ impl Exchange {
         if !self.staging.exists() || self.has_old_data() {
             return Ok(());
         }
-        if self.has_log_outside() {
-            for path in files_in(&self.log, |name| self.from.other().owns_in_log(name))? {
+        if self.has_external_wal() {
+            for path in files_in(&self.wal_dir, |name| self.from.other().owns_wal_file(name))? {
                 fs::remove_file(&path).map_err(|source| io_error(&path, source))?;
             }
-            sync_names(&self.log).map_err(|source| io_error(&self.log, source))?;
+            fsync_dir(&self.wal_dir).map_err(|source| io_error(&self.wal_dir, source))?;
         }
         fs::remove_dir_all(&self.staging).map_err(|source| io_error(&self.staging, source))
     }
@@ -202,12 +204,12 @@ impl Exchange {
     /// # Errors
     /// `Io`.
     pub fn commit(&self) -> Result<(), Error> {
-        if let Some(user) = ServiceUser::of(&self.member).filter(|_| self.from == Program::Decklog) {
+        if let Some(user) = ServiceUser::of(&self.member).filter(|_| self.from == ServerKind::Decklog) {
             self.give_export_to(user)?;
         }
         // The first releases have no such folder.
         make_directory(&self.member).map_err(|source| io_error(&self.member, source))?;
-        let exchanged = exchange(&self.staging, &self.member).and_then(|()| sync_name(&self.member));
+        let exchanged = exchange(&self.staging, &self.member).and_then(|()| fsync_parent(&self.member));
         exchanged.map_err(|source| io_error(&self.member, source))
     }
 
@@ -218,7 +220,7 @@ impl Exchange {
     /// `Io`.
     pub fn finish(&self) -> Result<Vec<PathBuf>, Error> {
         // The first releases have their files at the top of the directory.
-        let is_at_top = self.from == Program::Decklog && self.root.join(IDENTITY).exists();
+        let is_at_top = self.from == ServerKind::Decklog && self.root.join(IDENTITY).exists();
         if !is_at_top && !self.has_old_data() {
             return Ok(Vec::new());
         }
@@ -226,13 +228,13 @@ impl Exchange {
             // No export has made `member/`. etcd was started next to Decklog's files.
             return Err(Error::TwoMembers { path: self.root.display().to_string() });
         }
-        let log = self.set_log_aside(self.from)?;
-        let kept = self.kept_folder();
+        let log = self.set_wal_aside(self.from)?;
+        let kept = self.kept_dir();
         if is_at_top {
             // The identity is last. Until then, a repeated call continues here.
-            let is_old = |name: &str| name != IDENTITY && (is_of_member(name) || name == LOG);
+            let is_old = |name: &str| name != IDENTITY && (is_member_file(name) || name == LOG);
             let old = files_in(&self.root, is_old)?;
-            let in_use = |path: &&PathBuf| without_links(path).is_ok_and(|path| path == self.log);
+            let in_use = |path: &&PathBuf| resolve_links(path).is_ok_and(|path| path == self.wal_dir);
             let old: Vec<_> =
                 old.iter().filter(|path| !in_use(path) && !is_mount_point(path)).cloned().collect();
             move_into(&self.staging, &old)?;
@@ -244,36 +246,36 @@ impl Exchange {
 
     /// etcd returns as the owner of `member/`, and could not use files of root.
     fn give_export_to(&self, user: ServiceUser) -> Result<(), Error> {
-        if self.has_log_outside() {
-            for path in files_in(&self.log, |name| Program::Etcd.owns_in_log(name))? {
-                user.give(&path)?;
+        if self.has_external_wal() {
+            for path in files_in(&self.wal_dir, |name| ServerKind::Etcd.owns_wal_file(name))? {
+                user.chown_tree(&path)?;
             }
         }
-        user.give(&self.staging)
+        user.chown_tree(&self.staging)
     }
 
     fn has_old_data(&self) -> bool {
         match self.from {
-            Program::Etcd => holds_etcd_data(&self.staging).unwrap_or(true),
-            Program::Decklog => self.staging.join(IDENTITY).exists(),
+            ServerKind::Etcd => holds_etcd_data(&self.staging).unwrap_or(true),
+            ServerKind::Decklog => self.staging.join(IDENTITY).exists(),
         }
     }
 
-    fn has_log_outside(&self) -> bool {
-        !self.log.starts_with(&self.member)
+    fn has_external_wal(&self) -> bool {
+        !self.wal_dir.starts_with(&self.member)
     }
 
-    fn kept_folder(&self) -> PathBuf {
+    fn kept_dir(&self) -> PathBuf {
         unused(|number| with_suffix(&self.member, &format!(".{}-{number}", self.from.name())))
     }
 
     /// Moves a program's files in a log folder outside `member/` into a new folder there.
-    fn set_log_aside(&self, program: Program) -> Result<Option<PathBuf>, Error> {
-        let files = files_in(&self.log, |name| program.owns_in_log(name))?;
-        if files.is_empty() || !self.has_log_outside() {
+    fn set_wal_aside(&self, server: ServerKind) -> Result<Option<PathBuf>, Error> {
+        let files = files_in(&self.wal_dir, |name| server.owns_wal_file(name))?;
+        if files.is_empty() || !self.has_external_wal() {
             return Ok(None);
         }
-        let kept = unused(|number| self.log.join(format!("{}-{number}", program.name())));
+        let kept = unused(|number| self.wal_dir.join(format!("{}-{number}", server.name())));
         make_directory(&kept).map_err(|source| io_error(&kept, source))?;
         move_into(&kept, &files)?;
         Ok(Some(kept))
@@ -281,16 +283,15 @@ impl Exchange {
 
     /// Some file systems cannot exchange folders. This finds out before the long work.
     fn try_exchange(&self) -> Result<(), Error> {
-        let folders = ["a", "b"].map(|name| self.staging.join(name));
-        let tried =
-            folders.iter().try_for_each(fs::create_dir).and_then(|()| exchange(&folders[0], &folders[1]));
+        let dirs = ["a", "b"].map(|name| self.staging.join(name));
+        let tried = dirs.iter().try_for_each(fs::create_dir).and_then(|()| exchange(&dirs[0], &dirs[1]));
         tried
-            .and_then(|()| folders.iter().try_for_each(fs::remove_dir))
+            .and_then(|()| dirs.iter().try_for_each(fs::remove_dir))
             .map_err(|source| io_error(&self.root, source))
     }
 }
 
-fn staging_of(member: &Path, from: Program) -> PathBuf {
+fn staging_of(member: &Path, from: ServerKind) -> PathBuf {
     with_suffix(member, &format!(".to-{}", from.other().name()))
 }
 
@@ -305,13 +306,13 @@ fn unused(numbered: impl Fn(u64) -> PathBuf) -> PathBuf {
 }
 
 /// The absolute path without links. Its last parts need not exist.
-fn without_links(path: &Path) -> Result<PathBuf, Error> {
+fn resolve_links(path: &Path) -> Result<PathBuf, Error> {
     let path = std::path::absolute(path).map_err(|source| io_error(path, source))?;
     match (fs::canonicalize(&path), path.parent(), path.file_name()) {
-        (Err(error), Some(above), Some(name)) if error.kind() == io::ErrorKind::NotFound => {
-            Ok(without_links(above)?.join(name))
+        (Err(error), Some(parent), Some(name)) if error.kind() == io::ErrorKind::NotFound => {
+            Ok(resolve_links(parent)?.join(name))
         }
-        (found, ..) => found.map_err(|source| io_error(&path, source)),
+        (resolved, ..) => resolved.map_err(|source| io_error(&path, source)),
     }
 }
 
@@ -322,47 +323,47 @@ fn take_lock(root: &Path, tried: Result<(), TryLockError>) -> Result<(), Error> 
     })
 }
 
-fn check_space(folder: &Path, bytes: u64) -> Result<(), Error> {
-    let found = rustix::fs::statvfs(folder).map_err(|errno| io_error(folder, errno.into()))?;
-    let (needed, free) = (bytes.div_ceil(1 << 20), found.f_bavail.saturating_mul(found.f_frsize) >> 20);
-    check_free(found, bytes).map_err(|full| {
+fn check_space(dir: &Path, bytes: u64) -> Result<(), Error> {
+    let stats = rustix::fs::statvfs(dir).map_err(|errno| io_error(dir, errno.into()))?;
+    let (needed, free) = (bytes.div_ceil(1 << 20), stats.f_bavail.saturating_mul(stats.f_frsize) >> 20);
+    check_free(stats, bytes).map_err(|full| {
         let why = format!(
             "the conversion needs {needed} MiB of free space, but only {free} MiB is available; the old data is \
              kept"
         );
-        io_error(folder, io::Error::new(full.kind(), why))
+        io_error(dir, io::Error::new(full.kind(), why))
     })
 }
 
 /// The disk space of the files below a folder.
-fn bytes_in(folder: &Path) -> u64 {
+fn bytes_in(dir: &Path) -> u64 {
     let bytes = |entry: fs::DirEntry| match entry.metadata() {
-        Ok(found) if found.is_dir() => bytes_in(&entry.path()),
-        found => found.map_or(0, |found| found.blocks() * 512),
+        Ok(metadata) if metadata.is_dir() => bytes_in(&entry.path()),
+        metadata => metadata.map_or(0, |metadata| metadata.blocks() * 512),
     };
-    fs::read_dir(folder).into_iter().flatten().flatten().map(bytes).sum()
+    fs::read_dir(dir).into_iter().flatten().flatten().map(bytes).sum()
 }
 
 /// The entries of a folder with such names. A missing folder has none.
-fn files_in(folder: &Path, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<PathBuf>, Error> {
-    let entries = match fs::read_dir(folder).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
+fn files_in(dir: &Path, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<PathBuf>, Error> {
+    let entries = match fs::read_dir(dir).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-        listed => listed.map_err(|source| io_error(folder, source))?,
+        listed => listed.map_err(|source| io_error(dir, source))?,
     };
     let wanted = entries.iter().filter(|entry| is_wanted(&entry.file_name().to_string_lossy()));
     Ok(wanted.map(fs::DirEntry::path).collect())
 }
 
-fn move_into(folder: &Path, paths: &[PathBuf]) -> Result<(), Error> {
+fn move_into(dir: &Path, paths: &[PathBuf]) -> Result<(), Error> {
     for path in paths {
-        rename(path, &folder.join(path.file_name().unwrap_or_default()))?;
-        sync_names(path.parent().unwrap_or(folder)).map_err(|source| io_error(path, source))?;
+        rename(path, &dir.join(path.file_name().unwrap_or_default()))?;
+        fsync_dir(path.parent().unwrap_or(dir)).map_err(|source| io_error(path, source))?;
     }
     Ok(())
 }
 
 fn rename(from: &Path, to: &Path) -> Result<(), Error> {
-    fs::rename(from, to).and_then(|()| sync_name(to)).map_err(|source| io_error(from, source))
+    fs::rename(from, to).and_then(|()| fsync_parent(to)).map_err(|source| io_error(from, source))
 }
 
 fn exchange(one: &Path, other: &Path) -> io::Result<()> {

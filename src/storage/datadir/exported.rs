@@ -11,14 +11,14 @@ use crate::storage::wal::Owner;
 const FILE: &str = "decklog-incarnation";
 
 /// Writes the file into the new `member/` of an export.
-pub(crate) fn keep_incarnation(folder: &Path, owner: Owner, incarnation: Incarnation) -> Result<(), Error> {
+pub(crate) fn keep_incarnation(dir: &Path, owner: Owner, incarnation: Incarnation) -> Result<(), Error> {
     let text = format!("{}{:016x}", prefix(owner), incarnation.0);
-    replace_file(folder, &format!("{FILE}.new"), FILE, &text).map_err(|source| io_error(folder, source))
+    replace_file(dir, &format!("{FILE}.new"), FILE, &text).map_err(|source| io_error(dir, source))
 }
 
 /// The incarnation that an export has kept for this member. Without a valid file, an import draws a new one.
-pub(crate) fn kept_incarnation(folder: &Path, owner: Owner) -> Option<Incarnation> {
-    let text = fs::read_to_string(folder.join(FILE)).ok()?;
+pub(crate) fn kept_incarnation(dir: &Path, owner: Owner) -> Option<Incarnation> {
+    let text = fs::read_to_string(dir.join(FILE)).ok()?;
     u64::from_str_radix(text.strip_prefix(&prefix(owner))?.trim_end(), 16).ok().map(Incarnation)
 }
 

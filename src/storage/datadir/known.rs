@@ -32,7 +32,7 @@ pub struct KnownMembers {
 struct Remembered {
     /// `None` until they are stored for the first time.
     members: Option<Vec<InitialMember>>,
-    births: BTreeMap<MemberId, Incarnation>,
+    incarnations: BTreeMap<MemberId, Incarnation>,
 }
 
 impl KnownMembers {
@@ -68,17 +68,17 @@ impl KnownMembers {
 
     /// The members with a known incarnation. Each of them has started.
     pub fn begun(&self) -> Vec<MemberId> {
-        self.remembered.load().births.keys().copied().collect()
+        self.remembered.load().incarnations.keys().copied().collect()
     }
 
     /// The id and the incarnation of each of them.
     pub(crate) fn incarnations(&self) -> Vec<(u64, u64)> {
-        self.remembered.load().births.iter().map(|(id, incarnation)| (id.0, incarnation.0)).collect()
+        self.remembered.load().incarnations.iter().map(|(id, incarnation)| (id.0, incarnation.0)).collect()
     }
 
     /// Whether a member has the incarnation of its first contact. `None` without an earlier contact.
     pub fn is_same(&self, member: MemberId, incarnation: Incarnation) -> Option<bool> {
-        self.remembered.load().births.get(&member).map(|known| *known == incarnation)
+        self.remembered.load().incarnations.get(&member).map(|known| *known == incarnation)
     }
 
     /// Like `is_same`, but a first contact stores the incarnation. It is durable when this returns.
@@ -87,14 +87,18 @@ impl KnownMembers {
     /// `Io`. The caller must then ignore the member's messages.
     pub fn meet(&self, member: MemberId, incarnation: Incarnation) -> Result<bool, Error> {
         self.change(|remembered| {
-            remembered.births.entry(member).or_insert(incarnation);
+            remembered.incarnations.entry(member).or_insert(incarnation);
         })?;
         Ok(self.is_same(member, incarnation) == Some(true))
     }
 
     /// Replaces the incarnation of a member.
-    pub(crate) fn meet_anew(&self, member: MemberId, incarnation: Incarnation) -> Result<(), Error> {
-        self.change(|remembered| remembered.births.extend([(member, incarnation)]))
+    pub(crate) fn replace_incarnation(
+        &self,
+        member: MemberId,
+        incarnation: Incarnation,
+    ) -> Result<(), Error> {
+        self.change(|remembered| remembered.incarnations.extend([(member, incarnation)]))
     }
 
     fn change(&self, change: impl FnOnce(&mut Remembered)) -> Result<(), Error> {
@@ -115,21 +119,22 @@ impl KnownMembers {
 
 impl Remembered {
     fn encode(&self) -> String {
-        let births: BTreeMap<String, String> = self
-            .births
+        let incarnations: BTreeMap<String, String> = self
+            .incarnations
             .iter()
             .map(|(member, incarnation)| (format!("{:016x}", member.0), format!("{:016x}", incarnation.0)))
             .collect();
-        let (members, births) = (self.members.as_deref().map(initial_json), serde_json::json!(births));
+        let (members, incarnations) =
+            (self.members.as_deref().map(initial_json), serde_json::json!(incarnations));
         let members = members.unwrap_or_default();
-        let checksum = checksum(&members, &births);
-        serde_json::json!({ "members": members, "births": births, "checksum": checksum }).to_string()
+        let checksum = checksum(&members, &incarnations);
+        serde_json::json!({ "members": members, "births": incarnations, "checksum": checksum }).to_string()
     }
 
     fn decode(text: &[u8]) -> Result<Self, &'static str> {
         let value: serde_json::Value = serde_json::from_slice(text).map_err(|_source| "it is not JSON")?;
-        let (members, births) = (&value["members"], &value["births"]);
-        if value["checksum"].as_str() != Some(&checksum(members, births)) {
+        let (members, incarnations) = (&value["members"], &value["births"]);
+        if value["checksum"].as_str() != Some(&checksum(members, incarnations)) {
             return Err("its checksum is wrong");
         }
         let members = match members {
@@ -137,19 +142,19 @@ impl Remembered {
             members => Some(initial_members(members).ok_or("its members are invalid")?),
         };
         let number = |text: &str| u64::from_str_radix(text, 16).ok();
-        let births = births.as_object().ok_or("its incarnation numbers are invalid")?.iter();
-        let births = births
+        let incarnations = incarnations.as_object().ok_or("its incarnation numbers are invalid")?.iter();
+        let incarnations = incarnations
             .map(|(member, incarnation)| {
                 Some((MemberId(number(member)?), Incarnation(number(incarnation.as_str()?)?)))
             })
             .collect::<Option<_>>()
             .ok_or("its incarnation numbers are invalid")?;
-        Ok(Self { members, births })
+        Ok(Self { members, incarnations })
     }
 }
 
-fn checksum(members: &serde_json::Value, births: &serde_json::Value) -> String {
-    format!("{:08x}", checksum::of(&[format!("{members}{births}").as_bytes()]))
+fn checksum(members: &serde_json::Value, incarnations: &serde_json::Value) -> String {
+    format!("{:08x}", checksum::of(&[format!("{members}{incarnations}").as_bytes()]))
 }
 
 #[cfg(test)]
@@ -163,13 +168,13 @@ mod tests {
 
     #[test]
     fn known_members_survive_a_restart() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let known = KnownMembers::of(folder.path()).expect("nothing is there");
+        let dir = tempfile::tempdir().expect("a folder");
+        let known = KnownMembers::of(dir.path()).expect("nothing is there");
         assert_eq!((known.members(), known.begun()), (None, vec![]));
         assert_eq!(known.is_same(MemberId(7), Incarnation(1)), None);
         assert!(known.meet(MemberId(7), Incarnation(1)).expect("noted"), "the first contact");
         known.set_members(vec![member(7), member(8)]).expect("noted");
-        let again = KnownMembers::of(folder.path()).expect("the file is valid");
+        let again = KnownMembers::of(dir.path()).expect("the file is valid");
         assert_eq!(again.members(), Some(vec![member(7), member(8)]));
         assert!(again.meet(MemberId(7), Incarnation(1)).expect("known"));
         assert!(!again.meet(MemberId(7), Incarnation(2)).expect("known"), "it has lost its data");
@@ -179,8 +184,8 @@ mod tests {
 
     #[test]
     fn readers_do_not_wait_for_the_disk() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let known = Arc::new(KnownMembers::of(folder.path()).expect("nothing is there"));
+        let dir = tempfile::tempdir().expect("a folder");
+        let known = Arc::new(KnownMembers::of(dir.path()).expect("nothing is there"));
         known.meet(MemberId(7), Incarnation(1)).expect("noted");
         known.set_members(vec![member(7)]).expect("noted");
         // As during a write of the file.
@@ -199,12 +204,12 @@ mod tests {
 
     #[test]
     fn a_changed_byte_is_damage() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let known = KnownMembers::of(folder.path()).expect("nothing is there");
+        let dir = tempfile::tempdir().expect("a folder");
+        let known = KnownMembers::of(dir.path()).expect("nothing is there");
         known.meet(MemberId(7), Incarnation(0x1234)).expect("noted");
-        let path = folder.path().join(FILE);
+        let path = dir.path().join(FILE);
         let text = fs::read_to_string(&path).expect("it was written");
         fs::write(&path, text.replace("1234", "1235")).expect("written");
-        assert!(matches!(KnownMembers::of(folder.path()), Err(Error::Damaged { .. })));
+        assert!(matches!(KnownMembers::of(dir.path()), Err(Error::Damaged { .. })));
     }
 }

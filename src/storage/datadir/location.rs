@@ -19,22 +19,20 @@ pub(crate) enum PathUse {
     /// The path exists, or would be created on a volume.
     Prepared,
     /// `member/` has files, but no complete member. A start there says what is wrong.
-    Remains,
+    Leftovers,
     Member,
 }
 
 impl PathUse {
     /// For a path as seen from the working directory `folder`.
-    pub fn of(folder: &Path, path: &Path) -> Self {
-        let whole = folder.join(path);
-        let device = |path: &Path| fs::metadata(path).ok().map(|found| found.dev());
-        if is_initialised(&whole) {
+    pub fn of(dir: &Path, path: &Path) -> Self {
+        let full = dir.join(path);
+        let device = |path: &Path| fs::metadata(path).ok().map(|metadata| metadata.dev());
+        if is_initialised(&full) {
             Self::Member
-        } else if fs::read_dir(whole.join(MEMBER)).is_ok_and(|mut entries| entries.next().is_some()) {
-            Self::Remains
-        } else if whole.exists()
-            || (path.is_relative() && whole.ancestors().find_map(device) != device(folder))
-        {
+        } else if fs::read_dir(full.join(MEMBER)).is_ok_and(|mut entries| entries.next().is_some()) {
+            Self::Leftovers
+        } else if full.exists() || (path.is_relative() && full.ancestors().find_map(device) != device(dir)) {
             Self::Prepared
         } else {
             Self::None
@@ -43,25 +41,25 @@ impl PathUse {
 }
 
 /// Whether the program runs as `etcd`, `etcdctl` or `etcdutl`. Scripts then expect etcd's names of directories.
-pub(crate) fn has_name_of_etcd(program: &Path) -> bool {
-    program.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"etcd"))
+pub(crate) fn is_named_like_etcd(binary: &Path) -> bool {
+    binary.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"etcd"))
 }
 
 /// `NAME.decklog` or `NAME.etcd` in `folder`: the one that is in use, or else that of the program's name.
-pub(crate) fn default_directory(program: &Path, folder: &Path, name: &str) -> PathBuf {
-    let [own, of_etcd] = ["decklog", "etcd"].map(|ending| PathBuf::from(format!("{name}.{ending}")));
-    let (own_use, use_of_etcd) = (PathUse::of(folder, &own), PathUse::of(folder, &of_etcd));
-    let takes_that_of_etcd = match has_name_of_etcd(program) {
-        true => own_use != PathUse::Member && use_of_etcd >= own_use,
-        false => use_of_etcd >= PathUse::Remains && use_of_etcd > own_use,
+pub(crate) fn default_directory(binary: &Path, dir: &Path, name: &str) -> PathBuf {
+    let [decklog_dir, etcd_dir] = ["decklog", "etcd"].map(|ending| PathBuf::from(format!("{name}.{ending}")));
+    let (decklog_use, etcd_use) = (PathUse::of(dir, &decklog_dir), PathUse::of(dir, &etcd_dir));
+    let prefers_etcd_dir = match is_named_like_etcd(binary) {
+        true => decklog_use != PathUse::Member && etcd_use >= decklog_use,
+        false => etcd_use >= PathUse::Leftovers && etcd_use > decklog_use,
     };
-    if takes_that_of_etcd { of_etcd } else { own }
+    if prefers_etcd_dir { etcd_dir } else { decklog_dir }
 }
 
 /// The working directory of earlier images, if this process runs in an image that has changed it.
 pub(crate) fn former_working_directory(env: &[(OsString, OsString)]) -> Option<&Path> {
-    let (_, folder) = env.iter().find(|(name, _)| name == FORMER_WORKDIR)?;
-    Some(Path::new(folder)).filter(|folder| folder.is_absolute())
+    let (_, dir) = env.iter().find(|(name, _)| name == FORMER_WORKDIR)?;
+    Some(Path::new(dir)).filter(|dir| dir.is_absolute())
 }
 
 /// A path for messages. It is absolute, because the reader may not know the working directory of a service or an image.

@@ -5,9 +5,9 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use super::{DataDir, Error, io_error, room_for_member};
+use super::{DataDir, Error, io_error, space_for_member};
 use crate::storage::access::{LOST_AND_FOUND, LOST_STORE_PREFIX};
-use crate::storage::disk::{make_directory, sync_names};
+use crate::storage::disk::{fsync_dir, make_directory};
 
 pub(super) const PREFIX: &str = LOST_STORE_PREFIX;
 const KEPT_STORES: usize = 2;
@@ -18,17 +18,17 @@ impl DataDir {
     /// # Errors
     /// `Io`.
     pub fn set_store_aside(&self) -> Result<Option<PathBuf>, Error> {
-        let (store, home) = (self.store(), &self.places.home);
+        let (store, member_dir) = (self.store(), &self.paths.member_dir);
         if !store.exists() {
             return Ok(None);
         }
         let number = self.lost_stores().last().map_or(1, |(newest, _)| u64::from(*newest) + 1);
         let name = format!("{PREFIX}{number}");
-        let (aside, moved) = match fs::rename(&store, home.join(&name)) {
+        let (aside, moved) = match fs::rename(&store, member_dir.join(&name)) {
             Err(error) if error.kind() == ErrorKind::ResourceBusy => {
                 (store.join(&name), move_contents(&store, &store.join(&name)))
             }
-            renamed => (home.join(&name), renamed.and_then(|()| sync_names(home))),
+            renamed => (member_dir.join(&name), renamed.and_then(|()| fsync_dir(member_dir))),
         };
         moved.map_err(|source| io_error(&aside, source))?;
         Ok(Some(aside))
@@ -42,10 +42,10 @@ impl DataDir {
         let stores = self.lost_stores();
         for (deleted, (_, path)) in stores.iter().enumerate() {
             // `room_for_member` counts all that is inside the store as room.
-            let room =
-                if path.starts_with(self.store()) { free_bytes(path) } else { room_for_member(self.root()) };
-            let has_room = room.is_none_or(|room| room >= bytes);
-            if has_room && stores.len() - deleted <= KEPT_STORES {
+            let space =
+                if path.starts_with(self.store()) { free_bytes(path) } else { space_for_member(self.root()) };
+            let has_space = space.is_none_or(|space| space >= bytes);
+            if has_space && stores.len() - deleted <= KEPT_STORES {
                 break;
             }
             tracing::warn!(path = %path.display(), "deleting a damaged store, because the cluster has all its writes");
@@ -59,8 +59,12 @@ impl DataDir {
         let numbered = |entry: fs::DirEntry| {
             Some((entry.file_name().to_str()?.strip_prefix(PREFIX)?.parse().ok()?, entry.path()))
         };
-        let entries =
-            [&self.places.home, &self.store()].map(fs::read_dir).into_iter().flatten().flatten().flatten();
+        let entries = [&self.paths.member_dir, &self.store()]
+            .map(fs::read_dir)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .flatten();
         let mut stores: Vec<(u32, PathBuf)> = entries.filter_map(numbered).collect();
         stores.sort_unstable();
         stores
@@ -76,11 +80,11 @@ fn move_contents(store: &Path, aside: &Path) -> io::Result<()> {
             fs::rename(entry.path(), aside.join(name))?;
         }
     }
-    sync_names(aside).and_then(|()| sync_names(store))
+    fsync_dir(aside).and_then(|()| fsync_dir(store))
 }
 
 /// `None` if the file system does not tell.
 fn free_bytes(path: &Path) -> Option<u64> {
-    let found = rustix::fs::statvfs(path).ok().filter(|found| found.f_blocks > 0)?;
-    Some(found.f_bavail.saturating_mul(found.f_frsize))
+    let stats = rustix::fs::statvfs(path).ok().filter(|stats| stats.f_blocks > 0)?;
+    Some(stats.f_bavail.saturating_mul(stats.f_frsize))
 }

@@ -10,10 +10,10 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use super::layout::{MEMBER, holds_etcd_data};
-use super::{MemberIdentity, Places, Program, RestoreMark, identity};
+use super::{DataDirPaths, MemberIdentity, RestoreMark, ServerKind, identity};
 
 /// The data directories of packages, images and guides.
-const USUAL_PLACES: [&str; 7] = [
+const USUAL_DIRS: [&str; 7] = [
     "/var/lib/etcd",
     "/var/lib/decklog",
     "/var/etcd",
@@ -23,14 +23,14 @@ const USUAL_PLACES: [&str; 7] = [
     "/data",
 ];
 /// A folder with one of these words in its name is searched one level deeper.
-const TELLING_WORDS: [&str; 6] = ["etcd", "decklog", "data", "backup", "snap", "restore"];
+const KEYWORDS: [&str; 6] = ["etcd", "decklog", "data", "backup", "snap", "restore"];
 /// These folders at the top of the file system hold no data, or are mounted only when they are touched.
-const OF_THE_SYSTEM: [&str; 10] = ["boot", "dev", "efi", "home", "misc", "net", "proc", "run", "sys", "usr"];
+const SYSTEM_DIRS: [&str; 10] = ["boot", "dev", "efi", "home", "misc", "net", "proc", "run", "sys", "usr"];
 /// macOS asks the user before a program may look into these, or into folders in them.
 const GUARDED_BY_MACOS: [&str; 6] = ["Desktop", "Documents", "Downloads", "Library", "Pictures", "Volumes"];
 const MAX_LEVELS: usize = 3;
-const MAX_FOLDERS: usize = 500;
-const MAX_ENTRIES_PER_FOLDER: usize = 200;
+const MAX_DIRS: usize = 500;
+const MAX_ENTRIES_PER_DIR: usize = 200;
 const MAX_FINDINGS: usize = 10;
 /// The first page of a bbolt file has this number after its header.
 const BBOLT_MAGIC: (u64, u32) = (16, 0xED0C_DAED);
@@ -50,8 +50,8 @@ impl fmt::Display for NearbyData {
 }
 
 struct Search<'a> {
-    own: &'a MemberIdentity,
-    own_log: Option<(u64, u64)>,
+    local: &'a MemberIdentity,
+    local_wal: Option<(u64, u64)>,
     /// Each folder has the number of levels above it within the search.
     queue: VecDeque<(PathBuf, usize)>,
     /// By device and inode, because links give a folder several paths.
@@ -61,62 +61,66 @@ struct Search<'a> {
 
 /// Searches in and around the folders of the new member `own`, the working directory, and the usual places. The
 /// nearest data comes first. `backup` is the member's own, which the caller examines.
-pub(crate) fn find_nearby(places: &Places, own: &MemberIdentity, backup: Option<&Path>) -> Vec<NearbyData> {
-    let own_log = fs::metadata(&places.log).ok().map(|found| id(&found));
+pub(crate) fn find_nearby(
+    paths: &DataDirPaths,
+    local: &MemberIdentity,
+    backup: Option<&Path>,
+) -> Vec<NearbyData> {
+    let local_wal = fs::metadata(&paths.wal_dir).ok().map(|found| id(&found));
     let mut search =
-        Search { own, own_log, queue: VecDeque::new(), seen: BTreeSet::new(), found: Vec::new() };
-    let skipped = [&*places.home].into_iter().chain(backup);
-    search.seen.extend(skipped.filter_map(|folder| fs::metadata(folder).ok()).map(|found| id(&found)));
+        Search { local, local_wal, queue: VecDeque::new(), seen: BTreeSet::new(), found: Vec::new() };
+    let skipped = [&*paths.member_dir].into_iter().chain(backup);
+    search.seen.extend(skipped.filter_map(|dir| fs::metadata(dir).ok()).map(|found| id(&found)));
     // A link hides nothing: the folders above both of its ends count.
-    let paths = |path: &Path| [std::path::absolute(path), fs::canonicalize(path)].into_iter().flatten();
-    let above = |path: &Path| paths(path).filter_map(|path| Some(path.parent()?.to_owned()));
-    let own_folders = [&places.root, &places.log];
-    let near = own_folders.into_iter().flat_map(|folder| paths(folder).chain(above(folder)));
-    let usual = USUAL_PLACES.into_iter().chain(["/"]).map(PathBuf::from);
-    search.queue.extend(near.chain(paths(Path::new("."))).chain(usual).map(|folder| (folder, 0)));
-    for _ in 0..MAX_FOLDERS {
-        let Some((folder, level)) = search.queue.pop_front() else { break };
-        search.examine(&folder, level);
+    let variants = |path: &Path| [std::path::absolute(path), fs::canonicalize(path)].into_iter().flatten();
+    let parents = |path: &Path| variants(path).filter_map(|path| Some(path.parent()?.to_owned()));
+    let local_dirs = [&paths.root, &paths.wal_dir];
+    let near = local_dirs.into_iter().flat_map(|dir| variants(dir).chain(parents(dir)));
+    let usual = USUAL_DIRS.into_iter().chain(["/"]).map(PathBuf::from);
+    search.queue.extend(near.chain(variants(Path::new("."))).chain(usual).map(|dir| (dir, 0)));
+    for _ in 0..MAX_DIRS {
+        let Some((dir, level)) = search.queue.pop_front() else { break };
+        search.visit(&dir, level);
     }
     search.found.truncate(MAX_FINDINGS);
     search.found
 }
 
 impl Search<'_> {
-    fn examine(&mut self, folder: &Path, level: usize) {
-        let found = match fs::metadata(folder) {
-            Ok(found) if found.is_dir() && self.seen.insert(id(&found)) => fs::read_dir(folder),
+    fn visit(&mut self, dir: &Path, level: usize) {
+        let found = match fs::metadata(dir) {
+            Ok(found) if found.is_dir() && self.seen.insert(id(&found)) => fs::read_dir(dir),
             Ok(_) => return,
             Err(error) => Err(error),
         };
         let entries = match found {
-            Ok(entries) => entries.flatten().take(MAX_ENTRIES_PER_FOLDER),
+            Ok(entries) => entries.flatten().take(MAX_ENTRIES_PER_DIR),
             Err(error) => {
                 // The directory of a packaged etcd is closed to all other users.
-                if error.kind() == ErrorKind::PermissionDenied && has_word(folder, &["etcd", "decklog"]) {
-                    self.add("a directory that this user cannot read", folder);
+                if error.kind() == ErrorKind::PermissionDenied && has_word(dir, &["etcd", "decklog"]) {
+                    self.add("a directory that this user cannot read", dir);
                 }
                 return;
             }
         };
         let mut paths: Vec<_> = entries.map(|entry| entry.path()).collect();
         paths.sort();
-        if fs::metadata(folder).is_ok_and(|found| Some(id(&found)) == self.own_log) {
+        if fs::metadata(dir).is_ok_and(|found| Some(id(&found)) == self.local_wal) {
             paths.retain(|path| !is_segment(&path.file_name().unwrap_or_default().to_string_lossy()));
         }
-        let is_used = fs::metadata(folder.join(MEMBER)).is_ok_and(|member| !self.seen.insert(id(&member)));
-        if !is_used && let Some(what) = kind_of(folder, &paths) {
-            if !self.is_fellow_member(folder) {
-                self.add(what, folder);
+        let is_used = fs::metadata(dir.join(MEMBER)).is_ok_and(|member| !self.seen.insert(id(&member)));
+        if !is_used && let Some(what) = kind_of(dir, &paths) {
+            if !self.is_peer(dir) {
+                self.add(what, dir);
             }
             return;
         }
-        let goes_deeper = level == 0 || (level < MAX_LEVELS && has_word(folder, &TELLING_WORDS));
-        let is_of_the_system = |path: &Path| {
-            OF_THE_SYSTEM.iter().any(|name| path == Path::new("/").join(name))
+        let goes_deeper = level == 0 || (level < MAX_LEVELS && has_word(dir, &KEYWORDS));
+        let is_system_dir = |path: &Path| {
+            SYSTEM_DIRS.iter().any(|name| path == Path::new("/").join(name))
                 || (cfg!(portable) && GUARDED_BY_MACOS.iter().any(|name| path.ends_with(name)))
         };
-        for path in paths.into_iter().filter(|path| goes_deeper && !is_of_the_system(path)) {
+        for path in paths.into_iter().filter(|path| goes_deeper && !is_system_dir(path)) {
             match fs::metadata(&path) {
                 Ok(found) if found.is_dir() => self.queue.push_back((path, level + 1)),
                 Ok(found) if is_snapshot(&path, &found) => self.add("a snapshot", &path),
@@ -126,9 +130,9 @@ impl Search<'_> {
     }
 
     /// The members of a cluster on one host often have their directories in one folder.
-    fn is_fellow_member(&self, folder: &Path) -> bool {
-        identity(folder)
-            .is_ok_and(|other| other.cluster == self.own.cluster && other.member != self.own.member)
+    fn is_peer(&self, dir: &Path) -> bool {
+        identity(dir)
+            .is_ok_and(|other| other.cluster == self.local.cluster && other.member != self.local.member)
     }
 
     fn add(&mut self, what: &'static str, path: &Path) {
@@ -137,16 +141,18 @@ impl Search<'_> {
 }
 
 /// The data that a folder with these entries holds as a whole.
-fn kind_of(folder: &Path, paths: &[PathBuf]) -> Option<&'static str> {
-    let has = |is_it: fn(&str) -> bool| paths.iter().filter_map(|path| path.file_name()?.to_str()).any(is_it);
-    Some(match Program::of(folder) {
-        Ok(Some(Program::Etcd)) => "an etcd member",
-        Ok(Some(Program::Decklog)) => "a Decklog member",
+fn kind_of(dir: &Path, paths: &[PathBuf]) -> Option<&'static str> {
+    let has = |is_wanted: fn(&str) -> bool| {
+        paths.iter().filter_map(|path| path.file_name()?.to_str()).any(is_wanted)
+    };
+    Some(match ServerKind::of(dir) {
+        Ok(Some(ServerKind::Etcd)) => "an etcd member",
+        Ok(Some(ServerKind::Decklog)) => "a Decklog member",
         Err(_) if has(|name| name == MEMBER) => "a member that this user cannot read",
-        _ if has(|name| name == "snap") && holds_etcd_data(folder).unwrap_or(false) => {
+        _ if has(|name| name == "snap") && holds_etcd_data(dir).unwrap_or(false) => {
             "the contents of etcd's member/ directory"
         }
-        _ if RestoreMark::is_in(folder) => "an unfinished restore",
+        _ if RestoreMark::is_in(dir) => "an unfinished restore",
         _ if has(is_timeline) => "a continuous backup",
         _ if has(is_segment) => "a WAL",
         _ => return None,
@@ -163,14 +169,14 @@ fn is_segment(name: &str) -> bool {
 }
 
 /// Opens only files whose size or name fits. A copy of etcd's database has no digest.
-fn is_snapshot(path: &Path, found: &Metadata) -> bool {
-    let fits = match found.len() % 4096 {
+fn is_snapshot(path: &Path, metadata: &Metadata) -> bool {
+    let is_plausible = match metadata.len() % 4096 {
         0 => has_word(path, &["db", "snap", "backup", "etcd"]),
         rest => rest == DIGEST_BYTES,
     };
     let ((offset, magic), mut bytes) = (BBOLT_MAGIC, [0; 4]);
-    found.is_file()
-        && fits
+    metadata.is_file()
+        && is_plausible
         && File::open(path).and_then(|file| file.read_exact_at(&mut bytes, offset)).is_ok()
         && u32::from_le_bytes(bytes) == magic
 }
@@ -180,6 +186,6 @@ fn has_word(path: &Path, words: &[&str]) -> bool {
     words.iter().any(|word| name.contains(word))
 }
 
-fn id(found: &Metadata) -> (u64, u64) {
-    (found.dev(), found.ino())
+fn id(metadata: &Metadata) -> (u64, u64) {
+    (metadata.dev(), metadata.ino())
 }

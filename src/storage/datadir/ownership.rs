@@ -14,7 +14,7 @@ use rustix::io::Errno;
 use super::{Error, io_error};
 
 /// The ids that `useradd` gives to people. Services have lower ones, or higher ones under systemd and in images.
-const PEOPLE: RangeInclusive<u32> = 1000..=60_000;
+const HUMAN_UIDS: RangeInclusive<u32> = 1000..=60_000;
 
 /// The user who will run the server on a data directory, where that is not this process's user.
 #[derive(Clone, Copy, Debug)]
@@ -31,42 +31,42 @@ impl ServiceUser {
             return None;
         }
         let root = absolute(root).ok()?;
-        let (levels_above, found) =
+        let (levels_above, metadata) =
             root.ancestors().enumerate().find_map(|(level, path)| Some((level, fs::metadata(path).ok()?)))?;
-        let is_service = found.uid() != 0 && (levels_above == 0 || !PEOPLE.contains(&found.uid()));
-        is_service.then(|| Self { uid: found.uid(), gid: found.gid() })
+        let is_service = metadata.uid() != 0 && (levels_above == 0 || !HUMAN_UIDS.contains(&metadata.uid()));
+        is_service.then(|| Self { uid: metadata.uid(), gid: metadata.gid() })
     }
 
     /// Durably gives this user the path, and all files and folders of root below it.
     ///
     /// # Errors
     /// `Io`.
-    pub fn give(self, path: &Path) -> Result<(), Error> {
-        self.give_entry(CWD, path).map_err(|source| io_error(path, source))
+    pub fn chown_tree(self, path: &Path) -> Result<(), Error> {
+        self.chown_entry(CWD, path).map_err(|source| io_error(path, source))
     }
 
     /// The user may change the directory meanwhile. So this works on open files, follows no symbolic link, and skips
     /// files with a second name.
-    fn give_entry(self, folder: BorrowedFd<'_>, name: impl rustix::path::Arg) -> io::Result<()> {
+    fn chown_entry(self, dir: BorrowedFd<'_>, name: impl rustix::path::Arg) -> io::Result<()> {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        let file = match openat(folder, name, flags, Mode::empty()) {
+        let file = match openat(dir, name, flags, Mode::empty()) {
             Err(Errno::LOOP | Errno::NOENT) => return Ok(()),
             opened => opened?,
         };
-        let found = fstat(&file)?;
-        match FileType::from_raw_mode(found.st_mode) {
-            FileType::RegularFile if found.st_nlink == 1 => {}
+        let metadata = fstat(&file)?;
+        match FileType::from_raw_mode(metadata.st_mode) {
+            FileType::RegularFile if metadata.st_nlink == 1 => {}
             FileType::Directory => {
                 for entry in Dir::read_from(&file)? {
                     let entry = entry?;
                     if ![c".", c".."].contains(&entry.file_name()) {
-                        self.give_entry(file.as_fd(), entry.file_name())?;
+                        self.chown_entry(file.as_fd(), entry.file_name())?;
                     }
                 }
             }
             _ => return Ok(()),
         }
-        if found.st_uid == 0 {
+        if metadata.st_uid == 0 {
             fchown(&file, Some(Uid::from_raw(self.uid)), Some(Gid::from_raw(self.gid)))?;
             File::from(file).sync_all()?;
         }

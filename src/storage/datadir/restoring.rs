@@ -7,10 +7,10 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf, absolute};
 
 use super::layout::MEMBER;
-use super::vacancy::is_abandoned;
-use super::{Error, Places, io_error};
+use super::unopened::is_abandoned;
+use super::{DataDirPaths, Error, io_error};
 use crate::storage::access::LOST_AND_FOUND;
-use crate::storage::disk::{private_file, sync_names};
+use crate::storage::disk::{fsync_dir, private_file};
 
 /// The file in `member/`. It contains the path of the log, which may be outside.
 const MARK: &str = "restoring";
@@ -28,37 +28,37 @@ impl RestoreMark {
     ///
     /// # Errors
     /// `Locked`, `Io`.
-    pub fn set(places: &Places) -> Result<Self, Error> {
-        places.create()?;
-        let (path, was_used) = (places.home.join(MARK), !is_empty(&places.home));
+    pub fn set(paths: &DataDirPaths) -> Result<Self, Error> {
+        paths.create()?;
+        let (path, was_used) = (paths.member_dir.join(MARK), !is_empty(&paths.member_dir));
         let (is_inherited, fault) = (path.exists(), |source| io_error(&path, source));
         let file = private_file().open(&path).map_err(fault)?;
         file.try_lock().map_err(|error| match error {
-            TryLockError::WouldBlock => Error::Locked { path: places.root.display().to_string() },
+            TryLockError::WouldBlock => Error::Locked { path: paths.root.display().to_string() },
             TryLockError::Error(source) => fault(source),
         })?;
-        if places.identity().exists() {
+        if paths.identity().exists() {
             fs::remove_file(&path).map_err(fault)?;
-            return Err(io_error(&places.root, io::Error::other("it already holds a member")));
+            return Err(io_error(&paths.root, io::Error::other("it already holds a member")));
         }
         if is_inherited {
-            remove_folder(&places.store())?;
-            if Self::covers_log(places) {
-                Self::remove_log(places).map_err(|source| io_error(&places.log, source))?;
+            remove_tree(&paths.store())?;
+            if Self::covers_wal(paths) {
+                Self::remove_wal(paths).map_err(|source| io_error(&paths.wal_dir, source))?;
             }
         }
-        let written = text_of(places).and_then(|text| {
+        let written = marker_text(paths).and_then(|text| {
             file.set_len(0)?;
             file.write_all_at(&text, 0)?;
             file.sync_all()?;
-            sync_names(&places.home)
+            fsync_dir(&paths.member_dir)
         });
         written.map_err(fault)?;
         Ok(Self { path, was_used, _lock: file })
     }
 
     /// Whether all that is in `member/` comes from this restore.
-    pub fn owns_folder(&self) -> bool {
+    pub fn owns_member_dir(&self) -> bool {
         !self.was_used
     }
 
@@ -70,8 +70,8 @@ impl RestoreMark {
 
     /// Whether a restore into this data directory has begun and not finished.
     pub fn is_in(root: &Path) -> bool {
-        let places = Places::of(root, None);
-        places.home.join(MARK).exists() && !places.identity().exists()
+        let paths = DataDirPaths::of(root, None);
+        paths.member_dir.join(MARK).exists() && !paths.identity().exists()
     }
 
     /// Whether a restore may write into this data directory: it is missing or empty, or has only an unfinished restore,
@@ -91,16 +91,16 @@ impl RestoreMark {
 
     /// Whether a restore may write into the folder of the log: it is missing, a fresh volume, or left by an unfinished
     /// restore.
-    pub fn is_log_free(places: &Places) -> bool {
+    pub fn is_wal_free(paths: &DataDirPaths) -> bool {
         let is_fresh = |mut entries: fs::ReadDir| {
             entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == LOST_AND_FOUND))
         };
-        !places.log.exists() || fs::read_dir(&places.log).is_ok_and(is_fresh) || Self::covers_log(places)
+        !paths.wal_dir.exists() || fs::read_dir(&paths.wal_dir).is_ok_and(is_fresh) || Self::covers_wal(paths)
     }
 
     /// Removes the log that a restore has written. Its folder stays, because it may be a volume.
-    pub fn remove_log(places: &Places) -> io::Result<()> {
-        let entries = match fs::read_dir(&places.log) {
+    pub fn remove_wal(paths: &DataDirPaths) -> io::Result<()> {
+        let entries = match fs::read_dir(&paths.wal_dir) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
             entries => entries?,
         };
@@ -114,9 +114,10 @@ impl RestoreMark {
     }
 
     /// Whether the folder of the log was made by the unfinished restore of this data directory.
-    fn covers_log(places: &Places) -> bool {
-        let is_named = || Ok::<_, io::Error>(fs::read(places.home.join(MARK))? == text_of(places)?);
-        Self::is_in(&places.root) && (places.log.starts_with(&places.home) || is_named().unwrap_or(false))
+    fn covers_wal(paths: &DataDirPaths) -> bool {
+        let is_named = || Ok::<_, io::Error>(fs::read(paths.member_dir.join(MARK))? == marker_text(paths)?);
+        Self::is_in(&paths.root)
+            && (paths.wal_dir.starts_with(&paths.member_dir) || is_named().unwrap_or(false))
     }
 
     /// Refuses the start of a server on an unfinished restore.
@@ -130,17 +131,17 @@ impl RestoreMark {
     }
 }
 
-fn is_empty(folder: &Path) -> bool {
-    fs::read_dir(folder).is_ok_and(|mut entries| entries.next().is_none())
+fn is_empty(dir: &Path) -> bool {
+    fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_none())
 }
 
-fn text_of(places: &Places) -> io::Result<Vec<u8>> {
-    Ok(absolute(&places.log)?.into_os_string().into_encoded_bytes())
+fn marker_text(paths: &DataDirPaths) -> io::Result<Vec<u8>> {
+    Ok(absolute(&paths.wal_dir)?.into_os_string().into_encoded_bytes())
 }
 
-fn remove_folder(folder: &Path) -> Result<(), Error> {
-    match fs::remove_dir_all(folder) {
-        Err(source) if source.kind() != ErrorKind::NotFound => Err(io_error(folder, source)),
+fn remove_tree(dir: &Path) -> Result<(), Error> {
+    match fs::remove_dir_all(dir) {
+        Err(source) if source.kind() != ErrorKind::NotFound => Err(io_error(dir, source)),
         _ => Ok(()),
     }
 }

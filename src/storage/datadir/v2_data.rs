@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::{Places, replace_file};
+use super::{DataDirPaths, replace_file};
 
 pub(super) const FILE: &str = "v2-data";
 
@@ -14,7 +14,7 @@ pub(crate) struct V2DataMark {
 
 impl V2DataMark {
     pub fn of(root: &Path) -> Self {
-        Self { directory: Places::of(root, None).home }
+        Self { directory: DataDirPaths::of(root, None).member_dir }
     }
 
     /// The message for the operator, if the mark is set.

@@ -11,7 +11,7 @@ use crate::storage::checksum;
 pub(super) const FILE: &str = "auto.vote";
 
 pub(crate) struct VoteFile {
-    folder: PathBuf,
+    dir: PathBuf,
     /// The member's id and incarnation. The file of an earlier member does not count.
     owner: (u64, u64),
 }
@@ -24,12 +24,12 @@ impl DataDir {
 
 impl VoteFile {
     pub fn of(root: &Path, member: u64, incarnation: u64) -> Self {
-        Self { folder: root.join(MEMBER), owner: (member, incarnation) }
+        Self { dir: root.join(MEMBER), owner: (member, incarnation) }
     }
 
     /// The term of the vote. `None` if the file is missing or damaged, which leaves the log as the only record.
     pub fn read(&self) -> Option<u64> {
-        let text = fs::read_to_string(self.folder.join(FILE)).ok()?;
+        let text = fs::read_to_string(self.dir.join(FILE)).ok()?;
         let term = text.split_once(' ')?.0.parse().ok()?;
         (text.trim_end() == self.line(term)).then_some(term)
     }
@@ -39,8 +39,8 @@ impl VoteFile {
     /// # Errors
     /// `Io`.
     pub fn write(&self, term: u64) -> Result<(), Error> {
-        replace_file(&self.folder, &format!("{FILE}.new"), FILE, &self.line(term))
-            .map_err(|source| io_error(&self.folder.join(FILE), source))
+        replace_file(&self.dir, &format!("{FILE}.new"), FILE, &self.line(term))
+            .map_err(|source| io_error(&self.dir.join(FILE), source))
     }
 
     fn line(&self, term: u64) -> String {

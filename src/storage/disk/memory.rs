@@ -28,12 +28,12 @@ pub enum Fault {
 #[derive(Clone, Default)]
 struct Contents {
     synced: Vec<u8>,
-    now: Vec<u8>,
+    current: Vec<u8>,
     /// Sectors written since the last sync.
     dirty: BTreeSet<usize>,
     /// Sectors that a failed sync left unwritten but marked as written. Later syncs skip them until they are written
     /// again.
-    forgotten: BTreeSet<usize>,
+    lost: BTreeSet<usize>,
 }
 
 impl Contents {
@@ -41,7 +41,7 @@ impl Contents {
     fn make_durable(&mut self, sector: usize) {
         let end = ((sector + 1) * SECTOR_BYTES).min(self.synced.len());
         let start = (sector * SECTOR_BYTES).min(end);
-        self.synced[start..end].copy_from_slice(&self.now[start..end]);
+        self.synced[start..end].copy_from_slice(&self.current[start..end]);
     }
 }
 
@@ -73,8 +73,8 @@ struct State {
 impl State {
     /// Makes all current names durable.
     fn make_names_durable(&mut self) {
-        let called = |name: &String| (name.clone(), Durable::Current(name.clone()));
-        self.durable = self.files.keys().map(called).collect();
+        let to_entry = |name: &String| (name.clone(), Durable::Current(name.clone()));
+        self.durable = self.files.keys().map(to_entry).collect();
     }
 
     /// Undoes all changes of names since the last directory sync.
@@ -141,17 +141,17 @@ impl MemoryDisk {
             state.undo_renames();
         }
         for contents in state.files.values_mut() {
-            let mut left = contents.synced.clone();
-            contents.forgotten.clear();
+            let mut surviving = contents.synced.clone();
+            contents.lost.clear();
             for sector in std::mem::take(&mut contents.dirty) {
                 if random.random() {
-                    let end = ((sector + 1) * SECTOR_BYTES).min(left.len());
+                    let end = ((sector + 1) * SECTOR_BYTES).min(surviving.len());
                     let start = (sector * SECTOR_BYTES).min(end);
-                    left[start..end].copy_from_slice(&contents.now[start..end]);
+                    surviving[start..end].copy_from_slice(&contents.current[start..end]);
                 }
             }
-            contents.now.clone_from(&left);
-            contents.synced = left;
+            contents.current.clone_from(&surviving);
+            contents.synced = surviving;
         }
         state.make_names_durable();
         state.stopped = false;
@@ -176,34 +176,34 @@ impl MemoryDisk {
     pub fn flip(&self, name: &str, byte: usize, bit: u8) {
         let mut state = self.0.lock();
         let contents = state.files.get_mut(name).expect("the file exists");
-        contents.now[byte] ^= 1 << bit;
+        contents.current[byte] ^= 1 << bit;
         contents.synced[byte] ^= 1 << bit;
     }
 
     /// Replaces the contents of a file or creates it, without the log's knowledge.
     pub fn replace(&self, name: &str, contents: Vec<u8>) {
         let mut state = self.0.lock();
-        let contents = Contents { synced: contents.clone(), now: contents, ..Contents::default() };
+        let contents = Contents { synced: contents.clone(), current: contents, ..Contents::default() };
         state.files.insert(name.to_owned(), contents);
         state.make_names_durable();
     }
 
     /// Counts a call and returns its injected fault, if any.
-    fn call(&self, what: &'static str, name: &str) -> Result<parking_lot::MutexGuard<'_, State>, Error> {
+    fn call(&self, operation: &'static str, name: &str) -> Result<parking_lot::MutexGuard<'_, State>, Error> {
         let mut state = self.0.lock();
         let path = format!("memory/{name}");
         let stopped = |path| Err(Error::Io { path, source: io::Error::other("the machine has stopped") });
         if state.stopped {
             return stopped(path);
         }
-        if what.starts_with("sync") && state.next_sync_is_delayed && state.before_sync.is_none() {
+        if operation.starts_with("sync") && state.next_sync_is_delayed && state.before_sync.is_none() {
             state.before_sync = Some((state.files.clone(), state.durable.clone()));
         }
         let number = state.calls;
         state.calls += 1;
         let fault = state.fail_at.filter(|(at, _)| *at == number);
         if fault.is_some() {
-            state.failed_call = Some((what, name.to_owned()));
+            state.failed_call = Some((operation, name.to_owned()));
         }
         match fault {
             Some((_, Fault::Io)) => Err(Error::Io { path, source: io::Error::other("injected fault") }),
@@ -232,7 +232,7 @@ impl Disk for MemoryDisk {
 
     fn create(&self, name: &str, bytes: u64) -> Result<(), Error> {
         let zeros = vec![0; usize::try_from(bytes).expect("tests use small files")];
-        let contents = Contents { synced: zeros.clone(), now: zeros, ..Contents::default() };
+        let contents = Contents { synced: zeros.clone(), current: zeros, ..Contents::default() };
         self.call("create", name)?.files.insert(name.to_owned(), contents);
         Ok(())
     }
@@ -247,7 +247,7 @@ impl Disk for MemoryDisk {
     }
 
     fn read(&self, name: &str) -> Result<Vec<u8>, Error> {
-        self.0.lock().files.get(name).map(|contents| contents.now.clone()).ok_or_else(|| missing(name))
+        self.0.lock().files.get(name).map(|contents| contents.current.clone()).ok_or_else(|| missing(name))
     }
 
     fn length(&self, name: &str) -> Result<u64, Error> {
@@ -258,26 +258,26 @@ impl Disk for MemoryDisk {
         let mut state = self.call("write", name)?;
         let contents = state.files.get_mut(name).ok_or_else(|| missing(name))?;
         let start = usize::try_from(offset).expect("tests use small files");
-        contents.now[start..start + bytes.len()].copy_from_slice(bytes);
+        contents.current[start..start + bytes.len()].copy_from_slice(bytes);
         let sectors = start / SECTOR_BYTES..(start + bytes.len()).div_ceil(SECTOR_BYTES);
-        contents.forgotten.retain(|sector| !sectors.contains(sector));
+        contents.lost.retain(|sector| !sectors.contains(sector));
         contents.dirty.extend(sectors);
         Ok(())
     }
 
     fn sync(&self, name: &str) -> Result<(), Error> {
-        let called = self.call("sync", name).map(drop);
+        let result = self.call("sync", name).map(drop);
         let mut state = self.0.lock();
         let stopped = state.stopped;
         let contents = state.files.get_mut(name).ok_or_else(|| missing(name))?;
         let dirty = std::mem::take(&mut contents.dirty);
-        match called {
+        match result {
             // `dirty` contains no forgotten sectors.
             Ok(()) => dirty.into_iter().for_each(|sector| contents.make_durable(sector)),
             Err(_) if stopped => contents.dirty = dirty,
-            Err(_) => contents.forgotten.extend(dirty),
+            Err(_) => contents.lost.extend(dirty),
         }
-        called
+        result
     }
 
     fn rename(&self, from: &str, to: &str) -> Result<(), Error> {
@@ -324,7 +324,7 @@ mod tests {
     }
 
     /// Each file name, with the original name that `disk_with` wrote into the file.
-    fn found_after_a_crash(disk: &MemoryDisk, seed: u64) -> Vec<String> {
+    fn files_after_crash(disk: &MemoryDisk, seed: u64) -> Vec<String> {
         let disk = disk.copy();
         disk.crash(seed);
         let contents = |name: &String| String::from_utf8(disk.read(name).expect("the file exists"));
@@ -339,7 +339,7 @@ mod tests {
         disk.rename("second", "first").expect("renamed");
         disk.rename("third", "first").expect("renamed");
         let found = |disk: &MemoryDisk| -> BTreeSet<Vec<String>> {
-            (0..20).map(|seed| found_after_a_crash(disk, seed)).collect()
+            (0..20).map(|seed| files_after_crash(disk, seed)).collect()
         };
         let before = ["first: first", "second: second", "third: third"].map(str::to_owned).to_vec();
         let after = vec!["first: third".to_owned()];

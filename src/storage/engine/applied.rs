@@ -29,9 +29,10 @@ impl AppliedRow {
     /// # Errors
     /// `Damaged` if the row was modified, or has impossible numbers.
     pub fn decode(row: &[u8]) -> Result<Self, Error> {
-        const PLACE: &str = "the row of the applied entry";
-        let damaged = |detail: &str| Error::Damaged { place: PLACE.to_owned(), detail: detail.to_owned() };
-        let mut value = checksum::check(row, || PLACE.to_owned())?;
+        const DESCRIPTION: &str = "the row of the applied entry";
+        let damaged =
+            |detail: &str| Error::Damaged { place: DESCRIPTION.to_owned(), detail: detail.to_owned() };
+        let mut value = checksum::check(row, || DESCRIPTION.to_owned())?;
         if value.len() != 24 {
             return Err(damaged("it has a wrong length"));
         }

@@ -9,14 +9,18 @@ use std::path::Path;
 
 use super::super::Error;
 use super::super::row_batch::RowBatch;
-use super::database::{LiveDatabase, repeat_failed_read};
-use super::row_sum::{self, RowSum};
+use super::database::{LiveDatabase, retry_failed_read};
+use super::row_checksum::{self, RowChecksum};
 
 /// A batch for sled, with the sum and the rows whose key satisfies `holds`.
-pub(super) fn of(rows: &RowBatch, sum: RowSum, holds: impl Fn(&[u8]) -> bool) -> sled::Batch {
+pub(super) fn build(
+    rows: &RowBatch,
+    checksum: RowChecksum,
+    includes_key: impl Fn(&[u8]) -> bool,
+) -> sled::Batch {
     let mut batch = sled::Batch::default();
-    batch.insert(row_sum::KEY, sum.encode());
-    for (key, value) in rows.rows.iter().filter(|(key, _)| holds(key)) {
+    batch.insert(row_checksum::KEY, checksum.encode());
+    for (key, value) in rows.rows.iter().filter(|(key, _)| includes_key(key)) {
         match value {
             Some(value) => batch.insert(key.as_slice(), value.as_slice()),
             None => batch.remove(key.as_slice()),
@@ -34,18 +38,18 @@ pub(super) fn complete(
     live: &LiveDatabase,
     directory: &Path,
     rows: &RowBatch,
-    sum: RowSum,
+    checksum: RowChecksum,
     cause: &Error,
 ) -> Result<(), Error> {
     tracing::warn!(error = %cause, "a store batch was only partially written; rewriting its rows");
     let completed = live.write(directory, |db| {
         for (key, value) in &rows.rows {
-            repeat_failed_read(db, || match value {
+            retry_failed_read(db, || match value {
                 Some(value) => db.insert(key, value.as_slice()),
                 None => db.remove(key),
             })?;
         }
-        repeat_failed_read(db, || db.insert(row_sum::KEY, sum.encode())).map(drop)
+        retry_failed_read(db, || db.insert(row_checksum::KEY, checksum.encode())).map(drop)
     });
     completed.map_err(|error| {
         // After a failed write, sled flushes nothing anyway, and readers may be stuck in it.

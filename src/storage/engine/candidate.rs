@@ -9,17 +9,17 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use super::super::device::{ReadFrom, SourceFile};
-use super::super::disk::{io_error, make_directory, private_file, sync_names};
-use super::super::salvage::names_in;
+use super::super::disk::{fsync_dir, io_error, make_directory, private_file};
+use super::super::salvage::list_names;
 use super::super::{Error, btrfs};
-use super::database::{Database, make_durable, write_back, write_through};
+use super::database::{Database, disable_sync_writes, enable_sync_writes, make_durable};
 use super::disk_space::check_available;
-use super::manifest::{database, number_of, write_manifest};
+use super::manifest::{database_path, number_of, write_manifest};
 use super::resident;
-use super::scratch::{copy_large_file, copy_small_files};
+use super::scratch::{copy_main_file, copy_small_files};
 
 /// The extension keeps this file out of further copies.
-const MARK: &str = "candidate.generating";
+const CANDIDATE_MARKER: &str = "candidate.generating";
 /// The space that a candidate leaves free, for the recovery of sled and a segment of the log.
 const SPARE_BYTES: u64 = 32 << 20;
 
@@ -35,33 +35,35 @@ impl Candidate {
     /// # Errors
     /// `Full` if there is no room for it. `Damaged` and I/O errors.
     pub fn open(directory: &Path, live: u64, cache_bytes: u64) -> Result<(Self, Database), Error> {
-        let others = names_in(directory).into_iter().filter_map(|name| number_of(name.as_ref()));
-        others.filter(|other| *other != live).for_each(|other| remove_if_marked(&database(directory, other)));
-        let original = database(directory, live);
+        let others = list_names(directory).into_iter().filter_map(|name| number_of(name.as_ref()));
+        others
+            .filter(|other| *other != live)
+            .for_each(|other| remove_if_marked(&database_path(directory, other)));
+        let original = database_path(directory, live);
         let source = SourceFile::open(&original.join("db"), ReadFrom::Cache)?;
         check_available(directory, source.length()? + SPARE_BYTES)?;
         let mut number = live + 1;
-        while database(directory, number).exists() {
+        while database_path(directory, number).exists() {
             number += 1;
         }
         let (candidate, path) =
-            (Self { directory: directory.to_owned(), number }, database(directory, number));
+            (Self { directory: directory.to_owned(), number }, database_path(directory, number));
         let file = create_files(&path).map_err(|source| io_error(&path, source))?;
-        copy_large_file(&source, (&file, &path), &|| ())?;
+        copy_main_file(&source, (&file, &path), &|| ())?;
         copy_small_files(&original, &path, ReadFrom::Cache)?;
         make_durable(&path)?;
         let opened = resident::open(cache_bytes, |bytes| Database::open_engine(&path, None, bytes))
-            .map_err(|error| name_original(&original, error))?;
+            .map_err(|error| attribute_to_original(&original, error))?;
         Ok((candidate, opened))
     }
 
     /// # Errors
     /// See `write_manifest`.
     pub fn make_live(&self) -> Result<(), Error> {
-        let path = database(&self.directory, self.number);
-        let unmarked = match fs::remove_file(path.join(MARK)) {
+        let path = database_path(&self.directory, self.number);
+        let unmarked = match fs::remove_file(path.join(CANDIDATE_MARKER)) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-            _ => sync_names(&path),
+            _ => fsync_dir(&path),
         };
         unmarked.map_err(|source| io_error(&path, source))?;
         write_manifest(&self.directory, self.number)
@@ -70,12 +72,12 @@ impl Candidate {
 
 impl Drop for Candidate {
     fn drop(&mut self) {
-        remove_if_marked(&database(&self.directory, self.number));
+        remove_if_marked(&database_path(&self.directory, self.number));
     }
 }
 
 /// Reports damage of a candidate as damage of its original. The candidate is gone when the operator reads the message.
-pub(super) fn name_original(original: &Path, error: Error) -> Error {
+pub(super) fn attribute_to_original(original: &Path, error: Error) -> Error {
     match error {
         Error::Damaged { detail, .. } => Error::Damaged { place: original.display().to_string(), detail },
         other => other,
@@ -85,14 +87,14 @@ pub(super) fn name_original(original: &Path, error: Error) -> Error {
 /// Creates the folder and its mark, with the flags of `Database::create_unsynced`. Returns the empty large file.
 fn create_files(path: &Path) -> io::Result<fs::File> {
     make_directory(path)?;
-    private_file().open(path.join(MARK))?;
-    write_through(path);
-    btrfs::overwrite_in_place(path);
-    private_file().open(path.join("db")).inspect(|_| write_back(&path.join("db")))
+    private_file().open(path.join(CANDIDATE_MARKER))?;
+    enable_sync_writes(path);
+    btrfs::disable_copy_on_write(path);
+    private_file().open(path.join("db")).inspect(|_| disable_sync_writes(&path.join("db")))
 }
 
 fn remove_if_marked(path: &Path) {
-    if path.join(MARK).exists()
+    if path.join(CANDIDATE_MARKER).exists()
         && let Err(error) = fs::remove_dir_all(path)
     {
         tracing::warn!(%error, path = %path.display(), "a copy of the database remains until a start succeeds");

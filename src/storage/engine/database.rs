@@ -11,12 +11,12 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock, RwLockWriteGuard};
 
 use super::super::device::{ReadFrom, SECOND_READ_DELAY, SourceFile, count_failed_read};
-use super::super::disk::{io_error, make_directory, make_private, sync_names};
+use super::super::disk::{fsync_dir, io_error, make_directory, make_private};
 use super::super::{Error, btrfs};
-use super::panics::{guarded, guarded_open};
+use super::panics::{catch_open_panic, catch_panic};
 use super::resident;
-use super::row_sum::{MARK, RowSum};
-use super::scratch::{PIECE_BYTES, ScratchCopy};
+use super::row_checksum::{CHECKSUM_MARKER, RowChecksum};
+use super::scratch::{CHUNK_BYTES, ScratchCopy};
 use crate::base::system;
 
 /// Size of a segment of sled's file. A page above a quarter of this goes to a file in `blobs/`, which sled never syncs,
@@ -38,7 +38,7 @@ pub(super) struct Database {
     path: PathBuf,
     cache_bytes: u64,
     monitor: Arc<WriteMonitor>,
-    watch: Option<JoinHandle<()>>,
+    monitor_thread: Option<JoinHandle<()>>,
     /// The files that sled has open instead of those in `path`.
     _scratch: Option<ScratchCopy>,
 }
@@ -54,7 +54,7 @@ struct WriteMonitor {
 #[derive(Default)]
 struct MonitorState {
     is_writing: bool,
-    has_ended: bool,
+    is_closed: bool,
 }
 
 impl WriteMonitor {
@@ -65,14 +65,14 @@ impl WriteMonitor {
 
     fn run(&self, db: &sled::Db, path: &Path) {
         let mut state = self.state.lock();
-        while !state.has_ended {
+        while !state.is_closed {
             if !state.is_writing {
                 self.changed.wait(&mut state);
                 continue;
             }
             self.changed.wait_for(&mut state, CHECK_INTERVAL);
-            if state.is_writing && failure(db).is_some() {
-                MutexGuard::unlocked(&mut state, || wake(db, path));
+            if state.is_writing && write_failure(db).is_some() {
+                MutexGuard::unlocked(&mut state, || wake_waiters(db, path));
             }
         }
     }
@@ -81,18 +81,18 @@ impl WriteMonitor {
 impl Database {
     pub fn open(path: &Path, cache_bytes: u64) -> Result<Self, Error> {
         make_directory(path).map_err(|source| io_error(path, source))?;
-        write_through(path);
+        enable_sync_writes(path);
         // The flag must be set before sled cleans up its file at the start. A copied file does not have it.
         let file = path.join("db");
         if file.exists() {
-            write_through(&file);
+            enable_sync_writes(&file);
         }
         let opened = Self::open_engine(path, None, cache_bytes)?;
-        write_through(&file);
+        enable_sync_writes(&file);
         // The settings file `conf` is not synced by sled, nor are the names of the files and of the directory.
         let synced = fs::File::open(path.join("conf")).and_then(|file| file.sync_all());
         let synced =
-            synced.and_then(|()| sync_names(path)).and_then(|()| sync_names(path.parent().unwrap_or(path)));
+            synced.and_then(|()| fsync_dir(path)).and_then(|()| fsync_dir(path.parent().unwrap_or(path)));
         synced.map_err(|source| io_error(path, source))?;
         Ok(opened)
     }
@@ -102,49 +102,56 @@ impl Database {
     /// sled stay synchronous.
     pub fn create_unsynced(path: &Path, cache_bytes: u64) -> Result<Self, Error> {
         make_directory(path).map_err(|source| io_error(path, source))?;
-        write_through(path);
-        btrfs::overwrite_in_place(path);
-        let begun = Self::open_engine(path, None, cache_bytes)?;
-        write_back(&path.join("db"));
-        Ok(begun)
+        enable_sync_writes(path);
+        btrfs::disable_copy_on_write(path);
+        let opened = Self::open_engine(path, None, cache_bytes)?;
+        disable_sync_writes(&path.join("db"));
+        Ok(opened)
     }
 
     /// Opens the files as they are, without a change of their flags.
     pub fn open_engine(path: &Path, scratch: Option<ScratchCopy>, cache_bytes: u64) -> Result<Self, Error> {
-        let files = scratch.as_ref().map_or(path, |copy| copy.folder.as_path());
+        let files = scratch.as_ref().map_or(path, |copy| copy.directory.as_path());
         let config = sled::Config::new()
             .path(files)
             .mode(sled::Mode::HighThroughput)
             .cache_capacity(cache_bytes)
             .segment_size(usize::try_from(SEGMENT_BYTES).expect("a segment is below 4 GiB"))
             .flush_every_ms(None);
-        let db = guarded_open(path, || config.open())?.map_err(|error| of_sled(path, error))?;
+        let db = catch_open_panic(path, || config.open())?.map_err(|error| sled_error(path, error))?;
         // sled has no setting for the mode. It creates all its files at this point, in a private directory.
         make_private(files, &|_| true);
         let monitor = Arc::new(WriteMonitor::default());
-        let watch = std::thread::Builder::new().name("store-watch".to_owned()).spawn({
+        let monitor_thread = std::thread::Builder::new().name("store-watch".to_owned()).spawn({
             let (db, path, monitor) = (db.clone(), path.to_owned(), monitor.clone());
             move || monitor.run(&db, &path)
         });
-        let watch = Some(watch.map_err(|source| io_error(path, source))?);
-        Ok(Self { db: Some(db), path: path.to_owned(), cache_bytes, monitor, watch, _scratch: scratch })
+        let monitor_thread = Some(monitor_thread.map_err(|source| io_error(path, source))?);
+        Ok(Self {
+            db: Some(db),
+            path: path.to_owned(),
+            cache_bytes,
+            monitor,
+            monitor_thread,
+            _scratch: scratch,
+        })
     }
 
     /// Runs a call that may write. After a failed write, every call returns the error of that write.
     pub fn write<T>(&self, call: impl FnOnce(&sled::Db) -> sled::Result<T>) -> Result<T, Error> {
         let db = self.db();
         self.monitor.set(|state| state.is_writing = true);
-        let done = guarded(&self.path, || call(db));
+        let done = catch_panic(&self.path, || call(db));
         self.monitor.set(|state| state.is_writing = false);
-        match failure(db) {
-            Some(error) => Err(of_sled(&self.path, error)),
-            None => done?.map_err(|error| of_sled(&self.path, error)),
+        match write_failure(db) {
+            Some(error) => Err(sled_error(&self.path, error)),
+            None => done?.map_err(|error| sled_error(&self.path, error)),
         }
     }
 
     /// See `RowSum::verified`. When sled reads a page, it may also write it.
-    pub fn verified_sum(&self) -> Result<RowSum, Error> {
-        self.write(|db| Ok(RowSum::verified(db, &self.path, |_, _| ())))?
+    pub fn verified_checksum(&self) -> Result<RowChecksum, Error> {
+        self.write(|db| Ok(RowChecksum::verified(db, &self.path, |_, _| ())))?
     }
 
     fn db(&self) -> &sled::Db {
@@ -154,12 +161,12 @@ impl Database {
 
 impl Drop for Database {
     fn drop(&mut self) {
-        self.monitor.set(|state| state.has_ended = true);
-        if self.watch.take().is_some_and(|watch| watch.join().is_err()) {
+        self.monitor.set(|state| state.is_closed = true);
+        if self.monitor_thread.take().is_some_and(|monitor_thread| monitor_thread.join().is_err()) {
             tracing::warn!("the thread that watches writes of the store has panicked");
         }
         let db = self.db.take();
-        if let Err(error) = guarded(&self.path, || drop(db)) {
+        if let Err(error) = catch_panic(&self.path, || drop(db)) {
             tracing::warn!(%error, "cannot sync a closed database");
         }
     }
@@ -168,8 +175,8 @@ impl Drop for Database {
 /// # Errors
 /// `Damaged` unless there is a database in `path`.
 pub(super) fn check_present(path: &Path) -> Result<(), Error> {
-    let is_there = fs::metadata(path.join("db")).is_ok_and(|found| found.len() > 0);
-    if !is_there {
+    let exists = fs::metadata(path.join("db")).is_ok_and(|found| found.len() > 0);
+    if !exists {
         let place = path.display().to_string();
         let detail = "it is missing: the store was removed or is incomplete".to_owned();
         return Err(Error::Damaged { place, detail });
@@ -178,7 +185,7 @@ pub(super) fn check_present(path: &Path) -> Result<(), Error> {
 }
 
 /// Opens an existing database in its place, and verifies its rows.
-pub(super) fn open_existing(path: &Path, cache_bytes: u64) -> Result<(Database, RowSum), Error> {
+pub(super) fn open_existing(path: &Path, cache_bytes: u64) -> Result<(Database, RowChecksum), Error> {
     check_present(path)?;
     remove_unfinished(path).map_err(|source| io_error(path, source))?;
     // Recovery frees the space of replaced pages. The pages that replace them may be written, but not yet durable.
@@ -186,21 +193,21 @@ pub(super) fn open_existing(path: &Path, cache_bytes: u64) -> Result<(Database, 
     fs::File::open(&file).and_then(|file| file.sync_all()).map_err(|source| io_error(&file, source))?;
     // sled erases all that follows a failed read. These reads are repeated if they fail, and fill the page cache for it.
     let source = SourceFile::open(&file, ReadFrom::Cache)?;
-    (0..source.length()?).step_by(PIECE_BYTES).try_for_each(|at| source.read(at, PIECE_BYTES).map(drop))?;
+    (0..source.length()?).step_by(CHUNK_BYTES).try_for_each(|at| source.read(at, CHUNK_BYTES).map(drop))?;
     let database = resident::open(cache_bytes, |bytes| Database::open(path, bytes))?;
-    let sum = database.verified_sum()?;
-    Ok((database, sum))
+    let checksum = database.verified_checksum()?;
+    Ok((database, checksum))
 }
 
 /// Opens a scratch copy of the database in `path`, and verifies its rows.
-pub(super) fn open_copy(path: &Path, copy: ScratchCopy) -> Result<(Database, RowSum), Error> {
+pub(super) fn open_copy(path: &Path, copy: ScratchCopy) -> Result<(Database, RowChecksum), Error> {
     let database = Database::open_engine(path, Some(copy), COPY_CACHE_BYTES)?;
-    database.verified_sum().map(|sum| (database, sum))
+    database.verified_checksum().map(|checksum| (database, checksum))
 }
 
 /// Of the errors with a scratch copy, only `Damaged` says something about the database. The others become `None`.
-pub(super) fn only_damage<T>(with_copy: Result<T, Error>) -> Result<Option<T>, Error> {
-    match with_copy {
+pub(super) fn ignore_unless_corrupt<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
+    match result {
         Ok(done) => Ok(Some(done)),
         Err(damage @ Error::Damaged { .. }) => Err(damage),
         Err(error) => {
@@ -211,7 +218,7 @@ pub(super) fn only_damage<T>(with_copy: Result<T, Error>) -> Result<Option<T>, E
 }
 
 /// Repeats `open` while the threads of a closed database hold its lock.
-pub(super) fn when_unlocked<T>(mut open: impl FnMut() -> Result<T, Error>) -> Result<T, Error> {
+pub(super) fn retry_while_locked<T>(mut open: impl FnMut() -> Result<T, Error>) -> Result<T, Error> {
     let deadline = Instant::now() + CLOSE_TIMEOUT;
     loop {
         match open() {
@@ -224,7 +231,7 @@ pub(super) fn when_unlocked<T>(mut open: impl FnMut() -> Result<T, Error>) -> Re
 }
 
 pub(super) fn is_unfinished(file: &Path) -> bool {
-    file.extension().is_some_and(|extension| extension == "generating") && !file.ends_with(MARK)
+    file.extension().is_some_and(|extension| extension == "generating") && !file.ends_with(CHECKSUM_MARKER)
 }
 
 /// Removes unfinished snapshots of sled's page table. At the next start, sled would take one for complete and then
@@ -244,13 +251,13 @@ fn remove_unfinished(database: &Path) -> std::io::Result<()> {
 /// # Errors
 /// `Full` and I/O errors.
 pub(super) fn make_durable(path: &Path) -> Result<(), Error> {
-    write_through(&path.join("db"));
+    enable_sync_writes(&path.join("db"));
     let make_durable = || {
         for entry in fs::read_dir(path.join("blobs")).into_iter().flatten().chain(fs::read_dir(path)?) {
             fs::File::open(entry?.path())?.sync_all()?;
         }
-        sync_names(path)?;
-        sync_names(path.parent().unwrap_or(path))
+        fsync_dir(path)?;
+        fsync_dir(path.parent().unwrap_or(path))
     };
     make_durable().map_err(|source| io_error(path, source))
 }
@@ -273,7 +280,7 @@ impl LiveDatabase {
     pub fn read<T>(
         &self,
         directory: &Path,
-        is_found: impl Fn(&T) -> bool,
+        is_trusted: impl Fn(&T) -> bool,
         call: impl Fn(&sled::Db) -> sled::Result<T>,
     ) -> Result<T, Error> {
         let (deadline, mut failures) = (Instant::now() + READ_TIMEOUT, 0);
@@ -281,15 +288,15 @@ impl LiveDatabase {
             let slot = self.slot.read();
             let error = match &*slot {
                 Some(database) => {
-                    let found = guarded(directory, || call(database.db()));
-                    match (failure(database.db()), found) {
+                    let found = catch_panic(directory, || call(database.db()));
+                    match (write_failure(database.db()), found) {
                         (None, Ok(Err(sled::Error::Io(source)))) if source.raw_os_error().is_some() => {
                             count_failed_read(&database.path, source, &mut failures)?;
                             continue;
                         }
-                        (None, found) => return found?.map_err(|error| of_sled(directory, error)),
-                        (Some(_), Ok(Ok(found))) if is_found(&found) => return Ok(found),
-                        (Some(failure), _) => of_sled(directory, failure),
+                        (None, found) => return found?.map_err(|error| sled_error(directory, error)),
+                        (Some(_), Ok(Ok(found))) if is_trusted(&found) => return Ok(found),
+                        (Some(failure), _) => sled_error(directory, failure),
                     }
                 }
                 None => Error::Full { path: directory.display().to_string() },
@@ -303,13 +310,13 @@ impl LiveDatabase {
     }
 
     /// Runs a call that reads many rows, without a second attempt.
-    pub fn read_once<T>(
+    pub fn read_without_retry<T>(
         &self,
         directory: &Path,
         call: impl FnOnce(&sled::Db) -> Result<T, Error>,
     ) -> Result<T, Error> {
         match &*self.slot.read() {
-            Some(database) => guarded(directory, || call(database.db()))?,
+            Some(database) => catch_panic(directory, || call(database.db()))?,
             None => Err(Error::Full { path: directory.display().to_string() }),
         }
     }
@@ -337,7 +344,7 @@ impl LiveDatabase {
 
     /// Whether a write has failed, so that the database accepts no more writes.
     pub fn has_failed(&self) -> bool {
-        self.slot.read().as_ref().is_none_or(|database| failure(database.db()).is_some())
+        self.slot.read().as_ref().is_none_or(|database| write_failure(database.db()).is_some())
     }
 
     /// Closes the failed database and opens it again with `open`. Then it calls `on_open`, before any reader can use
@@ -352,7 +359,7 @@ impl LiveDatabase {
     ) -> Result<T, Error> {
         let mut slot = self.lock_slot();
         *slot = None;
-        let opened = when_unlocked(open)?;
+        let opened = retry_while_locked(open)?;
         let outcome = on_open();
         *slot = Some(opened);
         drop(slot);
@@ -379,19 +386,20 @@ impl LiveDatabase {
                 return slot;
             }
             if let Some(database) = &*self.slot.read() {
-                wake(database.db(), &database.path);
+                wake_waiters(database.db(), &database.path);
             }
         }
     }
 }
 
 /// Repeats a call while the device fails a read for it, for up to `SECOND_READ_DELAY`.
-pub(super) fn repeat_failed_read<T>(db: &sled::Db, call: impl Fn() -> sled::Result<T>) -> sled::Result<T> {
+pub(super) fn retry_failed_read<T>(db: &sled::Db, call: impl Fn() -> sled::Result<T>) -> sled::Result<T> {
     let mut first_failure = None;
     loop {
         let done = call();
-        let is_of_device = matches!(&done, Err(sled::Error::Io(source)) if source.raw_os_error().is_some());
-        if !is_of_device || failure(db).is_some() {
+        let is_device_error =
+            matches!(&done, Err(sled::Error::Io(source)) if source.raw_os_error().is_some());
+        if !is_device_error || write_failure(db).is_some() {
             return done;
         }
         match first_failure {
@@ -403,14 +411,14 @@ pub(super) fn repeat_failed_read<T>(db: &sled::Db, call: impl Fn() -> sled::Resu
 }
 
 /// The error of the write that failed, if any.
-fn failure(db: &sled::Db) -> Option<sled::Error> {
+fn write_failure(db: &sled::Db) -> Option<sled::Error> {
     db.context.global_error().err()
 }
 
 /// Wakes the threads that wait for a failed write. The refusal of another write makes sled wake them. Must only be
 /// called after a failure.
-fn wake(db: &sled::Db, path: &Path) {
-    match guarded(path, || db.open_tree("refused")) {
+fn wake_waiters(db: &sled::Db, path: &Path) {
+    match catch_panic(path, || db.open_tree("refused")) {
         Ok(Err(error)) => tracing::debug!(%error, "a write to the store has failed"),
         Ok(Ok(_)) => tracing::error!("sled still accepts writes after a failed one"),
         Err(error) => tracing::debug!(%error, "a write to the store has failed"),
@@ -424,7 +432,7 @@ fn wake(db: &sled::Db, path: &Path) {
 /// opens, it names a new page table and at once clears what only the previous one needed. Without
 /// synchronous files, a power cut can lose the replacements and keep what overwrote the old data. It can
 /// also keep the end of a batch without its beginning.
-pub(super) fn write_through(path: &Path) {
+pub(super) fn enable_sync_writes(path: &Path) {
     if let Err(error) = system::set_synchronous(path, true) {
         tracing::warn!(%error, path = %path.display(), "this file system does not support synchronous files \
             (chattr +S): a power failure can corrupt the store");
@@ -432,13 +440,13 @@ pub(super) fn write_through(path: &Path) {
 }
 
 /// The opposite of `write_through`: writes to a file do not wait for the device.
-pub(super) fn write_back(path: &Path) {
+pub(super) fn disable_sync_writes(path: &Path) {
     if let Err(error) = system::set_synchronous(path, false) {
         tracing::debug!(%error, path = %path.display(), "writes to this file may be synchronous");
     }
 }
 
-pub(super) fn of_sled(path: &Path, error: sled::Error) -> Error {
+pub(super) fn sled_error(path: &Path, error: sled::Error) -> Error {
     match error {
         // A held lock is reported by sled only as text.
         sled::Error::Io(source) if source.to_string().contains("could not acquire lock") => {

@@ -6,16 +6,16 @@ use std::sync::atomic::Ordering;
 
 use super::super::Error;
 use super::Engine;
-use super::database::{Database, LiveDatabase, make_durable, of_sled};
+use super::database::{Database, LiveDatabase, make_durable, sled_error};
 use super::disk_space::{self, BallastShare, with_ballast};
-use super::manifest::{database, write_manifest};
+use super::manifest::{database_path, write_manifest};
 use super::retired::RetiredDatabase;
 use crate::base::yielding;
 
 /// Overhead of a row in a slice, in addition to its key and value.
-const ROW_BYTES: u64 = 32;
+const ROW_OVERHEAD_BYTES: u64 = 32;
 /// Rows to copy before yielding the CPU: about 0.2 ms of work.
-const ROWS_AT_ONCE: usize = 64;
+const ROWS_PER_YIELD: usize = 64;
 
 /// A running defragmentation. The copy already has every row below `next`.
 pub(super) struct Defragmentation {
@@ -33,7 +33,7 @@ impl Engine {
     pub fn defragment(&self, bytes: u64) -> Result<bool, Error> {
         let mut writing = self.writing.lock();
         if let Some(retired) = &mut writing.retired {
-            let has_more = retired.free_piece();
+            let has_more = retired.free_chunk();
             if !has_more {
                 writing.retired = None;
                 // Some file systems have kept the folder for the open file.
@@ -42,25 +42,25 @@ impl Engine {
             return Ok(has_more);
         }
         let live = self.live.load_full();
-        let copy = match writing.copying.take() {
+        let copy = match writing.defragmentation.take() {
             Some(copy) => Ok(copy),
-            None => self.begin_copy(&live),
+            None => self.start_copy(&live),
         };
         match copy.and_then(|copy| self.copy_slice(&live, copy, bytes)) {
             Ok((copy, has_more)) => {
-                let number = writing.copying.insert(copy).number;
+                let number = writing.defragmentation.insert(copy).number;
                 if has_more {
                     return Ok(true);
                 }
                 write_manifest(&self.directory, number)?;
-                let copy = writing.copying.take().expect("the copy was just stored");
+                let copy = writing.defragmentation.take().expect("the copy was just stored");
                 self.live.store(Arc::new(LiveDatabase::new(copy.db, copy.number)));
                 self.allocated.store(0, Ordering::Relaxed);
                 writing.is_unflushed = false;
-                self.mark_sum(&mut writing);
-                let path = database(&self.directory, live.number);
+                self.enforce_checksum(&mut writing);
+                let path = database_path(&self.directory, live.number);
                 tracing::debug!("a defragmentation replaced the database with its copy");
-                writing.retired = Some(RetiredDatabase::of(live, &path));
+                writing.retired = Some(RetiredDatabase::new(live, &path));
             }
             Err(error) => {
                 self.remove_copies(live.number)?;
@@ -78,7 +78,7 @@ impl Engine {
     /// # Errors
     /// I/O errors.
     pub fn abandon_copy(&self) -> Result<(), Error> {
-        let had_copy = self.writing.lock().copying.take().is_some();
+        let had_copy = self.writing.lock().defragmentation.take().is_some();
         if had_copy { self.remove_copies(self.live.load().number) } else { Ok(()) }
     }
 
@@ -87,33 +87,33 @@ impl Engine {
         &self,
         live: &LiveDatabase,
         mut copy: Defragmentation,
-        wanted: u64,
+        max_bytes: u64,
     ) -> Result<(Defragmentation, bool), Error> {
         let (mut rows, mut bytes, mut has_more) = (Vec::new(), 0, false);
-        live.read_once(&self.directory, |db| {
-            let wrong = |error| of_sled(&self.directory, error);
+        live.read_without_retry(&self.directory, |db| {
+            let to_error = |error| sled_error(&self.directory, error);
             for row in db.range(copy.next.as_slice()..) {
-                if bytes >= wanted {
+                if bytes >= max_bytes {
                     has_more = true;
                     break;
                 }
-                if rows.len().is_multiple_of(ROWS_AT_ONCE) {
+                if rows.len().is_multiple_of(ROWS_PER_YIELD) {
                     yielding::yield_cpu();
                 }
-                let (key, value) = row.map_err(wrong)?;
-                bytes += ROW_BYTES + (key.len() + value.len()) as u64;
+                let (key, value) = row.map_err(to_error)?;
+                bytes += ROW_OVERHEAD_BYTES + (key.len() + value.len()) as u64;
                 rows.push((key, value));
             }
             Ok(())
         })?;
-        self.allocate(copy.number, disk_space::needed(bytes, 0), BallastShare::Copy)?;
+        self.allocate_with_ballast(copy.number, disk_space::max_growth(bytes, 0), BallastShare::Copy)?;
         // Each slice is flushed, because sled reuses overwritten space only after a flush. With one flush at the end,
         // the copy was 2.6 times as large as its rows.
         copy.db.write(|db| {
             // Nothing relies on the copy yet, so single inserts suffice. For each batch, sled would wake
             // its seven threads twice.
-            for (place, (key, value)) in rows.iter().enumerate() {
-                if place % ROWS_AT_ONCE == 0 {
+            for (index, (key, value)) in rows.iter().enumerate() {
+                if index % ROWS_PER_YIELD == 0 {
                     yielding::yield_cpu();
                 }
                 db.insert(key, value)?;
@@ -124,17 +124,17 @@ impl Engine {
             copy.next = [last, &[0][..]].concat();
         }
         if !has_more {
-            make_durable(&database(&self.directory, copy.number))?;
+            make_durable(&database_path(&self.directory, copy.number))?;
         }
         Ok((copy, has_more))
     }
 
-    fn begin_copy(&self, live: &LiveDatabase) -> Result<Defragmentation, Error> {
+    fn start_copy(&self, live: &LiveDatabase) -> Result<Defragmentation, Error> {
         // The copy gets the same rows, so they fit into memory only if those of the live database do.
         let (number, cache_bytes) = (live.number + 1, live.cache_bytes().unwrap_or(self.cache_bytes));
         // Removes the remains of a failed copy.
         self.remove_copies(live.number)?;
-        let path = database(&self.directory, number);
+        let path = database_path(&self.directory, number);
         let db = with_ballast(&self.ballast, BallastShare::Copy, || {
             Database::create_unsynced(&path, cache_bytes)
         })?;

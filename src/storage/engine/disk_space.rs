@@ -63,17 +63,17 @@ impl BallastShare {
 pub(super) struct Ballast {
     path: PathBuf,
     /// Whether the file is known to have the space that its length promises. A copy of it may be one large hole.
-    is_solid: AtomicBool,
+    is_allocated: AtomicBool,
 }
 
 impl Ballast {
-    pub fn of(directory: &Path) -> Self {
-        Self { path: directory.join("ballast"), is_solid: AtomicBool::new(false) }
+    pub fn new(directory: &Path) -> Self {
+        Self { path: directory.join("ballast"), is_allocated: AtomicBool::new(false) }
     }
 
     /// Size in bytes.
     pub fn size(&self) -> u64 {
-        fs::metadata(&self.path).map_or(0, |found| found.len())
+        fs::metadata(&self.path).map_or(0, |metadata| metadata.len())
     }
 
     /// Restores the full size if there is enough disk space.
@@ -81,10 +81,10 @@ impl Ballast {
     /// # Errors
     /// `Full` if the ballast was below `LOW_BYTES` and cannot grow. I/O errors.
     pub fn refill(&self) -> Result<(), Error> {
-        if self.size() > 0 && !self.is_solid.load(Ordering::Relaxed) {
-            self.make_solid().map_err(|source| io_error(&self.path, source))?;
+        if self.size() > 0 && !self.is_allocated.load(Ordering::Relaxed) {
+            self.ensure_allocated().map_err(|source| io_error(&self.path, source))?;
         }
-        self.is_solid.store(true, Ordering::Relaxed);
+        self.is_allocated.store(true, Ordering::Relaxed);
         let size = self.size();
         match self.resize(size, BALLAST_BYTES) {
             Err(Error::Full { .. }) if size >= LOW_BYTES => Ok(()),
@@ -98,11 +98,11 @@ impl Ballast {
     /// I/O errors.
     pub fn release(&self, bytes: u64, share: BallastShare) -> Result<u64, Error> {
         let size = self.size();
-        let given = bytes.min(size.saturating_sub(share.reserved_for_others()));
-        if given > 0 {
-            self.resize(size, size - given)?;
+        let released = bytes.min(size.saturating_sub(share.reserved_for_others()));
+        if released > 0 {
+            self.resize(size, size - released)?;
         }
-        Ok(given)
+        Ok(released)
     }
 
     /// Checks that enough is left to reopen the database if the next write fails.
@@ -118,7 +118,7 @@ impl Ballast {
 
     /// Prepares a file that this process has not written. On btrfs it may be a single extent, or share its space with
     /// a copy. So it is emptied there, if there is space to create it again.
-    fn make_solid(&self) -> io::Result<()> {
+    fn ensure_allocated(&self) -> io::Result<()> {
         let file = private_file().open(&self.path)?;
         if system::is_on_btrfs(&file) && check_available(&self.path, 2 * BALLAST_BYTES).is_ok() {
             return file.set_len(0);
@@ -146,8 +146,8 @@ impl Ballast {
 impl Engine {
     /// The bytes of free space and ballast that can be used up before the cleaner lacks the room to work.
     pub fn spare_bytes(&self) -> u64 {
-        let found = rustix::fs::statvfs(&self.directory).ok().filter(|found| found.f_blocks > 0);
-        let mut free = found.map_or(u64::MAX, |found| found.f_bavail.saturating_mul(found.f_frsize));
+        let stats = rustix::fs::statvfs(&self.directory).ok().filter(|stats| stats.f_blocks > 0);
+        let mut free = stats.map_or(u64::MAX, |stats| stats.f_bavail.saturating_mul(stats.f_frsize));
         // Under a user's disk quota, the file system reports space that this process does not get.
         if free > BALLAST_BYTES && self.ballast.size() < LOW_BYTES && self.ballast.refill().is_err() {
             free = 0;
@@ -159,18 +159,18 @@ impl Engine {
 /// Makes a file take disk space through `end`. It has that space before `from`. Where space cannot be allocated, it is
 /// filled with random bytes, which no file system can compress.
 fn occupy(file: &fs::File, from: u64, end: u64) -> io::Result<()> {
-    const PIECE_BYTES: usize = 1 << 20;
-    let has_space = || file.metadata().map(|found| found.blocks() * 512 >= end);
+    const CHUNK_BYTES: usize = 1 << 20;
+    let has_space = || file.metadata().map(|metadata| metadata.blocks() * 512 >= end);
     if !has_space()? {
-        btrfs::allocate_in_pieces(file, from, end - from)?;
+        btrfs::allocate_in_chunks(file, from, end - from)?;
     }
     if has_space()? {
         return Ok(());
     }
-    for offset in (from..end).step_by(PIECE_BYTES) {
-        let mut piece = vec![0_u8; usize::try_from(end - offset).unwrap_or(PIECE_BYTES).min(PIECE_BYTES)];
-        SmallRng::seed_from_u64(rand::random()).fill_bytes(&mut piece);
-        file.write_all_at(&piece, offset)?;
+    for offset in (from..end).step_by(CHUNK_BYTES) {
+        let mut chunk = vec![0_u8; usize::try_from(end - offset).unwrap_or(CHUNK_BYTES).min(CHUNK_BYTES)];
+        SmallRng::seed_from_u64(rand::random()).fill_bytes(&mut chunk);
+        file.write_all_at(&chunk, offset)?;
     }
     file.sync_data()
 }
@@ -191,7 +191,7 @@ pub(super) fn with_ballast<T>(
 
 /// Bytes by which sled's file may grow when `put` bytes are written and `removed` bytes are removed. It
 /// grows by whole segments.
-pub(super) fn needed(put: u64, removed: u64) -> u64 {
+pub(super) fn max_growth(put: u64, removed: u64) -> u64 {
     let bytes = put.saturating_mul(PER_BYTE_PUT).saturating_add(removed.saturating_mul(PER_BYTE_REMOVED));
     bytes.saturating_add(SEGMENT_BYTES)
 }
@@ -201,14 +201,14 @@ pub(super) fn needed(put: u64, removed: u64) -> u64 {
 ///
 /// # Errors
 /// `Full` and I/O errors.
-pub(super) fn take(path: &Path, bytes: u64) -> Result<u64, Error> {
-    let take = || -> io::Result<u64> {
+pub(super) fn preallocate(path: &Path, bytes: u64) -> Result<u64, Error> {
+    let preallocate = || -> io::Result<u64> {
         let file = OpenOptions::new().write(true).open(path)?;
         let length = file.metadata()?.len();
         allocate(&file, length, allocated_end(length, bytes) - length)?;
         Ok(length)
     };
-    take().map_err(|source| io_error(path, source))
+    preallocate().map_err(|source| io_error(path, source))
 }
 
 /// Offset up to which `take` allocates space for a file of this length.
@@ -225,8 +225,8 @@ pub(super) fn is_nearly_full(directory: &Path) -> bool {
 /// # Errors
 /// `Full` and I/O errors.
 pub(super) fn check_available(directory: &Path, bytes: u64) -> Result<(), Error> {
-    let found = rustix::fs::statvfs(directory).map_err(std::io::Error::from);
-    found.and_then(|found| check_free(found, bytes)).map_err(|source| io_error(directory, source))
+    let stats = rustix::fs::statvfs(directory).map_err(std::io::Error::from);
+    stats.and_then(|stats| check_free(stats, bytes)).map_err(|source| io_error(directory, source))
 }
 
 /// Checks that `bytes` can be written now, by allocating them for a temporary file.

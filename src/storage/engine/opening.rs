@@ -12,20 +12,21 @@ use rustix::fs::{SeekFrom, seek};
 
 use super::super::device::ReadFrom;
 use super::super::disk::{io_error, make_directory};
-use super::super::salvage::names_in;
+use super::super::salvage::list_names;
 use super::super::{Error, VisitRow};
-use super::candidate::{Candidate, name_original};
+use super::candidate::{Candidate, attribute_to_original};
 use super::database::{
-    LiveDatabase, check_present, make_durable, only_damage, open_copy, open_existing, when_unlocked,
+    LiveDatabase, check_present, ignore_unless_corrupt, make_durable, open_copy, open_existing,
+    retry_while_locked,
 };
 use super::disk_space::{Ballast, BallastShare, with_ballast};
-use super::manifest::{database, read_manifest, refuse_foreign, remove_others, write_manifest};
-use super::row_sum::{MARK, RowSum};
+use super::manifest::{database_path, read_manifest, reject_foreign_files, remove_obsolete, write_manifest};
+use super::row_checksum::{CHECKSUM_MARKER, RowChecksum};
 use super::scratch::ScratchCopy;
 use super::{AppliedRow, Engine, create_database};
 
 /// The copy that is open instead of the live database.
-pub(super) enum OpenCopy {
+pub(super) enum StartupCopy {
     Candidate(Candidate),
     Scratch,
 }
@@ -37,12 +38,12 @@ impl Engine {
     /// `Damaged`, `Locked`, `Full`, and I/O errors.
     pub fn open(directory: &Path, cache_bytes: u64) -> Result<Self, Error> {
         make_directory(directory).map_err(|source| io_error(directory, source))?;
-        let (live, sum) = match read_manifest(directory)? {
+        let (live, checksum) = match read_manifest(directory)? {
             Some(number) => open_in_place(directory, number, cache_bytes)?,
             None => create(directory)?,
         };
-        let path = database(directory, live.number);
-        let engine = Self::from_parts(directory, live, sum, cache_bytes).into_live(&path)?;
+        let path = database_path(directory, live.number);
+        let engine = Self::from_parts(directory, live, checksum, cache_bytes).into_live(&path)?;
         engine.reserve_space();
         Ok(engine)
     }
@@ -51,27 +52,31 @@ impl Engine {
     /// A start reads most rows anyway, so their verification may be left to its first `scan`.
     pub fn open_unchanged(directory: &Path, cache_bytes: u64) -> Result<Self, Error> {
         let Some(number) = read_manifest(directory)? else { return Self::open(directory, cache_bytes) };
-        let path = database(directory, number);
+        let path = database_path(directory, number);
         check_closed(&path)?;
-        let (copy, live, sum) = match Candidate::open(directory, number, cache_bytes) {
+        let (copy, live, checksum) = match Candidate::open(directory, number, cache_bytes) {
             Ok((candidate, opened)) => {
                 let live = LiveDatabase::new(opened, candidate.number);
-                (OpenCopy::Candidate(candidate), live, None)
+                (StartupCopy::Candidate(candidate), live, None)
             }
             Err(Error::Full { .. }) => {
                 tracing::warn!("not enough disk space to copy the store's database; opening it in place");
-                let copy = ScratchCopy::of(&path, ReadFrom::Cache, &|| ());
-                let Some((opened, sum)) = only_damage(copy.and_then(|copy| open_copy(&path, copy)))? else {
+                let copy = ScratchCopy::create(&path, ReadFrom::Cache, &|| ());
+                let Some((opened, checksum)) =
+                    ignore_unless_corrupt(copy.and_then(|copy| open_copy(&path, copy)))?
+                else {
                     return Self::open(directory, cache_bytes);
                 };
-                (OpenCopy::Scratch, LiveDatabase::new(opened, number), Some(sum))
+                (StartupCopy::Scratch, LiveDatabase::new(opened, number), Some(checksum))
             }
             Err(fault) => return Err(fault),
         };
-        let mut engine = Self::from_parts(directory, live, sum.unwrap_or_default(), cache_bytes);
-        *engine.unverified.get_mut() = sum.is_none().then(|| path.clone());
-        engine.writing.get_mut().open_copy = Some(copy);
-        if sum.is_none() && (!path.join(MARK).exists() || has_holes(&engine.files_directory())) {
+        let mut engine = Self::from_parts(directory, live, checksum.unwrap_or_default(), cache_bytes);
+        *engine.unverified.get_mut() = checksum.is_none().then(|| path.clone());
+        engine.writing.get_mut().startup_copy = Some(copy);
+        if checksum.is_none()
+            && (!path.join(CHECKSUM_MARKER).exists() || has_holes(&engine.files_directory()))
+        {
             engine.confirm_candidate(&path)?;
         }
         engine.into_live(&path)
@@ -82,9 +87,9 @@ impl Engine {
     /// length as it is. For their stores, a second recovery must give the same rows.
     fn confirm_candidate(&self, original: &Path) -> Result<(), Error> {
         self.verify_candidate(&[], &mut |_, _| Ok(()))?;
-        let copy = ScratchCopy::of(original, ReadFrom::Cache, &|| ());
-        match only_damage(copy.and_then(|copy| open_copy(original, copy)))? {
-            Some((_, sum)) if sum != self.writing.lock().sum => {
+        let copy = ScratchCopy::create(original, ReadFrom::Cache, &|| ());
+        match ignore_unless_corrupt(copy.and_then(|copy| open_copy(original, copy)))? {
+            Some((_, checksum)) if checksum != self.writing.lock().checksum => {
                 let cause = "two reads of this database gave different rows";
                 Err(io_error(original, std::io::Error::other(cause)))
             }
@@ -103,12 +108,12 @@ impl Engine {
             }
         };
         // Wrong rows may also make `visit` fail, so their error comes first. sled may write a page when it reads it.
-        let sum = self
+        let checksum = self
             .live
             .load_full()
-            .write(&original, |db| Ok(RowSum::verified(db, &original, visit_wanted)))
-            .map_err(|error| name_original(&original, error))??;
-        self.writing.lock().sum = sum;
+            .write(&original, |db| Ok(RowChecksum::verified(db, &original, visit_wanted)))
+            .map_err(|error| attribute_to_original(&original, error))??;
+        self.writing.lock().checksum = checksum;
         *self.unverified.lock() = None;
         visited.map(|()| true)
     }
@@ -117,35 +122,36 @@ impl Engine {
     ///
     /// # Errors
     /// `Full`: readers keep the copy, and the call can be repeated. `Damaged` and I/O errors.
-    pub fn leave_copy(&self) -> Result<(), Error> {
+    pub fn promote_copy(&self) -> Result<(), Error> {
         self.verify_candidate(&[], &mut |_, _| Ok(()))?;
         let mut writing = self.writing.lock();
         let number = self.live.load().number;
-        match &writing.open_copy {
+        match &writing.startup_copy {
             None => return Ok(()),
-            Some(OpenCopy::Candidate(candidate)) => {
+            Some(StartupCopy::Candidate(candidate)) => {
                 with_ballast(&self.ballast, BallastShare::Opening, || candidate.make_live())?;
-                remove_others(&self.directory, number)?;
+                remove_obsolete(&self.directory, number)?;
             }
-            Some(OpenCopy::Scratch) => {
-                let (live, sum) = when_unlocked(|| open_in_place(&self.directory, number, self.cache_bytes))?;
-                if sum != writing.sum {
+            Some(StartupCopy::Scratch) => {
+                let (live, checksum) =
+                    retry_while_locked(|| open_in_place(&self.directory, number, self.cache_bytes))?;
+                if checksum != writing.checksum {
                     return Err(self.damaged("its rows changed during startup"));
                 }
                 self.live.store(Arc::new(live));
             }
         }
-        writing.open_copy = None;
+        writing.startup_copy = None;
         self.reserve_space();
         Ok(())
     }
 
     /// `place` is the database that `CURRENT` names.
-    fn into_live(self, place: &Path) -> Result<Self, Error> {
+    fn into_live(self, original: &Path) -> Result<Self, Error> {
         self.mark_live();
-        if self.get(AppliedRow::KEY).map_err(|error| name_original(place, error))?.is_none() {
+        if self.get(AppliedRow::KEY).map_err(|error| attribute_to_original(original, error))?.is_none() {
             let detail = "the row of the applied entry is missing".to_owned();
-            return Err(Error::Damaged { place: place.display().to_string(), detail });
+            return Err(Error::Damaged { place: original.display().to_string(), detail });
         }
         Ok(self)
     }
@@ -158,13 +164,13 @@ impl Engine {
 }
 
 /// Whether a file in this folder may have a hole. The system counts the end of a file as one, unless the file is empty.
-fn has_holes(folder: &Path) -> bool {
+fn has_holes(directory: &Path) -> bool {
     let has_hole = |name: &String| -> std::io::Result<bool> {
-        let file = File::open(folder.join(name))?;
+        let file = File::open(directory.join(name))?;
         let length = file.metadata()?.len();
         Ok(length > 0 && seek(&file, SeekFrom::Hole(0))? < length)
     };
-    names_in(folder).iter().any(|name| has_hole(name).unwrap_or(true))
+    list_names(directory).iter().any(|name| has_hole(name).unwrap_or(true))
 }
 
 /// Checks that a database exists, and that sled does not have it open.
@@ -177,24 +183,28 @@ fn check_closed(path: &Path) -> Result<(), Error> {
     }
 }
 
-fn open_in_place(directory: &Path, number: u64, cache_bytes: u64) -> Result<(LiveDatabase, RowSum), Error> {
-    let path = database(directory, number);
+fn open_in_place(
+    directory: &Path,
+    number: u64,
+    cache_bytes: u64,
+) -> Result<(LiveDatabase, RowChecksum), Error> {
+    let path = database_path(directory, number);
     // If `CURRENT` is outdated, another database is the only one.
     check_present(&path)?;
     // Unfinished databases are removed first, because the live one may need their disk space.
-    remove_others(directory, number)?;
-    let (database, sum) =
-        with_ballast(&Ballast::of(directory), BallastShare::Opening, || open_existing(&path, cache_bytes))?;
-    Ok((LiveDatabase::new(database, number), sum))
+    remove_obsolete(directory, number)?;
+    let (database, checksum) =
+        with_ballast(&Ballast::new(directory), BallastShare::Opening, || open_existing(&path, cache_bytes))?;
+    Ok((LiveDatabase::new(database, number), checksum))
 }
 
 /// Creates the first database of a directory. `CURRENT` names it only when it is complete. If a named database is
 /// missing, it was therefore removed.
-fn create(directory: &Path) -> Result<(LiveDatabase, RowSum), Error> {
+fn create(directory: &Path) -> Result<(LiveDatabase, RowChecksum), Error> {
     const FIRST: u64 = 1;
-    refuse_foreign(directory)?;
+    reject_foreign_files(directory)?;
     let created = create_database(directory, FIRST)?;
-    make_durable(&database(directory, FIRST))?;
+    make_durable(&database_path(directory, FIRST))?;
     write_manifest(directory, FIRST)?;
     Ok(created)
 }

@@ -17,17 +17,17 @@ static OPENING: AtomicUsize = AtomicUsize::new(0);
 
 /// Whether a panic of this thread is caught and returned as an error.
 pub fn are_caught_here() -> bool {
-    let is_engine = std::thread::current().name().is_some_and(|name| name.starts_with("sled-io"));
-    CAUGHT.get() || (is_engine && OPENING.load(Ordering::Acquire) > 0)
+    let is_sled_thread = std::thread::current().name().is_some_and(|name| name.starts_with("sled-io"));
+    CAUGHT.get() || (is_sled_thread && OPENING.load(Ordering::Acquire) > 0)
 }
 
 /// Opens a database. Meanwhile, a panic on a thread of the engine does not end the process.
 ///
 /// # Errors
 /// `Damaged` after a panic.
-pub(super) fn guarded_open<T>(path: &Path, open: impl FnOnce() -> T) -> Result<T, Error> {
+pub(super) fn catch_open_panic<T>(path: &Path, open: impl FnOnce() -> T) -> Result<T, Error> {
     OPENING.fetch_add(1, Ordering::AcqRel);
-    let opened = guarded(path, open);
+    let opened = catch_panic(path, open);
     OPENING.fetch_sub(1, Ordering::AcqRel);
     opened
 }
@@ -36,7 +36,7 @@ pub(super) fn guarded_open<T>(path: &Path, open: impl FnOnce() -> T) -> Result<T
 ///
 /// # Errors
 /// `Damaged` after a panic: the files differ from what the engine wrote.
-pub(super) fn guarded<T>(path: &Path, call: impl FnOnce() -> T) -> Result<T, Error> {
+pub(super) fn catch_panic<T>(path: &Path, call: impl FnOnce() -> T) -> Result<T, Error> {
     let before = CAUGHT.replace(true);
     let result = catch_unwind(AssertUnwindSafe(call));
     CAUGHT.set(before);

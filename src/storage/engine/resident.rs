@@ -6,7 +6,7 @@
 //! opened gets a limited cache instead, and relies on the repair in `batch`.
 
 use super::super::Error;
-use super::database::{Database, when_unlocked};
+use super::database::{Database, retry_while_locked};
 
 /// With this size of its cache, sled evicts no page.
 pub(super) const UNLIMITED: u64 = u64::MAX;
@@ -35,7 +35,7 @@ pub(super) fn open(
         "the rows of the store's database do not fit into their share of the memory limit, so disk read errors can \
          corrupt the store; raise --memory-limit, or compact the history and restart"
     );
-    when_unlocked(|| open(cache_bytes))
+    retry_while_locked(|| open(cache_bytes))
 }
 
 /// Returns `false` as soon as the rows take more than `max_bytes` of memory.

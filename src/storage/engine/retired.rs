@@ -13,10 +13,10 @@ use super::database::LiveDatabase;
 
 /// Bytes that a device frees in about half a millisecond. With the mount option `discard`, a flush was delayed by 203
 /// ms when 600 MB were removed at once. In pieces, the delay was 11 ms at most.
-const MIN_PIECE_BYTES: u64 = 512 << 10;
+const MIN_CHUNK_BYTES: u64 = 512 << 10;
 /// The caller pauses after each piece, and a client waits for the end. A larger file is therefore freed
 /// in larger pieces.
-const MAX_PIECES: u64 = 256;
+const MAX_CHUNKS: u64 = 256;
 /// The longest wait for readers of the database, and then for sled's threads to close the file. After that, the last
 /// user frees the space.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -29,13 +29,13 @@ pub(super) struct RetiredDatabase {
     /// Bytes that are left of the file.
     bytes: u64,
     /// Bytes to free per call.
-    piece: u64,
+    chunk_bytes: u64,
     deadline: Instant,
 }
 
 impl RetiredDatabase {
     /// Must be called after the database was replaced, and before its name is removed.
-    pub fn of(live: Arc<LiveDatabase>, database: &Path) -> Self {
+    pub fn new(live: Arc<LiveDatabase>, database: &Path) -> Self {
         let open = || {
             let file = File::options().write(true).open(database.join("db"))?;
             let bytes = file.metadata()?.len();
@@ -46,15 +46,15 @@ impl RetiredDatabase {
             .ok();
         let (file, bytes) = opened.unzip();
         let bytes = bytes.unwrap_or(0);
-        let piece = (bytes / MAX_PIECES).max(MIN_PIECE_BYTES);
+        let chunk_bytes = (bytes / MAX_CHUNKS).max(MIN_CHUNK_BYTES);
         let mut retired =
-            Self { live: Some(live), file, bytes, piece, deadline: Instant::now() + RELEASE_TIMEOUT };
+            Self { live: Some(live), file, bytes, chunk_bytes, deadline: Instant::now() + RELEASE_TIMEOUT };
         retired.close();
         retired
     }
 
     /// Closes the database, or frees a piece of its file, once it is unused. Returns `true` if it must be called again.
-    pub fn free_piece(&mut self) -> bool {
+    pub fn free_chunk(&mut self) -> bool {
         if !self.close() {
             return true;
         }
@@ -65,9 +65,9 @@ impl RetiredDatabase {
         if flock(file, FlockOperation::NonBlockingLockExclusive).is_err() {
             return Instant::now() < self.deadline;
         }
-        self.bytes = self.bytes.saturating_sub(self.piece);
-        let cut = file.set_len(self.bytes);
-        cut.inspect_err(|error| tracing::debug!(%error, "a retired store is freed at once")).is_ok()
+        self.bytes = self.bytes.saturating_sub(self.chunk_bytes);
+        let truncated = file.set_len(self.bytes);
+        truncated.inspect_err(|error| tracing::debug!(%error, "a retired store is freed at once")).is_ok()
             && self.bytes > 0
     }
 
@@ -92,24 +92,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unused_file_is_freed_in_pieces() {
-        let folder = tempfile::tempdir().expect("a folder");
+    fn an_unused_file_is_freed_in_chunks() {
+        let directory = tempfile::tempdir().expect("a folder");
         let live = |name: &str| {
-            let database = Database::create_unsynced(&folder.path().join(name), 1 << 20).expect("begun");
+            let database = Database::create_unsynced(&directory.path().join(name), 1 << 20).expect("begun");
             Arc::new(LiveDatabase::new(database, 1))
         };
-        let held = File::create_new(folder.path().join("db")).expect("made");
-        held.set_len(2 * MIN_PIECE_BYTES + 1).expect("resized");
+        let held = File::create_new(directory.path().join("db")).expect("made");
+        held.set_len(2 * MIN_CHUNK_BYTES + 1).expect("resized");
         flock(&held, FlockOperation::LockExclusive).expect("locked");
         let bytes = || held.metadata().expect("the file exists").len();
-        let mut retired = RetiredDatabase::of(live("one"), folder.path());
-        assert!(retired.free_piece());
-        assert_eq!(bytes(), 2 * MIN_PIECE_BYTES + 1);
+        let mut retired = RetiredDatabase::new(live("one"), directory.path());
+        assert!(retired.free_chunk());
+        assert_eq!(bytes(), 2 * MIN_CHUNK_BYTES + 1);
         retired.deadline = Instant::now();
-        assert!(!retired.free_piece(), "the wait has a limit");
+        assert!(!retired.free_chunk(), "the wait has a limit");
         flock(&held, FlockOperation::Unlock).expect("unlocked");
-        let left = [(); 3].map(|()| (retired.free_piece(), bytes()));
-        assert_eq!(left, [(true, MIN_PIECE_BYTES + 1), (true, 1), (false, 0)]);
-        assert!(!RetiredDatabase::of(live("two"), &folder.path().join("missing")).free_piece());
+        let left = [(); 3].map(|()| (retired.free_chunk(), bytes()));
+        assert_eq!(left, [(true, MIN_CHUNK_BYTES + 1), (true, 1), (false, 0)]);
+        assert!(!RetiredDatabase::new(live("two"), &directory.path().join("missing")).free_chunk());
     }
 }

@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 
 use super::super::disk::{io_error, make_directory};
-use super::super::salvage::{ReadableBytes, RowMap, names_in};
+use super::super::salvage::{ReadableBytes, RowMap, list_names};
 use super::super::store::table_key;
 use super::super::{Error, Table, TableWrite, checksum};
 use super::database::{Database, is_unfinished};
-use super::manifest::{database, files, generation_of_files, number_of, read_manifest};
+use super::manifest::{block_files_path, database_path, generation_of_files, number_of, read_manifest};
 use super::staging::generation;
-use super::{AppliedRow, row_sum};
+use super::{AppliedRow, row_checksum};
 use crate::base::ids::LogPosition;
 
 const CACHE_BYTES: u64 = 32 << 20;
@@ -25,8 +25,8 @@ pub(crate) enum RowProof {
     #[default]
     Unproven,
     /// An earlier release has left no sum. A start would trust these rows.
-    Unsummed,
-    Summed,
+    NoChecksum,
+    Checksummed,
 }
 
 /// The rows of the best database in a store. There are none if no database opens.
@@ -46,20 +46,21 @@ impl SalvagedRows {
     ///
     /// # Errors
     /// I/O errors in `scratch`.
-    pub fn read(store: &Path, needed: u64, scratch: &Path) -> Result<Self, Error> {
-        let (names, mut damage) = (names_in(store), Vec::new());
+    pub fn read(store: &Path, min_applied: u64, scratch: &Path) -> Result<Self, Error> {
+        let (names, mut damage) = (list_names(store), Vec::new());
         let live = read_manifest(store).inspect_err(|error| damage.push(error.to_string())).ok().flatten();
         let mut numbers: Vec<_> = names.iter().filter_map(|name| number_of(name.as_ref())).collect();
         numbers.sort_unstable_by_key(|number| (Some(*number) != live, *number));
         let oldest = names.iter().filter_map(|name| generation_of_files(name.as_ref())).min();
         let files_generation = live.map(generation).or(oldest).unwrap_or_default();
-        let mut best = Self { files: files(store, files_generation), ..Self::default() };
+        let mut best = Self { files: block_files_path(store, files_generation), ..Self::default() };
         for number in numbers {
-            let original = database(store, number);
+            let original = database_path(store, number);
             for (attempt, omitted) in ATTEMPTS.iter().enumerate() {
                 let copy = scratch.join(format!("db-{number}-{attempt}"));
                 let is_exact = copy_database(&original, &copy, omitted, &mut damage)?;
-                let mut found = Self { files: files(store, generation(number)), ..Self::default() };
+                let mut found =
+                    Self { files: block_files_path(store, generation(number)), ..Self::default() };
                 match found.load(&copy, is_exact && attempt == 0 && Some(number) == live) {
                     Err(full @ Error::Full { .. }) => return Err(full),
                     Err(error) => damage.push(
@@ -67,10 +68,10 @@ impl SalvagedRows {
                     ),
                     Ok(()) => {}
                 }
-                if found.rank(needed) > best.rank(needed) {
+                if found.rank(min_applied) > best.rank(min_applied) {
                     best = found;
                 }
-                if best.rank(needed).0 {
+                if best.rank(min_applied).0 {
                     return Ok(Self { damage, ..best });
                 }
             }
@@ -96,13 +97,13 @@ impl SalvagedRows {
     }
 
     /// Higher is better. The first part says that no better rows are needed.
-    fn rank(&self, needed: u64) -> (bool, u64, usize) {
+    fn rank(&self, min_applied: u64) -> (bool, u64, usize) {
         let applied = self.applied.index.0;
-        (self.proof != RowProof::Unproven && applied >= needed, applied, self.rows.len())
+        (self.proof != RowProof::Unproven && applied >= min_applied, applied, self.rows.len())
     }
 
     /// After an error, the rows so far stay. `is_as_at_start`: a start would open the same files.
-    fn load(&mut self, copy: &Path, is_as_at_start: bool) -> Result<(), Error> {
+    fn load(&mut self, copy: &Path, matches_startup: bool) -> Result<(), Error> {
         let database = Database::create_unsynced(copy, CACHE_BYTES)?;
         let mut add = |row: sled::Result<(sled::IVec, sled::IVec)>| {
             row.map(|(key, value)| drop(self.rows.insert(key.to_vec(), Bytes::copy_from_slice(&value))))
@@ -111,19 +112,21 @@ impl SalvagedRows {
         let read = database
             .write(|db| db.iter().try_for_each(&mut add))
             .inspect_err(|_| drop(database.write(|db| db.iter().rev().try_for_each(&mut add))));
-        let place = || copy.display().to_string();
+        let location = || copy.display().to_string();
         let Some(applied) = self.rows.get(AppliedRow::KEY) else {
-            return read
-                .and(Err(Error::Damaged { place: place(), detail: "it has no applied entry".to_owned() }));
+            return read.and(Err(Error::Damaged {
+                place: location(),
+                detail: "it has no applied entry".to_owned(),
+            }));
         };
         self.applied = AppliedRow::decode(applied)?.position;
         read?;
-        self.rows.values().try_for_each(|row| checksum::check(row, place).map(drop))?;
-        let sum = database.verified_sum()?.encode();
-        if self.rows.get(row_sum::KEY).is_some_and(|stored| *stored == sum) {
-            self.proof = RowProof::Summed;
-        } else if is_as_at_start {
-            self.proof = RowProof::Unsummed;
+        self.rows.values().try_for_each(|row| checksum::check(row, location).map(drop))?;
+        let computed = database.verified_checksum()?.encode();
+        if self.rows.get(row_checksum::KEY).is_some_and(|stored| *stored == computed) {
+            self.proof = RowProof::Checksummed;
+        } else if matches_startup {
+            self.proof = RowProof::NoChecksum;
         }
         Ok(())
     }
@@ -133,15 +136,15 @@ impl SalvagedRows {
 fn copy_database(from: &Path, to: &Path, omitted: &[&str], damage: &mut Vec<String>) -> Result<bool, Error> {
     make_directory(to).map_err(|source| io_error(to, source))?;
     let before = damage.len();
-    for name in names_in(from) {
+    for name in list_names(from) {
         let path = from.join(&name);
         if name == "blobs" {
             copy_database(&path, &to.join(&name), &[], damage)?;
         }
-        if is_unfinished(&path) || path.is_dir() || omitted.iter().any(|start| name.starts_with(start)) {
+        if is_unfinished(&path) || path.is_dir() || omitted.iter().any(|prefix| name.starts_with(prefix)) {
             continue;
         }
-        match ReadableBytes::of(&path) {
+        match ReadableBytes::read(&path) {
             Ok(file) => {
                 damage.extend(
                     (file.unreadable_until > 0).then(|| format!("{}: a page cannot be read", path.display())),

@@ -11,7 +11,7 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
-use super::super::device::{ReadFrom, SourceFile, read_or_damage};
+use super::super::device::{ReadFrom, SourceFile, read_with_retries};
 use super::super::disk::{io_error, private_file};
 use super::super::{Error, available_memory};
 use super::database::is_unfinished;
@@ -19,12 +19,12 @@ use super::disk_space::{NEARLY_FULL_BYTES, check_available};
 use crate::base::{memory, system};
 
 /// A copy may take one byte in this many of the memory. A larger one goes to the disk of the store.
-const MEMORY_SHARE: u64 = 8;
-pub(super) const PIECE_BYTES: usize = 1 << 20;
+const MEMORY_DIVISOR: u64 = 8;
+pub(super) const CHUNK_BYTES: usize = 1 << 20;
 
 /// Dropping it frees the copy.
 pub(super) struct ScratchCopy {
-    pub folder: PathBuf,
+    pub directory: PathBuf,
     file: File,
 }
 
@@ -33,26 +33,26 @@ impl ScratchCopy {
     ///
     /// # Errors
     /// `Damaged` if it is unreadable. Other errors say nothing about the database.
-    pub fn of(path: &Path, from: ReadFrom, on_progress: &dyn Fn()) -> Result<Self, Error> {
+    pub fn create(path: &Path, from: ReadFrom, on_progress: &dyn Fn()) -> Result<Self, Error> {
         let source = SourceFile::open(&path.join("db"), from)?;
         let length = source.length()?;
         let in_memory = fits_in_memory(length).then(|| system::memory_file("scratch")).flatten();
         if in_memory.is_none() {
             check_available(path, length + NEARLY_FULL_BYTES)?;
         }
-        let folder = make_folder(path).map_err(|source| io_error(path, source))?;
-        let (link, on_disk) = (folder.join("db"), path.with_file_name("scratch"));
+        let directory = make_scratch_dir(path).map_err(|source| io_error(path, source))?;
+        let (link, on_disk) = (directory.join("db"), path.with_file_name("scratch"));
         let created = match in_memory {
             Some(created) => created.and_then(|file| link_to(&file, &link).map(|_| file)),
             None => file_on_disk(&on_disk, &link),
         };
         let file = created.map_err(|source| {
-            remove_folder(&folder).unwrap_or_default();
+            remove_scratch_dir(&directory).unwrap_or_default();
             io_error(&on_disk, source)
         })?;
-        let copy = Self { folder, file };
-        copy_large_file(&source, (&copy.file, &copy.folder), on_progress)?;
-        copy_small_files(path, &copy.folder, from)?;
+        let copy = Self { directory, file };
+        copy_main_file(&source, (&copy.file, &copy.directory), on_progress)?;
+        copy_small_files(path, &copy.directory, from)?;
         Ok(copy)
     }
 }
@@ -60,14 +60,14 @@ impl ScratchCopy {
 impl Drop for ScratchCopy {
     fn drop(&mut self) {
         // The threads of sled may keep the file open for a while.
-        if let Err(error) = self.file.set_len(0).and(remove_folder(&self.folder)) {
-            tracing::warn!(%error, path = %self.folder.display(), "cannot remove a scratch copy");
+        if let Err(error) = self.file.set_len(0).and(remove_scratch_dir(&self.directory)) {
+            tracing::warn!(%error, path = %self.directory.display(), "cannot remove a scratch copy");
         }
     }
 }
 
 fn fits_in_memory(bytes: u64) -> bool {
-    bytes <= memory::limit().map_or_else(available_memory, |limit| limit as u64) / MEMORY_SHARE
+    bytes <= memory::limit().map_or_else(available_memory, |limit| limit as u64) / MEMORY_DIVISOR
 }
 
 /// Creates an empty file on the file system of `path`, which then is reached only by `link`.
@@ -83,55 +83,53 @@ fn link_to(file: &File, link: &Path) -> io::Result<bool> {
 }
 
 /// Also removes the folders that killed processes have left for this store.
-fn make_folder(database: &Path) -> io::Result<PathBuf> {
+fn make_scratch_dir(database: &Path) -> io::Result<PathBuf> {
     let store = database.parent().unwrap_or(database);
-    let found = fs::metadata(store)?;
-    let prefix = format!("decklog-scratch-{:x}-{:x}-", found.dev(), found.ino());
+    let metadata = fs::metadata(store)?;
+    let prefix = format!("decklog-scratch-{:x}-{:x}-", metadata.dev(), metadata.ino());
     let make_in = |parent: &Path| -> io::Result<PathBuf> {
         for entry in fs::read_dir(parent)?.flatten() {
             if entry.file_name().to_string_lossy().starts_with(&prefix) {
-                remove_folder(&entry.path())?;
+                remove_scratch_dir(&entry.path())?;
             }
         }
-        let folder = parent.join(format!("{prefix}{:x}", rand::random::<u64>()));
-        DirBuilder::new().mode(0o700).create(&folder).map(|()| folder)
+        let directory = parent.join(format!("{prefix}{:x}", rand::random::<u64>()));
+        DirBuilder::new().mode(0o700).create(&directory).map(|()| directory)
     };
-    system::MEMORY_FOLDER
-        .and_then(|parent| make_in(Path::new(parent)).ok())
-        .map_or_else(|| make_in(store), Ok)
+    system::MEMORY_DIR.and_then(|parent| make_in(Path::new(parent)).ok()).map_or_else(|| make_in(store), Ok)
 }
 
-fn remove_folder(folder: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(folder) {
+fn remove_scratch_dir(directory: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(directory) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         removed => removed,
     }
 }
 
-pub(super) fn copy_large_file(
+pub(super) fn copy_main_file(
     source: &SourceFile,
-    (file, folder): (&File, &Path),
+    (file, directory): (&File, &Path),
     on_progress: &dyn Fn(),
 ) -> Result<(), Error> {
-    for offset in (0..source.length()?).step_by(PIECE_BYTES) {
-        file.write_all_at(&source.read(offset, PIECE_BYTES)?, offset)
-            .map_err(|source| io_error(folder, source))?;
+    for offset in (0..source.length()?).step_by(CHUNK_BYTES) {
+        file.write_all_at(&source.read(offset, CHUNK_BYTES)?, offset)
+            .map_err(|source| io_error(directory, source))?;
         on_progress();
     }
     Ok(())
 }
 
-pub(super) fn copy_small_files(folder: &Path, to: &Path, from: ReadFrom) -> Result<(), Error> {
-    for entry in fs::read_dir(folder).map_err(|source| io_error(folder, source))? {
-        let name = entry.map_err(|source| io_error(folder, source))?.file_name();
-        let (path, target) = (folder.join(&name), to.join(&name));
+pub(super) fn copy_small_files(directory: &Path, to: &Path, from: ReadFrom) -> Result<(), Error> {
+    for entry in fs::read_dir(directory).map_err(|source| io_error(directory, source))? {
+        let name = entry.map_err(|source| io_error(directory, source))?.file_name();
+        let (path, target) = (directory.join(&name), to.join(&name));
         let failed = |source| io_error(&target, source);
         if name == "blobs" {
             fs::create_dir(&target).map_err(failed)?;
             copy_small_files(&path, &target, from)?;
         } else if name != "db"
             && !is_unfinished(&path)
-            && read_or_damage(&path, || path.metadata())?.is_file()
+            && read_with_retries(&path, || path.metadata())?.is_file()
         {
             fs::write(&target, SourceFile::open(&path, from)?.read_all()?).map_err(failed)?;
         }

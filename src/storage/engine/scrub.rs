@@ -3,11 +3,11 @@
 
 use std::fs;
 
-use super::super::device::{ReadFrom, forget_cached};
+use super::super::device::{ReadFrom, drop_page_cache};
 use super::super::{Error, RowCheck};
 use super::Engine;
-use super::database::{check_present, only_damage, open_copy};
-use super::manifest::database;
+use super::database::{check_present, ignore_unless_corrupt, open_copy};
+use super::manifest::database_path;
 use super::scratch::ScratchCopy;
 
 const SLICE_BYTES: u64 = 1 << 20;
@@ -21,8 +21,8 @@ impl Engine {
         let rewritten = self.rewrite(on_progress);
         if matches!(rewritten, Err(Error::Damaged { .. })) {
             // The process ends. The next start must find the damage, so that it replaces the store.
-            let files = fs::read_dir(database(&self.directory, self.live.load().number));
-            files.into_iter().flatten().flatten().for_each(|file| forget_cached(&file.path()));
+            let files = fs::read_dir(database_path(&self.directory, self.live.load().number));
+            files.into_iter().flatten().flatten().for_each(|file| drop_page_cache(&file.path()));
         }
         rewritten
     }
@@ -37,11 +37,12 @@ impl Engine {
     /// See `Store::copy_rows`. All batches must be flushed.
     pub fn copy_rows(&self, on_progress: &dyn Fn()) -> RowCheck {
         let writing = self.writing.lock();
-        let path = database(&self.directory, self.live.load().number);
-        let copy = check_present(&path).and_then(|()| ScratchCopy::of(&path, ReadFrom::Device, on_progress));
-        let (expected, outdated) = (writing.sum, self.damaged("the device lacks its newest rows"));
-        Box::new(move || match only_damage(copy.and_then(|copy| open_copy(&path, copy)))? {
-            Some((_, sum)) if sum != expected => Err(outdated),
+        let path = database_path(&self.directory, self.live.load().number);
+        let copy =
+            check_present(&path).and_then(|()| ScratchCopy::create(&path, ReadFrom::Device, on_progress));
+        let (expected, outdated) = (writing.checksum, self.damaged("the device lacks its newest rows"));
+        Box::new(move || match ignore_unless_corrupt(copy.and_then(|copy| open_copy(&path, copy)))? {
+            Some((_, checksum)) if checksum != expected => Err(outdated),
             copy => Ok(copy.is_some()),
         })
     }

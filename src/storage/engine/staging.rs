@@ -8,15 +8,17 @@ use std::path::Path;
 use super::super::Error;
 use super::super::disk::io_error;
 use super::database::{LiveDatabase, open_existing};
-use super::manifest::{database, files, number_of, read_manifest, remove_others, write_manifest};
+use super::manifest::{
+    block_files_path, database_path, number_of, read_manifest, remove_obsolete, write_manifest,
+};
 use super::{Engine, create_database};
 
 /// The number of database numbers in a generation. Databases of one generation are copies of each other, made by
 /// starts and defragmentations. A received snapshot begins the next generation, so that it is never mistaken for a copy.
-const GENERATION: u64 = 1 << 32;
+const GENERATION_SIZE: u64 = 1 << 32;
 
 pub(super) fn generation(number: u64) -> u64 {
-    number / GENERATION
+    number / GENERATION_SIZE
 }
 
 impl Engine {
@@ -24,12 +26,13 @@ impl Engine {
     pub fn create_staged(directory: &Path, cache_bytes: u64) -> Result<Self, Error> {
         let current = live_number(directory)?;
         remove_staged(directory, current)?;
-        let Some(number) = (generation(current) + 1).checked_mul(GENERATION).filter(|next| *next < u64::MAX)
+        let Some(number) =
+            (generation(current) + 1).checked_mul(GENERATION_SIZE).filter(|next| *next < u64::MAX)
         else {
             return Err(damaged(directory, "there is no unused number for a database".to_owned()));
         };
-        let (live, sum) = create_database(directory, number)?;
-        Ok(Self::from_parts(directory, live, sum, cache_bytes))
+        let (live, checksum) = create_database(directory, number)?;
+        Ok(Self::from_parts(directory, live, checksum, cache_bytes))
     }
 
     /// Opens the staged database, if there is one.
@@ -38,8 +41,8 @@ impl Engine {
         let Some(number) = staged_numbers(directory, current)?.pop() else {
             return Ok(None);
         };
-        let (database, sum) = open_existing(&database(directory, number), cache_bytes)?;
-        Ok(Some(Self::from_parts(directory, LiveDatabase::new(database, number), sum, cache_bytes)))
+        let (database, checksum) = open_existing(&database_path(directory, number), cache_bytes)?;
+        Ok(Some(Self::from_parts(directory, LiveDatabase::new(database, number), checksum, cache_bytes)))
     }
 
     /// Removes the staged database of a directory, if there is one.
@@ -55,7 +58,7 @@ impl Engine {
         }
         self.mark_live();
         write_manifest(&self.directory, number)?;
-        if let Err(error) = remove_others(&self.directory, number) {
+        if let Err(error) = remove_obsolete(&self.directory, number) {
             tracing::warn!(%error, "files of the replaced store remain until the next start");
         }
         Ok(())
@@ -96,11 +99,11 @@ fn remove_staged(directory: &Path, current: u64) -> Result<(), Error> {
 
 /// Removes a staged database with its other files, which no other database shares.
 fn remove_database(directory: &Path, number: u64) -> Result<(), Error> {
-    let files = files(directory, generation(number));
+    let files = block_files_path(directory, generation(number));
     if files.exists() {
         remove(&files)?;
     }
-    remove(&database(directory, number))
+    remove(&database_path(directory, number))
 }
 
 fn remove(path: &Path) -> Result<(), Error> {

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 
-use super::manifest::{manifest, parse_manifest};
+use super::manifest::{format_manifest, parse_manifest};
 use super::*;
 use crate::base::ids::{LogIndex, LogPosition, Term};
 use crate::storage::checksum;
-use crate::storage::salvage::names_in;
+use crate::storage::salvage::list_names;
 
 /// Closes the database like a reopening that found too little space.
 pub fn close(engine: &Engine) {
@@ -36,8 +36,8 @@ proptest! {
     fn a_changed_applied_entry_is_damaged(at in any::<prop::sample::Index>(), change in 1u8..) {
         let position = LogPosition { index: LogIndex(7), term: Term(3) };
         let mut row = AppliedRow { position, in_use: 9 }.encode();
-        let place = at.index(row.len());
-        row[place] ^= change;
+        let offset = at.index(row.len());
+        row[offset] ^= change;
         prop_assert!(AppliedRow::decode(&row).is_err());
     }
 
@@ -48,11 +48,11 @@ proptest! {
         change in 1u8..,
         bytes in proptest::collection::vec(any::<u8>(), 0..40),
     ) {
-        let text = manifest(number);
+        let text = format_manifest(number);
         prop_assert_eq!(parse_manifest(text.as_bytes()), (number < u64::MAX).then_some(number));
         let mut changed = text.clone().into_bytes();
-        let place = at.index(changed.len());
-        changed[place] ^= change;
+        let offset = at.index(changed.len());
+        changed[offset] ^= change;
         prop_assert_eq!(parse_manifest(&changed), None);
         prop_assert_eq!(parse_manifest(&bytes), None);
         let longer = [text.as_bytes(), &bytes].concat();
@@ -97,7 +97,7 @@ fn write_rows(engine: &Engine) {
 
 /// Stores on disk have this form.
 #[test]
-fn the_sum_of_rows_never_changes() {
+fn the_row_checksum_format_is_stable() {
     let directory = tempfile::tempdir().expect("a directory");
     let engine = reopen(directory.path()).expect("opened");
     write_rows(&engine);
@@ -108,7 +108,7 @@ fn the_sum_of_rows_never_changes() {
 }
 
 #[test]
-fn an_outdated_missing_or_revived_row_is_damage() {
+fn a_stale_missing_or_resurrected_row_is_corruption() {
     for (key, value) in [(b"t1", Some(b"old")), (b"t2", None), (b"t3", Some(b"old")), (b"as", None)] {
         let directory = tempfile::tempdir().expect("a directory");
         let engine = reopen(directory.path()).expect("opened");
@@ -119,7 +119,7 @@ fn an_outdated_missing_or_revived_row_is_damage() {
         drop(engine);
         let candidate = open_candidate(directory.path());
         assert!(matches!(candidate.scan(b"b", &mut |_, _| Ok(())), Err(Error::Damaged { .. })), "{key:?}");
-        assert!(matches!(candidate.leave_copy(), Err(Error::Damaged { .. })), "{key:?}");
+        assert!(matches!(candidate.promote_copy(), Err(Error::Damaged { .. })), "{key:?}");
         drop(candidate);
         for _ in 0..2 {
             assert!(matches!(reopen(directory.path()), Err(Error::Damaged { .. })), "{key:?}");
@@ -130,45 +130,48 @@ fn an_outdated_missing_or_revived_row_is_damage() {
 /// The single write stands for the first half of a batch.
 #[test]
 fn an_abandoned_database_is_never_flushed() {
-    let [folder, copy] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
-    let engine = reopen(folder.path()).expect("opened");
+    let [directory, copy] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+    let engine = reopen(directory.path()).expect("opened");
     write_rows(&engine);
     let live = engine.live.load_full();
-    live.write(folder.path(), |db| db.remove(b"t1")).expect("removed");
+    live.write(directory.path(), |db| db.remove(b"t1")).expect("removed");
     live.abandon();
     assert!(engine.flush().is_err());
     drop((engine, live));
     // The database stays locked.
-    let copied =
-        std::process::Command::new("cp").arg("-R").arg(folder.path()).arg(copy.path().join("store")).status();
+    let copied = std::process::Command::new("cp")
+        .arg("-R")
+        .arg(directory.path())
+        .arg(copy.path().join("store"))
+        .status();
     assert!(copied.expect("cp runs").success());
     let again = reopen(&copy.path().join("store")).expect("the sum is right");
     assert!(again.get(b"t1").expect("read").is_some());
 }
 
 fn open_candidate(directory: &Path) -> Engine {
-    database::when_unlocked(|| Engine::open_unchanged(directory, 1 << 20)).expect("opened")
+    database::retry_while_locked(|| Engine::open_unchanged(directory, 1 << 20)).expect("opened")
 }
 
 fn databases(directory: &Path) -> Vec<u64> {
-    names_in(directory).iter().filter_map(|name| manifest::number_of(name.as_ref())).collect()
+    list_names(directory).iter().filter_map(|name| manifest::number_of(name.as_ref())).collect()
 }
 
 #[test]
-fn only_an_accepted_start_replaces_the_database() {
-    let folder = tempfile::tempdir().expect("a directory");
-    let directory = folder.path();
+fn only_an_accepted_startup_replaces_the_database() {
+    let temp_dir = tempfile::tempdir().expect("a directory");
+    let directory = temp_dir.path();
     write_rows(&reopen(directory).expect("opened"));
     fs::create_dir(directory.join("db-2")).expect("created");
     drop(open_candidate(directory));
     assert_eq!(databases(directory), [1, 2]);
     for _ in 0..2 {
-        std::mem::forget(open_candidate(directory).writing.lock().open_copy.take());
+        std::mem::forget(open_candidate(directory).writing.lock().startup_copy.take());
         assert_eq!(databases(directory), [1, 2, 3], "killed starts leave one copy");
     }
     let engine = open_candidate(directory);
     let recovered = engine.live.load_full();
-    engine.leave_copy().expect("accepted");
+    engine.promote_copy().expect("accepted");
     assert!(Arc::ptr_eq(&recovered, &engine.live.load()), "sled has recovered twice");
     write_rows(&engine);
     drop((engine, recovered));
@@ -178,24 +181,24 @@ fn only_an_accepted_start_replaces_the_database() {
 
 /// Which damage makes sled panic depends on the layout of its pages. So here the visitor panics, inside the same call.
 #[test]
-fn a_panic_in_a_candidate_names_the_original() {
-    let folder = tempfile::tempdir().expect("a directory");
-    write_rows(&reopen(folder.path()).expect("opened"));
-    let scanned = open_candidate(folder.path()).scan(b"t", &mut |_, _| panic!("a page is missing"));
+fn a_panic_in_a_candidate_reports_the_original_path() {
+    let directory = tempfile::tempdir().expect("a directory");
+    write_rows(&reopen(directory.path()).expect("opened"));
+    let scanned = open_candidate(directory.path()).scan(b"t", &mut |_, _| panic!("a page is missing"));
     let message = scanned.expect_err("the panic is caught").to_string();
     assert!(message.contains("db-1 is damaged"), "{message}");
 }
 
 #[test]
-fn a_salvage_finds_pages_in_files_of_their_own() {
+fn salvage_reads_pages_stored_as_blobs() {
     let [store, scratch] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
     let (engine, mut rows) = (reopen(store.path()).expect("opened"), RowBatch::default());
     rows.put(b"t1".to_vec(), checksum::seal(&vec![7; 1_200_000]));
     engine.apply(&rows, BallastShare::StoreBatch, || ()).and_then(|()| engine.flush()).expect("written");
     drop(engine);
-    open_candidate(store.path()).leave_copy().expect("accepted");
-    assert!(!names_in(&store.path().join("db-2/blobs")).is_empty());
+    open_candidate(store.path()).promote_copy().expect("accepted");
+    assert!(!list_names(&store.path().join("db-2/blobs")).is_empty());
     let found = salvage::SalvagedRows::read(store.path(), 0, scratch.path()).expect("read");
-    assert_eq!((found.proof, found.damage), (salvage::RowProof::Summed, Vec::new()));
+    assert_eq!((found.proof, found.damage), (salvage::RowProof::Checksummed, Vec::new()));
     assert!(found.rows.contains_key(&b"t1"[..]));
 }

@@ -17,13 +17,13 @@ const MIN_DEAD_BYTES: u64 = 512 << 10;
 /// The spare bytes that a store needs to refill its ballast and to accept writes again, with a segment for the log.
 const WRITABLE_BYTES: u64 = 80 << 20;
 /// The size of a step when the disk is nearly full. It must then fit into the ballast.
-const TIGHT_STEP_BYTES: u64 = 1 << 20;
+const NEARLY_FULL_STEP_BYTES: u64 = 1 << 20;
 
 /// How far the cleaner goes. Files that need no copy are always freed.
 #[derive(Clone, Copy)]
 pub(super) enum Goal {
     /// It keeps the room that it needs itself.
-    Room,
+    WorkingSpace,
     /// The files take at most 1.5 times the contents plus `slack` bytes, and no more bytes are dead than spare. A
     /// compaction waits for this.
     Limit { slack: u64 },
@@ -34,9 +34,9 @@ pub(super) enum Goal {
 impl Goal {
     /// The goal before a slice of a compaction. Without some slack until the end, a small store would copy the rest of
     /// the file that the compaction is just passing.
-    pub fn before(removal: &Removal<'_>) -> Self {
+    pub fn for_removal(removal: &Removal<'_>) -> Self {
         if removal.effort == Effort::Minimal {
-            return Self::Room;
+            return Self::WorkingSpace;
         }
         Self::Limit { slack: if removal.from < removal.end() { 32 << 20 } else { 0 } }
     }
@@ -60,7 +60,7 @@ impl DiskStore {
     }
 
     /// The same for a defragmentation, which leaves no byte that was dead at its beginning.
-    pub(super) fn clean_all(&self, writer: &mut StoreWriter) -> Result<bool, Error> {
+    pub(super) fn clean_for_defragmentation(&self, writer: &mut StoreWriter) -> Result<bool, Error> {
         let usage = self.blocks.usage();
         let with_dead_bytes = || usage.keys().copied().filter(|file| usage[file].dead_bytes() > 0).collect();
         let files = writer.cleaner.to_defragment.get_or_insert_with(with_dead_bytes);
@@ -69,10 +69,15 @@ impl DiskStore {
         for file in files.iter() {
             self.engine.with_ballast(BallastShare::Compaction, || self.blocks.seal(*file))?;
         }
-        let begun = writer.cleaner.emptying.as_ref().map(|it| it.file).filter(|file| files.contains(file));
+        let in_progress = writer
+            .cleaner
+            .emptying
+            .as_ref()
+            .map(|emptying| emptying.file)
+            .filter(|file| files.contains(file));
         let emptiest =
             files.iter().copied().max_by(|left, right| usage[left].gain().total_cmp(&usage[right].gain()));
-        let Some(file) = begun.or(emptiest) else { return Ok(false) };
+        let Some(file) = in_progress.or(emptiest) else { return Ok(false) };
         self.step_emptying(writer, file).map(|()| true)
     }
 
@@ -83,26 +88,29 @@ impl DiskStore {
             return None;
         }
         let (emptiest, best) = files.iter().max_by(|left, right| left.1.gain().total_cmp(&right.1.gain()))?;
-        let (spare, contents) = (self.engine.spare_bytes(), writer.state.applied.in_use);
+        let (spare, logical_size) = (self.engine.spare_bytes(), writer.state.applied.in_use);
         let freeable: u64 = files.values().map(FileUsage::freeable_bytes).sum();
         // The server verifies the values at a gentle pace. Only a lack of space is a reason to hurry.
         if cleaner.unverified.is_some() && spare >= freeable + WRITABLE_BYTES {
             return None;
         }
         let is_due = match goal {
-            Goal::Room => spare == 0,
+            Goal::WorkingSpace => spare == 0,
             // The holes in files of earlier releases are no reason to hold up a compaction.
             Goal::Limit { slack } => {
-                freeable > spare || exceeds(&files, |it| it.end.min(it.on_disk), contents / 100 * 150 + slack)
+                freeable > spare
+                    || exceeds(&files, |usage| usage.end.min(usage.on_disk), logical_size / 100 * 150 + slack)
             }
             Goal::Margin => {
-                freeable + WRITABLE_BYTES > spare || exceeds(&files, |it| it.end, contents / 100 * 145)
+                freeable + WRITABLE_BYTES > spare
+                    || exceeds(&files, |usage| usage.end, logical_size / 100 * 145)
             }
         };
         // Beginning a file takes a walk through the index, so it is left only for a much emptier one.
-        let begun = cleaner.emptying.as_ref().map(|emptying| emptying.file);
-        let begun = begun.filter(|file| files.get(file).is_some_and(|it| it.gain() * 2.0 > best.gain()));
-        (is_due || best.extents == 0).then_some(begun.unwrap_or(*emptiest))
+        let in_progress = cleaner.emptying.as_ref().map(|emptying| emptying.file);
+        let in_progress =
+            in_progress.filter(|file| files.get(file).is_some_and(|usage| usage.gain() * 2.0 > best.gain()));
+        (is_due || best.extents == 0).then_some(in_progress.unwrap_or(*emptiest))
     }
 
     fn step_emptying(&self, writer: &mut StoreWriter, file: u32) -> Result<(), Error> {
@@ -112,26 +120,31 @@ impl DiskStore {
             return self.verify_for_cleaner(writer);
         }
         let mut emptying = match writer.cleaner.emptying.take() {
-            Some(begun) if begun.file == file => begun,
+            Some(in_progress) if in_progress.file == file => in_progress,
             _ => {
                 // The rows that a start has found may not be on the device yet.
                 self.flush_batch(writer)?;
-                self.engine.with_ballast(SHARE, || self.blocks.begin_emptying(file))?
+                self.engine.with_ballast(SHARE, || self.blocks.start_emptying(file))?
             }
         };
         // Cutting off a dead end needs no copy, and makes room for the copies that follow.
-        let has_cut = self.engine.with_ballast(SHARE, || self.blocks.cut_end(&mut emptying))?;
+        let has_truncated =
+            self.engine.with_ballast(SHARE, || self.blocks.truncate_dead_tail(&mut emptying))?;
         // After the cut, the file may have no dead bytes, and would never be chosen again. A tiny rest is copied now,
         // so that such files do not pile up.
-        let is_tiny =
-            self.blocks.usage().get(&file).is_some_and(|it| it.extents > 0 && it.end < TIGHT_STEP_BYTES);
-        if !has_cut || (is_tiny && !self.engine.is_nearly_full()) {
-            let bytes = if self.engine.is_nearly_full() { TIGHT_STEP_BYTES } else { slice_bytes() };
-            let moved = self.blocks.copy_end(&emptying, bytes)?;
-            let after = WriteState { applied: writer.state.applied, open: writer.state.open.after(&moved) };
+        let is_tiny = self
+            .blocks
+            .usage()
+            .get(&file)
+            .is_some_and(|usage| usage.extents > 0 && usage.end < NEARLY_FULL_STEP_BYTES);
+        if !has_truncated || (is_tiny && !self.engine.is_nearly_full()) {
+            let bytes = if self.engine.is_nearly_full() { NEARLY_FULL_STEP_BYTES } else { slice_bytes() };
+            let moved = self.blocks.copy_tail(&emptying, bytes)?;
+            let after =
+                WriteState { applied: writer.state.applied, open: writer.state.open.after_cleaning(&moved) };
             self.commit(writer, RowBatch::default(), after, moved, SHARE)?;
             self.flush_batch(writer)?;
-            self.engine.with_ballast(SHARE, || self.blocks.cut_end(&mut emptying))?;
+            self.engine.with_ballast(SHARE, || self.blocks.truncate_dead_tail(&mut emptying))?;
         }
         writer.cleaner.emptying = Some(emptying);
         self.update_size();

@@ -16,11 +16,11 @@ pub(super) struct StoreWriter {
     /// The batch since the last flush. After a failed write, it is unknown whether the database holds it.
     unflushed: Option<WrittenBatch>,
     /// The database was reopened, and must still be checked for that batch.
-    is_unverified: bool,
+    needs_reconciling: bool,
     /// An earlier process may have left a staged store that the log does not need.
     pub may_have_stale_snapshot: bool,
     /// Nothing was written since the start.
-    is_new: bool,
+    is_first_write: bool,
     pub cleaner: Cleaner,
 }
 
@@ -29,9 +29,9 @@ impl StoreWriter {
         Self {
             state,
             unflushed: None,
-            is_unverified: false,
+            needs_reconciling: false,
             may_have_stale_snapshot: false,
-            is_new: true,
+            is_first_write: true,
             cleaner: Cleaner::default(),
         }
     }
@@ -97,7 +97,7 @@ impl DiskStore {
             return Ok(());
         };
         let fault = self.recover_from(writer, fault);
-        if !writer.is_unverified
+        if !writer.needs_reconciling
             && !self.engine.has_failed()
             && let Some(unwritten) = writer.unflushed.take()
         {
@@ -141,10 +141,10 @@ impl DiskStore {
     /// See `reopen_if_failed`.
     pub(super) fn prepare_to_write(&self, writer: &mut StoreWriter) -> Result<(), Error> {
         self.remove_stale_snapshot(writer)?;
-        if std::mem::take(&mut writer.is_new) {
-            self.blocks.clear_suspicion();
+        if std::mem::take(&mut writer.is_first_write) {
+            self.blocks.clear_corruption_marker();
         }
-        self.engine.leave_copy()?;
+        self.engine.promote_copy()?;
         self.reopen_if_failed(writer)
     }
 
@@ -153,17 +153,17 @@ impl DiskStore {
     /// # Errors
     /// `Full` if there is too little space to reopen it. I/O errors.
     pub(super) fn reopen_if_failed(&self, writer: &mut StoreWriter) -> Result<(), Error> {
-        if !writer.is_unverified && !self.engine.has_failed() {
+        if !writer.needs_reconciling && !self.engine.has_failed() {
             return Ok(());
         }
         // The index stays locked from before readers can use the reopened database until both agree. A reader with an
         // older index entry may not find its block. It then looks it up again.
         let mut index = match self.engine.reopen_if_failed(|| self.blocks.lock_index())? {
             Some(index) => {
-                writer.is_unverified = true;
+                writer.needs_reconciling = true;
                 index
             }
-            None if writer.is_unverified => self.blocks.lock_index(),
+            None if writer.needs_reconciling => self.blocks.lock_index(),
             None => return Ok(()),
         };
         let unexpected = |found| {
@@ -176,7 +176,7 @@ impl DiskStore {
             (Some(applied), Some(batch)) => {
                 let was_written = match (applied == batch.before.applied, applied == batch.after.applied) {
                     // A batch that only moves blocks, as the cleaner's do, leaves the applied entry as it was.
-                    (true, true) => self.blocks.has_rows_of(&batch.blocks)?,
+                    (true, true) => self.blocks.rows_were_written(&batch.blocks)?,
                     (false, false) => return unexpected(Some(applied)),
                     (_, is_after) => is_after,
                 };
@@ -192,7 +192,7 @@ impl DiskStore {
             (Some(applied), None) if applied == writer.state.applied => {}
             (found, _) => return unexpected(found),
         }
-        writer.is_unverified = false;
+        writer.needs_reconciling = false;
         Ok(())
     }
 

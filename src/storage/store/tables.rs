@@ -63,11 +63,11 @@ impl DiskStore {
     }
 
     /// Bytes that the table writes of a store batch add to `Sizes::in_use`.
-    pub(super) fn table_growth(&self, round: &StoreBatch) -> Result<i64, Error> {
+    pub(super) fn table_growth(&self, batch: &StoreBatch) -> Result<i64, Error> {
         let mut growth = 0;
         // Only the last write of a key counts. It is compared with the value from before the store batch.
         let mut last = HashMap::new();
-        for write in &round.tables {
+        for write in &batch.tables {
             last.insert((write.table, &write.key), &write.value);
         }
         for ((table, name), value) in last {

@@ -3,8 +3,8 @@
 mod cleaner;
 mod compaction;
 mod damage;
-mod outlines;
 mod random_rows;
+mod summaries;
 
 use std::fs;
 use std::path::Path;
@@ -54,7 +54,7 @@ fn position(index: u64) -> LogPosition {
 }
 
 /// A store batch of a few changes after `main`. A few of them are large.
-fn round(random: &mut SmallRng, index: u64, main: &mut i64) -> StoreBatch {
+fn random_batch(random: &mut SmallRng, index: u64, main: &mut i64) -> StoreBatch {
     let mut changes = Vec::new();
     for _ in 0..random.random_range(0..6) {
         *main += 1;
@@ -98,10 +98,14 @@ fn contents(store: &dyn Store) -> Contents {
     (store.applied(), store.sizes().in_use, changes, tables)
 }
 
-fn assert_same(left: &dyn Store, right: &dyn Store, why: &str) {
+fn assert_same(left: &dyn Store, right: &dyn Store, context: &str) {
     let (left, right) = (contents(left), contents(right));
-    assert_eq!((left.0, left.1, left.2.len(), &left.3), (right.0, right.1, right.2.len(), &right.3), "{why}");
-    assert!(left.2 == right.2, "{why}: changes differ");
+    assert_eq!(
+        (left.0, left.1, left.2.len(), &left.3),
+        (right.0, right.1, right.2.len(), &right.3),
+        "{context}"
+    );
+    assert!(left.2 == right.2, "{context}: changes differ");
 }
 
 fn read_ascending(store: &DiskStore, wanted: &[FullRevision]) -> Vec<Option<Bytes>> {
@@ -120,17 +124,18 @@ fn random_operations_match_the_memory_store() {
         let mut random = SmallRng::seed_from_u64(seed);
         let mut main = 1;
         for index in 1..=120 {
-            let round = round(&mut random, index, &mut main);
-            sled.write(&round).expect("written");
-            memory.write(&round).expect("written");
+            let batch = random_batch(&mut random, index, &mut main);
+            sled.write(&batch).expect("written");
+            memory.write(&batch).expect("written");
             match random.random_range(0..20) {
                 0 | 1 => {
-                    let (through, odd) = (Revision(random.random_range(0..=main)), random.random_range(2..5));
+                    let (through, divisor) =
+                        (Revision(random.random_range(0..=main)), random.random_range(2..5));
                     for store in [&sled as &dyn Store, &memory] {
                         let mut from = Some(FullRevision::default());
                         while let Some(start) = from {
                             from = store
-                                .retain(start, through, 20, &mut |change| change.at.main.0 % odd == 0)
+                                .retain(start, through, 20, &mut |change| change.at.main.0 % divisor == 0)
                                 .expect("retained");
                         }
                     }
@@ -151,7 +156,7 @@ fn random_operations_match_the_memory_store() {
                 assert_same(&sled, &memory, &format!("seed {seed}, round {index}"));
                 assert_no_unreferenced_data(&sled);
                 for step in [1, 7, 90] {
-                    blocks::assert_joint_reads_equal_single_reads(&sled.blocks, main, step);
+                    blocks::assert_batch_reads_equal_single_reads(&sled.blocks, main, step);
                 }
             }
         }
@@ -177,7 +182,7 @@ fn reads_succeed_while_blocks_are_replaced() {
                     let main = random.random_range(1..=40) * 10;
                     let found = store.read(FullRevision::new(main, 0)).expect("read");
                     assert_eq!(found, Some(change(main, 0, 900, false)));
-                    let wanted: Vec<_> = (1..=40).map(|place| FullRevision::new(place * 10, 0)).collect();
+                    let wanted: Vec<_> = (1..=40).map(|step| FullRevision::new(step * 10, 0)).collect();
                     let found = read_ascending(&store, &wanted);
                     let pairs = wanted.iter().map(|at| Some(change(at.main.0, 0, 900, false).pair));
                     assert!(found.into_iter().eq(pairs));
@@ -203,19 +208,19 @@ fn reads_succeed_while_blocks_are_replaced() {
 #[cfg(not(portable))]
 #[test]
 fn a_defragmentation_that_fills_the_disk_at_its_end_leaves_no_copy() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let store = open(folder.path());
-    store.write(&round(&mut SmallRng::seed_from_u64(1), 1, &mut 0)).expect("written");
+    let directory = tempfile::tempdir().expect("a folder");
+    let store = open(directory.path());
+    store.write(&random_batch(&mut SmallRng::seed_from_u64(1), 1, &mut 0)).expect("written");
     let databases = || {
-        let names = fs::read_dir(folder.path()).expect("listed").flatten().map(|entry| entry.file_name());
+        let names = fs::read_dir(directory.path()).expect("listed").flatten().map(|entry| entry.file_name());
         names.filter(|name| name.to_string_lossy().starts_with("db-")).collect::<Vec<_>>()
     };
-    let (before, draft) = (databases(), folder.path().join("CURRENT.new"));
-    std::os::unix::fs::symlink("/dev/full", &draft).expect("linked");
-    let ended = std::iter::repeat_with(|| store.defragment(1 << 20)).find(|more| !matches!(more, Ok(true)));
-    assert!(matches!(ended, Some(Err(Error::Full { .. }))), "{ended:?}");
+    let (before, temp_manifest) = (databases(), directory.path().join("CURRENT.new"));
+    std::os::unix::fs::symlink("/dev/full", &temp_manifest).expect("linked");
+    let result = std::iter::repeat_with(|| store.defragment(1 << 20)).find(|more| !matches!(more, Ok(true)));
+    assert!(matches!(result, Some(Err(Error::Full { .. }))), "{result:?}");
     assert_eq!(databases(), before);
-    fs::remove_file(draft).expect("removed");
+    fs::remove_file(temp_manifest).expect("removed");
     while store.defragment(1 << 20).expect("defragmented") {}
     assert_eq!(store.applied(), position(1));
 }
@@ -269,19 +274,19 @@ fn a_scan_finds_all_changes_of_repacked_blocks() {
     let written = AtomicU64::new(0);
     let scan_until_done = || {
         loop {
-            let rounds = match written.load(Ordering::Acquire) {
+            let batches = match written.load(Ordering::Acquire) {
                 0 => continue,
                 u64::MAX => return,
-                rounds => i64::try_from(rounds).expect("small"),
+                batches => i64::try_from(batches).expect("small"),
             };
-            let [from, to] = [rounds - 1, rounds].map(|round| FullRevision::new(round * CHANGES, 0));
+            let [from, to] = [batches - 1, batches].map(|batch| FullRevision::new(batch * CHANGES, 0));
             let mut survivors = Vec::new();
             let mut visit = |change: &StoredChange| {
                 survivors.extend(Some(change.at.main.0).filter(|main| main % 10 == 0));
                 ControlFlow::Continue(())
             };
             store.scan(from, to, &mut visit).expect("scanned");
-            assert!(survivors.into_iter().eq((from.main.0..to.main.0).step_by(10)), "round {rounds}");
+            assert!(survivors.into_iter().eq((from.main.0..to.main.0).step_by(10)), "round {batches}");
         }
     };
     std::thread::scope(|scope| {
@@ -309,7 +314,7 @@ fn a_scan_finds_all_changes_of_repacked_blocks() {
 fn a_compaction_empties_sparse_files() {
     let directory = tempfile::tempdir().expect("a directory");
     let mut store = open(directory.path());
-    blocks::limit_files(&mut store.blocks, 1 << 20);
+    blocks::limit_file_size(&mut store.blocks, 1 << 20);
     let is_old = |main: i64| main % 1000 == 3 || (500..540).contains(&(main % 1000));
     for index in 1..=40 {
         let begin = i64::try_from(index).expect("small") * 100;
@@ -351,8 +356,8 @@ fn sled_writes_no_unsynced_blobs() {
 /// the files shows what was written to them. Without a flush, such small batches would stay in memory.
 #[test]
 fn a_batch_is_written_before_the_next_one() {
-    let folder = tempfile::tempdir().expect("a directory");
-    let (path, copy) = (folder.path().join("store"), folder.path().join("copy"));
+    let directory = tempfile::tempdir().expect("a directory");
+    let (path, copy) = (directory.path().join("store"), directory.path().join("copy"));
     let store = open(&path);
     for index in 1..=20 {
         let main = i64::try_from(index).expect("small");

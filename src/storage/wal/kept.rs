@@ -43,7 +43,7 @@ impl KeptSegment {
         format!("{:016x}-{:016x}.kept", self.id, self.first_index)
     }
 
-    fn of_name(name: &str) -> Option<Self> {
+    fn parse_name(name: &str) -> Option<Self> {
         let (id, first_index) = name.strip_suffix(".kept")?.split_once('-')?;
         let number = |text| u64::from_str_radix(text, 16).ok();
         let segment = Self { id: number(id)?, first_index: number(first_index)?, bytes: 0 };
@@ -68,20 +68,20 @@ impl SegmentRead {
     pub fn run(&self) -> Result<Vec<WalEntry>, Error> {
         let bytes = Bytes::from(self.disk.read(&self.name)?);
         let mut found: Vec<WalEntry> = Vec::new();
-        let mut place = RecordPosition::head(self.id);
-        let is_whole = loop {
-            if self.end == Some(place.offset) {
+        let mut position = RecordPosition::head(self.id);
+        let is_intact = loop {
+            if self.end == Some(position.offset) {
                 break true;
             }
-            place.offset = match record::decode(&bytes, place) {
+            position.offset = match record::decode(&bytes, position) {
                 DecodedRecord::Head { owner, salt, next, .. } if owner == self.owner => {
-                    place.salt = salt;
+                    position.salt = salt;
                     next
                 }
                 DecodedRecord::Batch { entries, next, .. } => {
                     if let Some(first) = entries.first() {
-                        let stay = found.partition_point(|entry| entry.index < first.index);
-                        found.truncate(if first.is_mark() { 0 } else { stay });
+                        let kept_len = found.partition_point(|entry| entry.index < first.index);
+                        found.truncate(if first.is_mark() { 0 } else { kept_len });
                     }
                     let is_wanted =
                         |entry: &WalEntry| !entry.is_mark() && self.indexes.contains(&entry.index);
@@ -94,12 +94,12 @@ impl SegmentRead {
                 _ => break false,
             };
         };
-        if is_whole && found.iter().map(|entry| entry.index).eq(self.indexes.clone()) {
+        if is_intact && found.iter().map(|entry| entry.index).eq(self.indexes.clone()) {
             return Ok(found);
         }
-        let place = format!("{}/{} at byte {}", self.disk.place(), self.name, place.offset);
+        let position = format!("{}/{} at byte {}", self.disk.place(), self.name, position.offset);
         let detail = format!("it lacks entries of {} to {}", self.indexes.start(), self.indexes.end());
-        Err(Error::Damaged { place, detail })
+        Err(Error::Damaged { place: position, detail })
     }
 }
 
@@ -108,12 +108,12 @@ impl Wal {
     ///
     /// # Errors
     /// I/O errors.
-    pub(crate) fn cut_keeping(
+    pub(crate) fn cut_retaining(
         &mut self,
         through: LogIndex,
         retention: Option<Retention>,
     ) -> Result<(), Error> {
-        self.check()?;
+        self.ensure_writable()?;
         while self.segments.len() > 1 && self.segments[0].last_index <= through.0 {
             let cut = self.cut_oldest(retention);
             self.fail_on(cut)?;
@@ -137,7 +137,7 @@ impl Wal {
     }
 
     /// The read of the segment that has entry `index`. It ends with the committed entry `through` at the latest.
-    pub(crate) fn read_of(&self, index: LogIndex, through: LogIndex) -> Option<SegmentRead> {
+    pub(crate) fn plan_read(&self, index: LogIndex, through: LogIndex) -> Option<SegmentRead> {
         // A later segment replaces all entries from its first index on.
         let mut last = through.0;
         for (segment, is_kept) in self.readable().rev() {
@@ -154,9 +154,9 @@ impl Wal {
 
     /// Gives up the segment of a failed read, and all older ones. Returns `false` without doing so if the segment was
     /// renamed or removed during the read, which explains the failure.
-    pub(crate) fn give_up(&mut self, failed: &SegmentRead) -> bool {
-        let again = self.read_of(LogIndex(*failed.indexes.start()), LogIndex(*failed.indexes.end()));
-        let is_same = again.is_some_and(|again| again.name == failed.name);
+    pub(crate) fn drop_unreadable(&mut self, failed: &SegmentRead) -> bool {
+        let current = self.plan_read(LogIndex(*failed.indexes.start()), LogIndex(*failed.indexes.end()));
+        let is_same = current.is_some_and(|current| current.name == failed.name);
         if is_same {
             self.readable_from = failed.id + 1;
         }
@@ -166,7 +166,7 @@ impl Wal {
     /// Finds the kept segments at a start. They count only as far as their ids lead to the log without a gap.
     pub(super) fn find_kept(&mut self) -> Result<(), Error> {
         let mut found: Vec<_> =
-            self.disk.list()?.iter().filter_map(|name| KeptSegment::of_name(name)).collect();
+            self.disk.list()?.iter().filter_map(|name| KeptSegment::parse_name(name)).collect();
         found.sort_unstable_by_key(|segment| segment.id);
         let mut next = self.segments.front().map(|oldest| oldest.id);
         let mut kept = VecDeque::new();
@@ -185,10 +185,10 @@ impl Wal {
     }
 
     /// Frees space for the log itself. Returns whether there was any.
-    pub(super) fn give_way(&mut self) -> Result<bool, Error> {
-        let had_some = !self.kept.is_empty();
+    pub(super) fn evict_kept(&mut self) -> Result<bool, Error> {
+        let had_kept = !self.kept.is_empty();
         let trimmed = self.trim_kept(None, MAX_REMOVED_AT_ONCE);
-        self.fail_on(trimmed).map(|()| had_some)
+        self.fail_on(trimmed).map(|()| had_kept)
     }
 
     /// The segments that may be read, oldest first, and whether each is a kept one.

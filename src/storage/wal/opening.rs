@@ -30,36 +30,36 @@ impl Wal {
     ) -> Result<(Self, WalContent), Error> {
         // An earlier process may have ended before the name of the last segment was durable.
         disk.sync_directory()?;
-        let found = recovery::recover(&*disk, owner)?;
-        if found.content.begins_after.is_some() && found.content.entries.is_empty() {
+        let recovered = recovery::recover(&*disk, owner)?;
+        if recovered.content.begins_after.is_some() && recovered.content.entries.is_empty() {
             // The caller may switch to a received store because of this mark, so the mark must survive a power cut.
-            disk.sync(&segment_name(found.last_marked))?;
+            disk.sync(&segment_name(recovered.last_snapshot_segment))?;
         }
         let mut wal = Self {
             disk,
             clock: Clock::default(),
             owner,
             options,
-            segments: found.segments,
+            segments: recovered.segments,
             kept: VecDeque::new(),
-            readable_from: found.last_marked,
-            next_spare: found.next_spare,
-            spares: found.spares,
+            readable_from: recovered.last_snapshot_segment,
+            next_spare: recovered.next_spare,
+            spares: recovered.spares,
             preparing: None,
-            hard_state: found.content.hard_state,
-            offset: found.offset,
-            flushed: found.offset,
+            hard_state: recovered.content.hard_state,
+            offset: recovered.offset,
+            flushed: recovered.offset,
             reserved: 0,
-            refused: None,
+            last_shortage: None,
             last_page: Vec::new(),
             bytes_written: 0,
             failed: false,
-            unrepaired: Some(found.tail),
+            pending_repair: Some(recovered.tail),
         };
         if wal.segments.is_empty() {
             wal.repair()?;
         }
-        Ok((wal, found.content))
+        Ok((wal, recovered.content))
     }
 
     /// Makes the recovered records durable, and prepares the files for further ones. The first write does that, too.
@@ -68,7 +68,7 @@ impl Wal {
     /// I/O errors. After one, the log refuses all further calls.
     #[cold]
     pub(crate) fn repair(&mut self) -> Result<(), Error> {
-        let Some(tail) = self.unrepaired.take() else { return Ok(()) };
+        let Some(tail) = self.pending_repair.take() else { return Ok(()) };
         let repaired = self.repair_files(&tail);
         self.fail_on(repaired)
     }
@@ -77,7 +77,7 @@ impl Wal {
         self.remove_leftover_spares()?;
         self.find_kept()?;
         if self.segments.is_empty() {
-            self.begin_segment(1, 0)?;
+            self.start_segment(1, 0)?;
         }
         self.allocate_holes();
         self.repair_tail(tail)?;

@@ -73,12 +73,12 @@ pub(super) enum DecodedRecord {
         next: usize,
     },
     /// No record that was written here for this segment.
-    Nothing,
+    NoRecord,
     /// The header is valid, but the payload differs from what was written.
     BadPayload,
     /// The file ends within this record, or has no space for a header. A complete file always has space for its
     /// records and the mark at the end. So this file was truncated, and flushed data may be missing.
-    CutShort,
+    Truncated,
 }
 
 /// Encodes the head of a segment.
@@ -128,7 +128,7 @@ pub(super) fn encode(
 
 /// A record with any payload and a valid checksum. For tests of damage that checksums do not detect.
 #[cfg(test)]
-pub(super) fn signed(position: RecordPosition, flushed: usize, payload: &[u8]) -> Vec<u8> {
+pub(super) fn with_valid_checksum(position: RecordPosition, flushed: usize, payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(payload.len()).expect("tests use small payloads");
     let header = header(position, length, checksum(position, payload), flushed);
     [&header, payload].concat()
@@ -136,7 +136,7 @@ pub(super) fn signed(position: RecordPosition, flushed: usize, payload: &[u8]) -
 
 /// A header without a payload, with any fields and a valid checksum.
 #[cfg(test)]
-pub(super) fn signed_header(
+pub(super) fn header_with_valid_checksum(
     position: RecordPosition,
     length: u32,
     payload_checksum: u32,
@@ -145,11 +145,11 @@ pub(super) fn signed_header(
     header(position, length, payload_checksum, flushed as usize).to_vec()
 }
 
-pub(super) fn end(position: RecordPosition, flushed: usize) -> [u8; HEADER_BYTES] {
+pub(super) fn end_marker(position: RecordPosition, flushed: usize) -> [u8; HEADER_BYTES] {
     header(position, END, 0, flushed)
 }
 
-pub(super) fn closed(position: RecordPosition, flushed: usize) -> [u8; HEADER_BYTES] {
+pub(super) fn close_marker(position: RecordPosition, flushed: usize) -> [u8; HEADER_BYTES] {
     header(position, CLOSED, 0, flushed)
 }
 
@@ -167,10 +167,10 @@ pub(super) fn entry_size(data: usize) -> usize {
 pub(super) fn decode(segment: &Bytes, position: RecordPosition) -> DecodedRecord {
     let Some(start) = position.offset.checked_add(HEADER_BYTES).filter(|start| *start <= segment.len())
     else {
-        return DecodedRecord::CutShort;
+        return DecodedRecord::Truncated;
     };
     let Some(Header { length, payload_checksum, .. }) = read_header(segment, position) else {
-        return DecodedRecord::Nothing;
+        return DecodedRecord::NoRecord;
     };
     match length {
         // No segment ends before its head.
@@ -180,12 +180,12 @@ pub(super) fn decode(segment: &Bytes, position: RecordPosition) -> DecodedRecord
         _ => {}
     }
     if length as usize > segment.len() - start {
-        return DecodedRecord::CutShort;
+        return DecodedRecord::Truncated;
     }
     let end = start + length as usize;
     let next = end.next_multiple_of(8);
     if next > segment.len() {
-        return DecodedRecord::CutShort;
+        return DecodedRecord::Truncated;
     }
     let payload = segment.slice(start..end);
     if checksum(position, &payload) != payload_checksum {
@@ -209,7 +209,7 @@ pub(super) fn decode(segment: &Bytes, position: RecordPosition) -> DecodedRecord
 }
 
 /// The end of the flushed part when the record at this position was written. `None` without a valid header.
-pub(super) fn flushed_mark(segment: &[u8], position: RecordPosition) -> Option<usize> {
+pub(super) fn flushed_offset(segment: &[u8], position: RecordPosition) -> Option<usize> {
     read_header(segment, position).map(|header| header.flushed as usize)
 }
 
@@ -224,7 +224,7 @@ fn read_header(segment: &[u8], position: RecordPosition) -> Option<Header> {
     if bytes[..4] == [0; 4] {
         return None;
     }
-    let sum = checksum(position, &bytes[..12]);
+    let header_checksum = checksum(position, &bytes[..12]);
     let header = Header {
         length: bytes.get_u32_le(),
         payload_checksum: bytes.get_u32_le(),
@@ -232,7 +232,7 @@ fn read_header(segment: &[u8], position: RecordPosition) -> Option<Header> {
     };
     // The flushed part ends before this record, at a record boundary. Random bytes rarely satisfy this.
     let is_possible = header.flushed as usize <= position.offset && header.flushed.is_multiple_of(8);
-    (bytes.get_u32_le() == sum && is_possible).then_some(header)
+    (bytes.get_u32_le() == header_checksum && is_possible).then_some(header)
 }
 
 fn header(
@@ -246,14 +246,14 @@ fn header(
     header[4..8].copy_from_slice(&payload_checksum.to_le_bytes());
     let flushed = u32::try_from(flushed).expect("a segment is below 4 GiB");
     header[8..12].copy_from_slice(&(flushed ^ position.mask()).to_le_bytes());
-    let sum = checksum(position, &header[..12]);
-    header[12..16].copy_from_slice(&sum.to_le_bytes());
+    let header_checksum = checksum(position, &header[..12]);
+    header[12..16].copy_from_slice(&header_checksum.to_le_bytes());
     header
 }
 
 fn checksum(position: RecordPosition, bytes: &[u8]) -> u32 {
-    let place = [(position.segment ^ position.salt).to_le_bytes(), (position.offset as u64).to_le_bytes()];
-    checksum::of(&[&place[0], &place[1], bytes])
+    let seed = [(position.segment ^ position.salt).to_le_bytes(), (position.offset as u64).to_le_bytes()];
+    checksum::of(&[&seed[0], &seed[1], bytes])
 }
 
 fn decode_head(mut payload: Bytes) -> Option<(Owner, HardState, u64)> {

@@ -19,7 +19,7 @@ pub(super) struct RecoveredLog {
     /// The end of the last record in the last segment.
     pub offset: usize,
     /// The id of the newest segment with a mark, or 0.
-    pub last_marked: u64,
+    pub last_snapshot_segment: u64,
     pub content: WalContent,
     pub tail: LogTail,
 }
@@ -79,24 +79,24 @@ pub fn inspect(disk: &dyn Disk, visit: &mut dyn FnMut(InspectedRecord)) -> Resul
     for id in list(disk)?.0 {
         let segment = segment_name(id);
         let bytes = Bytes::from(disk.read(&segment)?);
-        let mut place = RecordPosition::head(id);
+        let mut position = RecordPosition::head(id);
         loop {
-            let (segment, offset) = (segment.clone(), place.offset);
-            match record::decode(&bytes, place) {
+            let (segment, offset) = (segment.clone(), position.offset);
+            match record::decode(&bytes, position) {
                 DecodedRecord::Head { owner, hard_state, salt, next } => {
                     visit(InspectedRecord::Head { segment, owner, hard_state });
-                    place = RecordPosition { salt, offset: next, ..place };
+                    position = RecordPosition { salt, offset: next, ..position };
                 }
                 DecodedRecord::Batch { hard_state, entries, next } => {
                     visit(InspectedRecord::Batch { segment, offset, hard_state, entries });
-                    place.offset = next;
+                    position.offset = next;
                 }
                 DecodedRecord::Closed { next } => {
                     visit(InspectedRecord::Closed { segment, offset });
-                    place.offset = next;
+                    position.offset = next;
                 }
                 last => {
-                    let is_damaged = last == DecodedRecord::CutShort || was_flushed(&bytes, place);
+                    let is_damaged = last == DecodedRecord::Truncated || was_flushed(&bytes, position);
                     visit(match last {
                         _ if is_damaged => InspectedRecord::Damaged { segment, offset },
                         DecodedRecord::End => InspectedRecord::End { segment, offset },
@@ -112,23 +112,23 @@ pub fn inspect(disk: &dyn Disk, visit: &mut dyn FnMut(InspectedRecord)) -> Resul
 
 pub(super) fn recover(disk: &dyn Disk, owner: Owner) -> Result<RecoveredLog, Error> {
     let (ids, spares) = list(disk)?;
-    let next_spare = spares.iter().filter_map(|spare| number(&spare.name, ".spare")).max().unwrap_or(0);
+    let next_spare = spares.iter().filter_map(|spare| parse_number(&spare.name, ".spare")).max().unwrap_or(0);
     let mut recovered = RecoveredLog {
         owner,
         segments: VecDeque::new(),
         spares,
         next_spare,
         offset: 0,
-        last_marked: 0,
+        last_snapshot_segment: 0,
         content: WalContent::default(),
         tail: LogTail::default(),
     };
-    for (place, id) in ids.iter().enumerate() {
-        if place > 0 && ids[place - 1] + 1 != *id {
+    for (index, id) in ids.iter().enumerate() {
+        if index > 0 && ids[index - 1] + 1 != *id {
             let detail = format!("the segment before {} is missing", segment_name(*id));
             return Err(Error::Damaged { place: disk.place(), detail });
         }
-        recovered.read_segment(disk, *id, place + 1 == ids.len())?;
+        recovered.read_segment(disk, *id, index + 1 == ids.len())?;
     }
     Ok(recovered)
 }
@@ -138,15 +138,15 @@ impl RecoveredLog {
         let name = segment_name(id);
         let bytes = Bytes::from(disk.read(&name)?);
         let mut segment = Segment::new(id, 0, bytes.len());
-        let damaged = |offset: usize, what: &str| {
-            let place = format!("{}/{name} at byte {offset}", disk.place());
-            Err(Error::Damaged { place, detail: what.to_owned() })
+        let damaged = |offset: usize, detail: &str| {
+            let position = format!("{}/{name} at byte {offset}", disk.place());
+            Err(Error::Damaged { place: position, detail: detail.to_owned() })
         };
         let (mut offset, mut flushed) = (0, 0);
         loop {
-            let place = segment.place(offset);
-            flushed = record::flushed_mark(&bytes, place).unwrap_or(flushed);
-            match record::decode(&bytes, place) {
+            let position = segment.position(offset);
+            flushed = record::flushed_offset(&bytes, position).unwrap_or(flushed);
+            match record::decode(&bytes, position) {
                 DecodedRecord::Head { owner, .. } if owner != self.owner => {
                     let path = format!("{}/{name}", disk.place());
                     return Err(Error::ForeignLog { path, found: owner, expected: self.owner });
@@ -160,7 +160,7 @@ impl RecoveredLog {
                     self.content.hard_state = hard_state;
                     segment.add(&entries);
                     if entries.first().is_some_and(WalEntry::is_mark) {
-                        self.last_marked = id;
+                        self.last_snapshot_segment = id;
                     }
                     if !self.add(entries) {
                         return damaged(offset, "its entries do not follow the previous ones");
@@ -168,12 +168,12 @@ impl RecoveredLog {
                     offset = next;
                 }
                 DecodedRecord::Closed { next } => offset = next,
-                DecodedRecord::CutShort => return damaged(offset, "the file was truncated"),
-                DecodedRecord::Nothing | DecodedRecord::BadPayload if !is_last => {
+                DecodedRecord::Truncated => return damaged(offset, "the file was truncated"),
+                DecodedRecord::NoRecord | DecodedRecord::BadPayload if !is_last => {
                     return damaged(offset, "a record changed after fsync");
                 }
-                DecodedRecord::Nothing | DecodedRecord::BadPayload | DecodedRecord::End
-                    if was_flushed(&bytes, place) =>
+                DecodedRecord::NoRecord | DecodedRecord::BadPayload | DecodedRecord::End
+                    if was_flushed(&bytes, position) =>
                 {
                     return damaged(offset, "a record changed after fsync");
                 }
@@ -181,26 +181,26 @@ impl RecoveredLog {
                     self.segments.push_back(segment);
                     return Ok(());
                 }
-                DecodedRecord::End if has_successor(&bytes, place) => {
+                DecodedRecord::End if has_successor(&bytes, position) => {
                     return damaged(offset, "the segment after it is missing");
                 }
                 // After an end mark, a crash prevented the next segment. This segment then continues in place of the
                 // mark.
-                DecodedRecord::Nothing | DecodedRecord::BadPayload | DecodedRecord::End => break,
+                DecodedRecord::NoRecord | DecodedRecord::BadPayload | DecodedRecord::End => break,
             }
         }
         if offset == 0 {
             return damaged(offset, "its first record is invalid");
         }
-        self.note_tail(&bytes, flushed, segment.place(offset));
+        self.record_tail(&bytes, flushed, segment.position(offset));
         self.segments.push_back(segment);
         self.offset = offset;
         Ok(())
     }
 
-    fn note_tail(&mut self, bytes: &Bytes, flushed: usize, end: RecordPosition) {
+    fn record_tail(&mut self, bytes: &Bytes, flushed: usize, end: RecordPosition) {
         let stale_bytes = used_bytes(&bytes[end.offset..]);
-        let has_header = |offset| record::flushed_mark(bytes, RecordPosition { offset, ..end }).is_some();
+        let has_header = |offset| record::flushed_offset(bytes, RecordPosition { offset, ..end }).is_some();
         if (end.offset..end.offset + stale_bytes).step_by(8).any(has_header) {
             self.content.torn_bytes = stale_bytes as u64;
         }
@@ -234,12 +234,13 @@ impl RecoveredLog {
             let keep = usize::try_from(first.index.saturating_sub(oldest.index)).unwrap_or(usize::MAX);
             known.truncate(keep);
         }
-        let follow = |before: &WalEntry, after: &WalEntry| before.term <= after.term;
-        let fits = known.last().is_none_or(|last| follow(last, first));
-        let whole =
-            entries.windows(2).all(|pair| pair[0].index + 1 == pair[1].index && follow(&pair[0], &pair[1]));
+        let is_term_ordered = |before: &WalEntry, after: &WalEntry| before.term <= after.term;
+        let fits = known.last().is_none_or(|last| is_term_ordered(last, first));
+        let is_consecutive = entries
+            .windows(2)
+            .all(|pair| pair[0].index + 1 == pair[1].index && is_term_ordered(&pair[0], &pair[1]));
         known.extend(entries);
-        fits && whole
+        fits && is_consecutive
     }
 }
 
@@ -247,9 +248,9 @@ impl RecoveredLog {
 fn list(disk: &dyn Disk) -> Result<(Vec<u64>, Vec<Spare>), Error> {
     let (mut ids, mut spares) = (Vec::new(), Vec::new());
     for name in disk.list()? {
-        if let Some(id) = number(&name, ".wal") {
+        if let Some(id) = parse_number(&name, ".wal") {
             ids.push(id);
-        } else if number(&name, ".spare").is_some() {
+        } else if parse_number(&name, ".spare").is_some() {
             let bytes = usize::try_from(disk.length(&name)?).unwrap_or(0);
             spares.push(Spare { name, bytes });
         }
@@ -259,7 +260,7 @@ fn list(disk: &dyn Disk) -> Result<(Vec<u64>, Vec<Spare>), Error> {
 }
 
 /// The number in a file name, if the name has exactly the expected form. Adding 1 never overflows.
-pub(super) fn number(name: &str, suffix: &str) -> Option<u64> {
+pub(super) fn parse_number(name: &str, suffix: &str) -> Option<u64> {
     let number = u64::from_str_radix(name.strip_suffix(suffix)?, 16).ok()?;
     (format!("{number:016x}{suffix}") == name && number <= i64::MAX as u64).then_some(number)
 }
@@ -276,12 +277,12 @@ pub(super) fn used_bytes(mut bytes: &[u8]) -> usize {
 pub(super) fn was_flushed(bytes: &Bytes, bad: RecordPosition) -> bool {
     let offsets = (bad.offset + 8..used_bytes(bytes)).step_by(8);
     offsets
-        .filter_map(|offset| record::flushed_mark(bytes, RecordPosition { offset, ..bad }))
+        .filter_map(|offset| record::flushed_offset(bytes, RecordPosition { offset, ..bad }))
         .any(|flushed| flushed > bad.offset)
 }
 
 /// Whether the next segment was created after this end mark.
 fn has_successor(bytes: &Bytes, end: RecordPosition) -> bool {
-    let behind = RecordPosition { offset: end.offset + HEADER_BYTES, ..end };
-    matches!(record::decode(bytes, behind), DecodedRecord::Closed { .. })
+    let next = RecordPosition { offset: end.offset + HEADER_BYTES, ..end };
+    matches!(record::decode(bytes, next), DecodedRecord::Closed { .. })
 }

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::super::Error;
-use super::super::salvage::{ReadableBytes, names_in};
+use super::super::salvage::{ReadableBytes, list_names};
 use super::record::{self, DecodedRecord, HEAD_BYTES, RecordPosition};
-use super::recovery::{number, used_bytes, was_flushed};
+use super::recovery::{parse_number, used_bytes, was_flushed};
 use super::{HardState, Owner, WalEntry, segment_name};
 
 #[derive(Default)]
@@ -19,7 +19,7 @@ pub(crate) struct SalvagedLog {
     /// One line for each damaged place.
     pub damage: Vec<String>,
     /// No entry follows the last damage, so the newest entries may be lost.
-    pub lacks_end: bool,
+    pub may_lack_tail: bool,
     /// The last record is invalid. A crash during its write leaves the same bytes as damage.
     pub has_torn_end: bool,
     /// The commit index before the last damage, or else the newest one.
@@ -30,23 +30,24 @@ impl SalvagedLog {
     /// # Errors
     /// `ForeignLog` if the owner is known, and a segment has another one.
     pub fn read(directory: &Path, owner: Option<Owner>) -> Result<Self, Error> {
-        let ids: Vec<_> = names_in(directory).iter().filter_map(|name| number(name, ".wal")).collect();
+        let ids: Vec<_> =
+            list_names(directory).iter().filter_map(|name| parse_number(name, ".wal")).collect();
         let mut log = Self::default();
         if ids.is_empty() {
-            log.note_damage(directory, "it has no segment; check --wal-dir");
+            log.record_damage(directory, "it has no segment; check --wal-dir");
         }
-        for (place, id) in ids.iter().enumerate() {
+        for (index, id) in ids.iter().enumerate() {
             let path = directory.join(segment_name(*id));
-            let file = match ReadableBytes::of(&path) {
+            let file = match ReadableBytes::read(&path) {
                 Ok(file) => file,
                 Err(error) => {
-                    log.note_damage(&path, &error.to_string());
+                    log.record_damage(&path, &error.to_string());
                     continue;
                 }
             };
             let continues = log.read_segment((&path, &file), *id, owner)?;
-            if ids.get(place + 1).copied() != id.checked_add(1).filter(|_| continues) {
-                log.note_damage(&path, "its end or the next segment is missing");
+            if ids.get(index + 1).copied() != id.checked_add(1).filter(|_| continues) {
+                log.record_damage(&path, "its end or the next segment is missing");
             }
         }
         Ok(log)
@@ -59,14 +60,14 @@ impl SalvagedLog {
         id: u64,
         owner: Option<Owner>,
     ) -> Result<bool, Error> {
-        let (bytes, mut place) = (&file.bytes, RecordPosition::head(id));
+        let (bytes, mut position) = (&file.bytes, RecordPosition::head(id));
         loop {
-            place.offset = match record::decode(bytes, place) {
+            position.offset = match record::decode(bytes, position) {
                 DecodedRecord::Head { owner: found, salt, next, .. } => {
                     if let Some(expected) = owner.filter(|expected| *expected != found) {
                         return Err(Error::ForeignLog { path: path.display().to_string(), found, expected });
                     }
-                    place.salt = salt;
+                    position.salt = salt;
                     next
                 }
                 DecodedRecord::Batch { hard_state, entries, next } => {
@@ -75,26 +76,26 @@ impl SalvagedLog {
                 }
                 DecodedRecord::Closed { next } => next,
                 DecodedRecord::End => return Ok(true),
-                _ if place.offset == 0 => {
-                    self.note_damage(path, "its first record is invalid");
+                _ if position.offset == 0 => {
+                    self.record_damage(path, "its first record is invalid");
                     // The head ends with the salt. If that part is intact, the other records confirm it.
                     let salt = bytes.get(..HEAD_BYTES).and_then(|head| head.last_chunk());
-                    place.salt = salt.map_or(0, |salt| u64::from_le_bytes(*salt));
+                    position.salt = salt.map_or(0, |salt| u64::from_le_bytes(*salt));
                     HEAD_BYTES
                 }
                 invalid => {
                     let has_header = |&offset: &usize| {
-                        record::flushed_mark(bytes, RecordPosition { offset, ..place }).is_some()
+                        record::flushed_offset(bytes, RecordPosition { offset, ..position }).is_some()
                     };
-                    let next = (place.offset + 8..used_bytes(bytes)).step_by(8).find(has_header);
-                    if (next.is_none() || !was_flushed(bytes, place))
-                        && invalid != DecodedRecord::CutShort
-                        && file.unreadable_until <= place.offset
+                    let next = (position.offset + 8..used_bytes(bytes)).step_by(8).find(has_header);
+                    if (next.is_none() || !was_flushed(bytes, position))
+                        && invalid != DecodedRecord::Truncated
+                        && file.unreadable_until <= position.offset
                     {
                         self.has_torn_end = next.is_some() || invalid == DecodedRecord::BadPayload;
                         return Ok(false);
                     }
-                    self.note_damage(path, &format!("the record at byte {} is lost", place.offset));
+                    self.record_damage(path, &format!("the record at byte {} is lost", position.offset));
                     let Some(next) = next else { return Ok(false) };
                     next
                 }
@@ -106,7 +107,7 @@ impl SalvagedLog {
         if let Some(first) = entries.first() {
             self.entries.split_off(&first.index);
             // A new leader may have replaced the uncommitted entries of earlier terms in a lost record.
-            while self.lacks_end
+            while self.may_lack_tail
                 && let Some(last) = self.entries.last_entry()
                 && last.get().index > self.commit
                 && last.get().term != first.term
@@ -117,17 +118,17 @@ impl SalvagedLog {
                 self.entries.clear();
                 self.begins_after = first.index;
             }
-            self.lacks_end = false;
+            self.may_lack_tail = false;
         }
-        if !self.lacks_end {
+        if !self.may_lack_tail {
             self.commit = hard_state.commit;
         }
         self.entries
             .extend(entries.into_iter().filter(|entry| !entry.is_mark()).map(|entry| (entry.index, entry)));
     }
 
-    fn note_damage(&mut self, path: &Path, detail: &str) {
+    fn record_damage(&mut self, path: &Path, detail: &str) {
         self.damage.push(format!("{}: {detail}", path.display()));
-        self.lacks_end = true;
+        self.may_lack_tail = true;
     }
 }

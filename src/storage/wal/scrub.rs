@@ -5,10 +5,10 @@ use std::path::Path;
 use bytes::Bytes;
 
 use super::record::{self, DecodedRecord, RecordPosition};
-use super::recovery::{number, was_flushed};
+use super::recovery::{parse_number, was_flushed};
 use super::segment_name;
 use crate::storage::Error;
-use crate::storage::device::{ReadFrom, SourceFile, forget_cached};
+use crate::storage::device::{ReadFrom, SourceFile, drop_page_cache};
 use crate::storage::disk::{Disk, RealDisk};
 
 /// Verifies the first segment whose id is at least `from`. Returns where the next call continues, or `None` at the end.
@@ -17,13 +17,13 @@ use crate::storage::disk::{Disk, RealDisk};
 /// `Damaged` and I/O errors.
 pub(crate) fn scrub_segment(directory: &Path, from: u64) -> Result<Option<u64>, Error> {
     let names = RealDisk::existing(directory).list()?;
-    let ids = names.iter().filter_map(|name| number(name, ".wal")).filter(|id| *id >= from);
+    let ids = names.iter().filter_map(|name| parse_number(name, ".wal")).filter(|id| *id >= from);
     let Some(id) = ids.clone().min() else { return Ok(None) };
     let (path, is_last) = (directory.join(segment_name(id)), ids.max() == Some(id));
     match verify(&path, id, is_last) {
         // A segment that has lost its name may have been reused during the read.
         Err(fault) if !matches!(path.try_exists(), Ok(false)) => {
-            forget_cached(&path);
+            drop_page_cache(&path);
             Err(fault)
         }
         _ => Ok((!is_last).then_some(id + 1)),
@@ -45,15 +45,18 @@ fn verify(path: &Path, id: u64, is_last: bool) -> Result<(), Error> {
 
 /// The offset of the first record that was flushed, and is invalid.
 fn first_damage(bytes: &Bytes, id: u64, is_last: bool) -> Option<usize> {
-    let mut place = RecordPosition::head(id);
+    let mut position = RecordPosition::head(id);
     loop {
-        match record::decode(bytes, place) {
-            DecodedRecord::Head { salt, next, .. } => place = RecordPosition { salt, offset: next, ..place },
-            DecodedRecord::Batch { next, .. } | DecodedRecord::Closed { next } => place.offset = next,
+        match record::decode(bytes, position) {
+            DecodedRecord::Head { salt, next, .. } => {
+                position = RecordPosition { salt, offset: next, ..position }
+            }
+            DecodedRecord::Batch { next, .. } | DecodedRecord::Closed { next } => position.offset = next,
             DecodedRecord::End => return None,
-            DecodedRecord::CutShort => return Some(place.offset),
-            DecodedRecord::Nothing | DecodedRecord::BadPayload => {
-                return (!is_last || place.offset == 0 || was_flushed(bytes, place)).then_some(place.offset);
+            DecodedRecord::Truncated => return Some(position.offset),
+            DecodedRecord::NoRecord | DecodedRecord::BadPayload => {
+                return (!is_last || position.offset == 0 || was_flushed(bytes, position))
+                    .then_some(position.offset);
             }
         }
     }

@@ -2,7 +2,7 @@
 
 use std::io::ErrorKind;
 
-use super::{Error, FULL_TIME, Spare, Wal, segment_name};
+use super::{Error, SHORTAGE_DURATION, Spare, Wal, segment_name};
 
 /// Segments that are kept for reuse. One of them is the reserve for a full disk.
 pub(crate) const MAX_SPARES: usize = 3;
@@ -19,18 +19,19 @@ impl Wal {
     /// Why the log has refused entries. The cause counts until there are a next segment and a reserve, which is tried
     /// once in `FULL_TIME`. Time alone proves nothing, because a follower continues in its reserve.
     pub(crate) fn shortage(&mut self) -> Option<Shortage> {
-        if self.refused.is_some_and(|(at, _)| self.clock.now() >= at + FULL_TIME) {
+        if self.last_shortage.is_some_and(|(at, _)| self.clock.now() >= at + SHORTAGE_DURATION) {
             match (self.spares.len()..2).try_for_each(|_| self.create_reserve()) {
-                Ok(()) => self.refused = None,
-                Err(fault) => self.note_shortage(&fault),
+                Ok(()) => self.last_shortage = None,
+                Err(fault) => self.record_shortage(&fault),
             }
         }
-        self.refused.map(|(_, why)| why)
+        self.last_shortage.map(|(_, shortage)| shortage)
     }
 
-    pub(super) fn note_shortage(&mut self, fault: &Error) {
-        let why = if matches!(fault, Error::Full { .. }) { Shortage::Full } else { Shortage::Failing };
-        if self.refused.replace((self.clock.now(), why)).is_none() && why == Shortage::Failing {
+    pub(super) fn record_shortage(&mut self, fault: &Error) {
+        let shortage = if matches!(fault, Error::Full { .. }) { Shortage::Full } else { Shortage::Failing };
+        if self.last_shortage.replace((self.clock.now(), shortage)).is_none() && shortage == Shortage::Failing
+        {
             tracing::error!(%fault, "cannot create a WAL segment");
         }
     }
@@ -49,8 +50,8 @@ impl Wal {
     /// Returns `full` if nothing is left to remove.
     #[cold]
     fn free_space(&mut self, full: Error) -> Result<(), Error> {
-        self.note_shortage(&full);
-        if self.give_way()? {
+        self.record_shortage(&full);
+        if self.evict_kept()? {
             return Ok(());
         }
         let spare = self.spares.pop().ok_or(full)?;
@@ -111,7 +112,7 @@ impl Wal {
     /// Removes the largest spare segments until `MAX_SPARES` remain. No reservation may depend on them.
     pub(super) fn remove_excess_spares(&mut self) -> Result<(), Error> {
         while self.spares.len() > MAX_SPARES {
-            let largest = (0..self.spares.len()).max_by_key(|place| self.spares[*place].bytes);
+            let largest = (0..self.spares.len()).max_by_key(|index| self.spares[*index].bytes);
             let spare = self.spares.remove(largest.expect("there are spare segments"));
             match self.disk.remove(&spare.name) {
                 // An operator has deleted the file to free space.

@@ -46,7 +46,7 @@ impl Model {
     }
 
     /// Whether a log has the same contents above `cut`. It may still contain entries that the cut removed.
-    fn is_in(&self, content: &WalContent, cut: u64) -> bool {
+    fn matches(&self, content: &WalContent, cut: u64) -> bool {
         let above = |entries: &[WalEntry]| -> Vec<WalEntry> {
             entries.iter().filter(|entry| entry.index > cut).cloned().collect()
         };
@@ -56,7 +56,12 @@ impl Model {
 
 /// Runs random operations. Returns the state after each append, the number of flushed states, and the index of the
 /// cut.
-fn work(wal: &mut Wal, random: &mut SmallRng, model: &mut Model, steps: usize) -> (Vec<Model>, usize, u64) {
+fn run_random_ops(
+    wal: &mut Wal,
+    random: &mut SmallRng,
+    model: &mut Model,
+    steps: usize,
+) -> (Vec<Model>, usize, u64) {
     let (mut states, mut flushed, mut cut) = (vec![model.clone()], 1, 0);
     let longest = usize::try_from(wal.options.segment_bytes / 10).expect("it is small");
     for _ in 0..steps {
@@ -107,22 +112,22 @@ fn crash_at(options: WalOptions, seed: u64, stop_at: u64) {
     let mut model = Model::default();
     let (mut wal, _) = open_with(&disk, options).expect("a new log");
     disk.fail_at(stop_at, Fault::Stop);
-    let (states, flushed, cut) = work(&mut wal, &mut random, &mut model, 60);
+    let (states, flushed, cut) = run_random_ops(&mut wal, &mut random, &mut model, 60);
     drop(wal);
     disk.crash(seed * 1000 + stop_at);
     let (mut wal, content) = open_with(&disk, options).unwrap_or_else(|error| panic!("{run}: {error}"));
-    let found = states.iter().rposition(|state| state.is_in(&content, cut));
+    let found = states.iter().rposition(|state| state.matches(&content, cut));
     let found = found.unwrap_or_else(|| panic!("{run}: no prefix"));
     assert!(found + 1 >= flushed, "{run}: flushed records are lost");
     // The log continues from there.
     let mut model = states[found].clone();
-    let (states, _, later) = work(&mut wal, &mut random, &mut model, 20);
+    let (states, _, later) = run_random_ops(&mut wal, &mut random, &mut model, 20);
     let cut = cut.max(later);
     wal.flush().expect("flushed");
     drop(wal);
     disk.crash(seed);
     let (_, content) = open_with(&disk, options).expect("opened again");
-    assert!(states.last().expect("there is a state").is_in(&content, cut), "{run}: second run");
+    assert!(states.last().expect("there is a state").matches(&content, cut), "{run}: second run");
 }
 
 #[test]
@@ -178,8 +183,8 @@ fn records_of_a_failed_sync_are_rewritten() {
         }
         drop(wal);
         disk.restart();
-        let (mut wal, shown) = open(&disk).expect("opened");
-        let next = shown.entries.last().map_or(1, |last| last.index + 1);
+        let (mut wal, recovered) = open(&disk).expect("opened");
+        let next = recovered.entries.last().map_or(1, |last| last.index + 1);
         wal.append(None, &[entry(next, 1, 100)]).expect("appended");
         wal.flush().expect("flushed");
         drop(wal);
@@ -274,7 +279,7 @@ fn files(disk: &MemoryDisk) -> Vec<(String, Vec<u8>)> {
 }
 
 /// A log with one entry per segment. An unfinished write follows the last entry, and opening the log would clear it.
-fn log_of(owner: Owner) -> MemoryDisk {
+fn wal_owned_by(owner: Owner) -> MemoryDisk {
     let disk = MemoryDisk::default();
     let (mut wal, _) = Wal::open(Arc::new(disk.clone()), owner, SMALL).expect("a new log");
     for index in 1..=3 {
@@ -296,24 +301,24 @@ fn a_foreign_log_is_refused_and_unchanged() {
         Owner { member: MemberId(0xb), cluster: ClusterId(0xa) },
     ];
     for owner in owners {
-        let disk = log_of(owner);
+        let disk = wal_owned_by(owner);
         let before = files(&disk);
         let error = open(&disk).map(drop).expect_err("the log is foreign");
         let path = "memory/0000000000000001.wal";
         assert_eq!(error.to_string(), format!("the WAL in {path} belongs to {owner}, but this is {OWNER}"));
         assert!(files(&disk) == before, "{owner}: the log was changed");
     }
-    assert_eq!(open(&log_of(OWNER)).expect("the owner is the same").1.entries.len(), 3);
+    assert_eq!(open(&wal_owned_by(OWNER)).expect("the owner is the same").1.entries.len(), 3);
 }
 
 /// Every segment names its owner, not just the first one.
 #[test]
 fn any_foreign_segment_is_refused() {
-    let theirs = log_of(Owner { member: MemberId(0xc), ..OWNER });
+    let foreign = wal_owned_by(Owner { member: MemberId(0xc), ..OWNER });
     for id in 1..=3 {
-        let disk = log_of(OWNER);
+        let disk = wal_owned_by(OWNER);
         let name = segment_name(id);
-        disk.replace(&name, theirs.read(&name).expect("read"));
+        disk.replace(&name, foreign.read(&name).expect("read"));
         let error = open(&disk).map(drop).expect_err("one segment is foreign");
         assert!(matches!(&error, Error::ForeignLog { path, .. } if path.ends_with(&name)), "{error}");
     }
@@ -345,36 +350,36 @@ proptest! {
     fn any_bytes_decode_without_a_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300), offset in 0usize..320) {
         let bytes = Bytes::from(bytes);
         record::decode(&bytes, RecordPosition { segment: 1, salt: 2, offset });
-        record::flushed_mark(&bytes, RecordPosition { segment: 1, salt: 2, offset });
+        record::flushed_offset(&bytes, RecordPosition { segment: 1, salt: 2, offset });
     }
 
     #[test]
     fn a_changed_record_is_invalid(length in 0usize..100, at in 0usize..100, change in 1u8..) {
         let entries = [entry(5, 3, length)];
         let hard_state = HardState { term: 3, vote: 1, commit: 4 };
-        let place = RecordPosition { segment: 9, salt: 2, offset: 8 };
-        let mut bytes = vec![0; place.offset];
-        record::encode(&mut bytes, place, 0, hard_state, &entries);
-        prop_assert_eq!(bytes.len(), place.offset + record::size(&entries));
+        let position = RecordPosition { segment: 9, salt: 2, offset: 8 };
+        let mut bytes = vec![0; position.offset];
+        record::encode(&mut bytes, position, 0, hard_state, &entries);
+        prop_assert_eq!(bytes.len(), position.offset + record::size(&entries));
         let next = bytes.len();
-        let whole = record::decode(&bytes.clone().into(), place);
+        let whole = record::decode(&bytes.clone().into(), position);
         let expected = record::DecodedRecord::Batch { hard_state, entries: entries.to_vec(), next };
         prop_assert_eq!(&whole, &expected);
         let elsewhere = [
-            RecordPosition { segment: 8, ..place },
-            RecordPosition { salt: 3, ..place },
-            RecordPosition { offset: 16, ..place },
-            RecordPosition { offset: 0, ..place },
+            RecordPosition { segment: 8, ..position },
+            RecordPosition { salt: 3, ..position },
+            RecordPosition { offset: 16, ..position },
+            RecordPosition { offset: 0, ..position },
         ];
         for elsewhere in elsewhere {
-            let moved = [&vec![0; elsewhere.offset], &bytes[place.offset..]].concat();
-            prop_assert_eq!(record::decode(&moved.into(), elsewhere), record::DecodedRecord::Nothing);
+            let moved = [&vec![0; elsewhere.offset], &bytes[position.offset..]].concat();
+            prop_assert_eq!(record::decode(&moved.into(), elsewhere), record::DecodedRecord::NoRecord);
         }
         let written = HEADER_BYTES + 28 + 21 + length;
         if at < written {
-            bytes[place.offset + at] ^= change;
-            let found = record::decode(&bytes.into(), place);
-            let nothing = matches!(found, record::DecodedRecord::Nothing | record::DecodedRecord::BadPayload);
+            bytes[position.offset + at] ^= change;
+            let found = record::decode(&bytes.into(), position);
+            let nothing = matches!(found, record::DecodedRecord::NoRecord | record::DecodedRecord::BadPayload);
             prop_assert!(nothing, "{:?}", found);
         }
     }
@@ -384,8 +389,8 @@ proptest! {
 #[test]
 fn the_next_segment_is_prepared_in_advance() {
     const SEGMENT_BYTES: usize = 64 << 10;
-    let folder = tempfile::tempdir().expect("a folder");
-    let disk = Arc::new(RealDisk::new(folder.path()).expect("made"));
+    let directory = tempfile::tempdir().expect("a folder");
+    let disk = Arc::new(RealDisk::new(directory.path()).expect("made"));
     let spares = || disk.list().expect("listed").iter().filter(|name| name.ends_with(".spare")).count();
     let options = WalOptions { segment_bytes: SEGMENT_BYTES as u64 };
     let (mut wal, _) = Wal::open(disk.clone(), OWNER, options).expect("opened");

@@ -19,7 +19,7 @@ const V2_PREFIX: &str = "/v2/";
 /// The changes of the apply thread's current turn.
 pub(crate) struct AppliedChanges {
     pub log: AuditLog,
-    own: MemberId,
+    member_id: MemberId,
     /// The entries up to here were in the log at the start.
     replayed_through: LogIndex,
     /// The command that is being applied, with its entry and the member that proposed it. In etcd's entries that is 0.
@@ -57,8 +57,8 @@ struct Effect {
 }
 
 impl AppliedChanges {
-    pub fn new(log: AuditLog, own: MemberId, replayed_through: LogIndex) -> Self {
-        Self { log, own, replayed_through, command: None, changes: Vec::new(), revision: Revision(0) }
+    pub fn new(log: AuditLog, member_id: MemberId, replayed_through: LogIndex) -> Self {
+        Self { log, member_id, replayed_through, command: None, changes: Vec::new(), revision: Revision(0) }
     }
 
     /// Begins a turn at the revision of the previous one.
@@ -67,7 +67,7 @@ impl AppliedChanges {
     }
 
     /// Keeps a command, because applying consumes it. The copy shares its keys and values.
-    pub fn keep(&mut self, index: LogIndex, proposer: MemberId, command: &Command) {
+    pub fn save_command(&mut self, index: LogIndex, proposer: MemberId, command: &Command) {
         self.command = Some((index, proposer, command.clone()));
     }
 
@@ -109,7 +109,7 @@ impl AppliedChanges {
                     subject.add_deleted_key(&pair.key);
                 }
             }
-            let may_be_claimed = subject.changes_keys && [self.own, MemberId(0)].contains(&proposer);
+            let may_be_claimed = subject.changes_keys && [self.member_id, MemberId(0)].contains(&proposer);
             let lines = record("applied", &cause, subject, &effect);
             if may_be_claimed {
                 self.log.0.unclaimed.lock().offer(revision, lines, |lines| self.log.write(lines));

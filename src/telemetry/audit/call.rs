@@ -77,11 +77,11 @@ struct Inner {
     log: AuditLog,
     origin: CallOrigin,
     /// Behind a lock, because tasks of the call may outlive it.
-    notes: Mutex<Notes>,
+    state: Mutex<CallState>,
 }
 
 #[derive(Default)]
-struct Notes {
+struct CallState {
     user: Option<String>,
     /// The client has named the user, and its password is not accepted yet.
     is_claim: bool,
@@ -136,7 +136,7 @@ impl AuditLevel {
 
 impl AuditedCall {
     pub fn begin(log: &AuditLog, origin: CallOrigin) -> Self {
-        Self(Arc::new(Inner { log: log.clone(), origin, notes: Mutex::default() }))
+        Self(Arc::new(Inner { log: log.clone(), origin, state: Mutex::default() }))
     }
 
     /// `None` without an audit log, and for the server's own requests.
@@ -147,28 +147,28 @@ impl AuditedCall {
 
     /// Names the user that a password, a token or a certificate has proven.
     pub fn set_user(&self, user: &str) {
-        let mut notes = self.0.notes.lock();
-        (notes.user, notes.is_claim) = (name(user), false);
+        let mut state = self.0.state.lock();
+        (state.user, state.is_claim) = (user_name(user), false);
     }
 
     /// Names the user of a login that has not succeeded yet. Any client can send any name.
     pub fn claim_user(&self, user: &str) {
-        let mut notes = self.0.notes.lock();
-        (notes.user, notes.is_claim) = (name(user), true);
+        let mut state = self.0.state.lock();
+        (state.user, state.is_claim) = (user_name(user), true);
     }
 
     pub fn has_user(&self) -> bool {
-        self.0.notes.lock().user.is_some()
+        self.0.state.lock().user.is_some()
     }
 
     /// Names the subject of a call whose request the dispatcher does not read.
     pub fn set_subject(&self, subject: CallSubject) {
-        self.0.notes.lock().subject = Some(subject);
+        self.0.state.lock().subject = Some(subject);
     }
 
     /// Whether the call needs a line, in addition to those of its writes.
     pub fn needs_line(&self, ending: CallEnding<'_>, level: impl FnOnce() -> AuditLevel) -> bool {
-        let write = self.0.notes.lock().write;
+        let write = self.0.state.lock().write;
         match (write, ending.result) {
             // A call may fail after its write: a lock whose lease expires, or a proclamation that is too late.
             (Some(write), result) => {
@@ -177,7 +177,7 @@ impl AuditedCall {
             (None, AuditResult::Denied) => true,
             (None, _) => match level() {
                 AuditLevel::Always => true,
-                AuditLevel::WithReads => self.0.log.0.has_reads,
+                AuditLevel::WithReads => self.0.log.0.logs_reads,
                 AuditLevel::Refusals => false,
             },
         }
@@ -192,15 +192,15 @@ impl AuditedCall {
 
     /// Writes the line. A subject that a service has named replaces this one.
     pub fn write_line(&self, ending: CallEnding<'_>, subject: CallSubject) {
-        let named = self.0.notes.lock().subject.clone();
+        let named = self.0.state.lock().subject.clone();
         self.write(ending, named.unwrap_or(subject), None);
     }
 
     fn write(&self, mut ending: CallEnding<'_>, subject: CallSubject, revision: Option<Revision>) {
-        let Inner { log, origin, notes } = &*self.0;
+        let Inner { log, origin, state } = &*self.0;
         let (user, is_claim, has_proposed) = {
-            let notes = notes.lock();
-            (notes.user.clone(), notes.is_claim, notes.write.is_some())
+            let state = state.lock();
+            (state.user.clone(), state.is_claim, state.write.is_some())
         };
         let has_login = user.is_some() && !is_claim;
         let (user, claimed_user) =
@@ -209,10 +209,10 @@ impl AuditedCall {
         if is_claim && ending.result == AuditResult::Unknown {
             ending.result = AuditResult::Failed;
         }
-        let is_stranger = origin.needs_login && !has_login;
+        let is_unauthenticated = origin.needs_login && !has_login;
         let may_have_effect = match ending.result {
-            AuditResult::Ok => !is_stranger || revision.is_some(),
-            AuditResult::Unknown => !is_stranger && (has_login || has_proposed),
+            AuditResult::Ok => !is_unauthenticated || revision.is_some(),
+            AuditResult::Unknown => !is_unauthenticated && (has_login || has_proposed),
             AuditResult::Denied | AuditResult::Failed => false,
         };
         let sender = Sender { origin, user, claimed_user };
@@ -255,7 +255,7 @@ impl Drop for AuditedWrite {
 impl OpenWrite {
     fn begin(call: &AuditedCall, command: &Command) -> Option<Box<Self>> {
         let kind = command.kind.clone()?;
-        call.0.notes.lock().write = Some(AuditResult::Unknown);
+        call.0.state.lock().write = Some(AuditResult::Unknown);
         let ticket = call.0.log.0.unclaimed.lock().begin();
         Some(Box::new(Self { call: call.clone(), kind, ticket }))
     }
@@ -266,14 +266,14 @@ impl OpenWrite {
             None => CallSubject::of_command(&self.kind),
         };
         let revision = outcome.and_then(revision_of).filter(|_| subject.changes_keys);
-        let Inner { log, notes, .. } = &*self.call.0;
-        notes.lock().write = Some(ending.result);
+        let Inner { log, state, .. } = &*self.call.0;
+        state.lock().write = Some(ending.result);
         self.call.write(ending, subject, revision);
         log.0.unclaimed.lock().end(self.ticket, revision, |line| log.write(line));
     }
 }
 
-fn name(user: &str) -> Option<String> {
+fn user_name(user: &str) -> Option<String> {
     Some(shortened(user).to_owned()).filter(|user| !user.is_empty())
 }
 

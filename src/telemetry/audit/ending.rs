@@ -8,7 +8,7 @@ use crate::client_error::ClientError;
 use crate::telemetry::subject::shortened;
 
 /// Errors that refuse a user, under gRPC codes that other errors have, too.
-const REFUSALS: [ClientError; 3] =
+const AUTH_ERRORS: [ClientError; 3] =
     [ClientError::UserEmpty, ClientError::AuthFailed, ClientError::AuthOldRevision];
 
 #[derive(Clone, Copy, Serialize)]
@@ -39,7 +39,7 @@ impl<'a> CallEnding<'a> {
         let is = |error: &ClientError| error.text() == status.message();
         let result = match status.code() {
             Code::PermissionDenied | Code::Unauthenticated => AuditResult::Denied,
-            _ if REFUSALS.iter().any(is) => AuditResult::Denied,
+            _ if AUTH_ERRORS.iter().any(is) => AuditResult::Denied,
             _ if is(&ClientError::NoLeader) || is(&ClientError::Unhealthy) => AuditResult::Failed,
             Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled => AuditResult::Unknown,
             _ => AuditResult::Failed,

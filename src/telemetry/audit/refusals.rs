@@ -15,8 +15,8 @@ const MAX_HOSTS: usize = 8;
 #[derive(Default)]
 pub(super) struct RefusalLimit {
     /// The time at which the whole burst is available again.
-    restored: Option<Instant>,
-    reported: Option<Instant>,
+    refilled_at: Option<Instant>,
+    reported_at: Option<Instant>,
     skipped: SkippedCalls,
 }
 
@@ -31,10 +31,10 @@ impl RefusalLimit {
     /// Whether a line of this length may be written.
     pub fn admit(&mut self, bytes: usize, now: Instant) -> bool {
         let cost = BYTE_TIME * u32::try_from(bytes).unwrap_or(u32::MAX);
-        let restored = self.restored.map_or(now, |restored| restored.max(now)) + cost;
-        let fits = restored <= now + BYTE_TIME * BURST_BYTES;
+        let refilled_at = self.refilled_at.map_or(now, |refilled_at| refilled_at.max(now)) + cost;
+        let fits = refilled_at <= now + BYTE_TIME * BURST_BYTES;
         if fits {
-            self.restored = Some(restored);
+            self.refilled_at = Some(refilled_at);
         }
         fits
     }
@@ -51,10 +51,10 @@ impl RefusalLimit {
 
     /// The first skipped call is reported at once, so that the file shows the gap also after a crash.
     pub fn take_if_due(&mut self, now: Instant) -> Option<SkippedCalls> {
-        if self.reported.is_some_and(|reported| now < reported + REPORT_INTERVAL) {
+        if self.reported_at.is_some_and(|reported_at| now < reported_at + REPORT_INTERVAL) {
             return None;
         }
-        self.take().inspect(|_| self.reported = Some(now))
+        self.take().inspect(|_| self.reported_at = Some(now))
     }
 
     pub fn take(&mut self) -> Option<SkippedCalls> {
@@ -68,10 +68,10 @@ mod tests {
 
     #[test]
     fn a_day_of_refusals_writes_a_few_mebibytes() {
-        let (mut limit, began) = (RefusalLimit::default(), Instant::now());
+        let (mut limit, started) = (RefusalLimit::default(), Instant::now());
         let (mut lines, mut counted, mut reports) = (0, 0, 0);
         for second in 0..86_400 {
-            let now = began + Duration::from_secs(second);
+            let now = started + Duration::from_secs(second);
             if limit.admit(1024, now) {
                 lines += 1;
             } else {

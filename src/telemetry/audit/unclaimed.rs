@@ -88,13 +88,13 @@ mod tests {
             let (mut unclaimed, mut lines) = (Unclaimed::default(), Vec::<i64>::new());
             let (mut writes, mut applied, mut offered) = (Vec::<(u64, Option<Revision>)>::new(), 0, 0);
             let drain = std::iter::repeat_n((2, 0), 200).chain(std::iter::repeat_n((3, 0), 200));
-            for (step, place) in steps.into_iter().chain(drain) {
+            for (step, index) in steps.into_iter().chain(drain) {
                 let mut write = |line: &str| lines.push(line.parse().expect("a number"));
                 match step {
                     0 => writes.push((unclaimed.begin(), None)),
                     1 => {
                         applied += 1;
-                        if let Some((_, outcome @ None)) = writes.get_mut(place) {
+                        if let Some((_, outcome @ None)) = writes.get_mut(index) {
                             *outcome = Some(Revision(applied));
                         }
                     }
@@ -102,8 +102,8 @@ mod tests {
                         offered += 1;
                         unclaimed.offer(Revision(offered), offered.to_string(), write);
                     }
-                    3 | 4 if place < writes.len() => {
-                        let (ticket, outcome) = writes.remove(place);
+                    3 | 4 if index < writes.len() => {
+                        let (ticket, outcome) = writes.remove(index);
                         let claim = outcome.filter(|_| step == 3);
                         claim.iter().for_each(|claim| write(&claim.0.to_string()));
                         unclaimed.end(ticket, claim, write);

@@ -23,8 +23,8 @@ impl Journal {
     /// When there is no journal.
     pub fn open() -> io::Result<Self> {
         UnixDatagram::unbound()?.connect(SOCKET)?;
-        let program = std::env::args_os().next().unwrap_or_default();
-        let name = Path::new(&program).file_name().unwrap_or_default();
+        let binary = std::env::args_os().next().unwrap_or_default();
+        let name = Path::new(&binary).file_name().unwrap_or_default();
         // A connected socket would stop working when the journal restarts.
         let socket = UnixDatagram::unbound()?;
         Ok(Self { socket, identifier: escape(&name.to_string_lossy()), stderr: io::stderr() })

@@ -14,10 +14,21 @@ use super::queue::LossReport;
 /// Room for most lines without a second allocation.
 const USUAL_BYTES: usize = 512;
 /// Modules whose lines show a released name, because users filter on it.
-const RELEASED_TARGETS: [(&str, &str); 3] = [
+const RELEASED_TARGETS: [(&str, &str); 14] = [
+    ("decklog::api::front::not_serving", "decklog::api::front::absence"),
+    ("decklog::backup::full_backup", "decklog::archive::base"),
     ("decklog::backup", "decklog::archive"),
+    ("decklog::cluster::background::stalled_loop", "decklog::cluster::background::hanging_loop"),
+    ("decklog::cluster::backup_writer::maintenance", "decklog::cluster::uploader::upkeep"),
+    ("decklog::cluster::backup_writer::state_file", "decklog::cluster::uploader::note"),
+    ("decklog::cluster::backup_writer::timeline_match", "decklog::cluster::uploader::kinship"),
     ("decklog::cluster::backup_writer", "decklog::cluster::uploader"),
+    ("decklog::cluster::start::poll", "decklog::cluster::start::survey"),
     ("decklog::server::repair_store", "decklog::server::restore_store"),
+    ("decklog::server::startup::monitor", "decklog::server::startup::watch"),
+    ("decklog::server::startup::state_file", "decklog::server::startup::notes_file"),
+    ("decklog::storage::datadir::unopened", "decklog::storage::datadir::vacancy"),
+    ("decklog::storage::engine::row_checksum", "decklog::storage::engine::row_sum"),
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,7 +50,7 @@ impl Origin {
     pub(super) fn target(self) -> Cow<'static, str> {
         let released = RELEASED_TARGETS
             .iter()
-            .find_map(|(present, released)| Some([released, self.module.strip_prefix(present)?].concat()));
+            .find_map(|(current, released)| Some([released, self.module.strip_prefix(current)?].concat()));
         released.map_or(Cow::Borrowed(self.module), Cow::Owned)
     }
 }
@@ -172,13 +183,13 @@ struct Escape<'a> {
 
 impl Write for Escape<'_> {
     fn write_str(&mut self, text: &str) -> fmt::Result {
-        for letter in text.chars() {
-            match letter {
-                '"' | '\\' if self.in_json => self.text.extend(['\\', letter]),
+        for character in text.chars() {
+            match character {
+                '"' | '\\' if self.in_json => self.text.extend(['\\', character]),
                 '\n' => self.text.push_str("\\n"),
                 '\t' => self.text.push_str("\\t"),
-                _ if letter.is_control() => write!(self.text, "\\u{:04x}", u32::from(letter))?,
-                _ => self.text.push(letter),
+                _ if character.is_control() => write!(self.text, "\\u{:04x}", u32::from(character))?,
+                _ => self.text.push(character),
             }
         }
         Ok(())
@@ -198,7 +209,9 @@ mod tests {
     fn lines_show_the_released_names_of_modules() {
         for (module, shown) in [
             ("decklog::backup::prune", "decklog::archive::prune"),
+            ("decklog::backup::full_backup", "decklog::archive::base"),
             ("decklog::cluster::backup_writer", "decklog::cluster::uploader"),
+            ("decklog::cluster::backup_writer::state_file", "decklog::cluster::uploader::note"),
             ("decklog::server::auto::backup", "decklog::server::auto::backup"),
         ] {
             let line = Line::begin(LineFormat::Json, Origin { level: Level::INFO, module, line: 7 }).end();

@@ -51,7 +51,7 @@ impl LogOutput {
             self.wait_for_file(queue);
             for (line, origin) in lines.iter() {
                 if let Self::File(file) = &mut self {
-                    file.make_room(line.len());
+                    file.prepare_write(line.len());
                 }
                 match &self {
                     Self::Journal(journal) if journal.send(origin, line).is_ok() => {}
@@ -66,7 +66,7 @@ impl LogOutput {
     fn wait_for_file(&mut self, queue: &LineQueue) {
         let Self::File(log) = self else { return };
         let mut has_failed = false;
-        while let Err(error) = log.follow()
+        while let Err(error) = log.reopen_if_rotated()
             && log.is_deleted()
         {
             if !std::mem::replace(&mut has_failed, true) {
@@ -94,7 +94,7 @@ impl LogOutput {
                     queue.fail();
                     queue.pause(RETRY_INTERVAL);
                     // The old file has the beginning of the line, so the new one gets the whole line.
-                    if self.follow() {
+                    if self.reopen_if_rotated() {
                         rest = line.as_bytes();
                     }
                 }
@@ -112,8 +112,8 @@ impl LogOutput {
     }
 
     /// Follows a rotation of a log file. Returns whether lines go to a new file from now on.
-    fn follow(&mut self) -> bool {
-        if let Self::File(log) = self { log.follow().unwrap_or(false) } else { false }
+    fn reopen_if_rotated(&mut self) -> bool {
+        if let Self::File(log) = self { log.reopen_if_rotated().unwrap_or(false) } else { false }
     }
 }
 

@@ -102,12 +102,12 @@ impl LineQueue {
     /// wait. So the log has one gap, and a line there says how many are missing. Errors have some extra room.
     pub fn push(&self, origin: Origin, line: &str) {
         let mut state = self.state.lock();
-        let room = match (origin.level, state.dropped) {
+        let capacity = match (origin.level, state.dropped) {
             (Level::ERROR, _) => MAX_BYTES + ERROR_BYTES,
             (_, 0) => MAX_BYTES,
             _ => 0,
         };
-        if state.used_bytes() + line.len() > room {
+        if state.used_bytes() + line.len() > capacity {
             state.count_dropped(1);
         } else {
             state.report_dropped(&*self.report);
@@ -132,7 +132,7 @@ impl LineQueue {
     }
 
     /// Whether a line of little value would leave enough room for the others.
-    pub fn has_spare_room(&self) -> bool {
+    pub fn has_spare_capacity(&self) -> bool {
         let state = self.state.lock();
         state.dropped == 0 && state.used_bytes() < OPTIONAL_BYTES
     }

@@ -37,16 +37,16 @@ pub struct Rpc {
 impl Rpc {
     /// Counts a call that has ended.
     pub fn ended(&self, code: Code, took: Duration) {
-        let place = usize::try_from(i32::from(code)).unwrap_or(CODES).min(CODES - 1);
-        self.handled(place).inc();
+        let index = usize::try_from(i32::from(code)).unwrap_or(CODES).min(CODES - 1);
+        self.handled(index).inc();
         if let Some(seconds) = &self.seconds {
             seconds.observe(took.as_secs_f64());
         }
     }
 
-    fn handled(&self, place: usize) -> &IntCounter {
-        self.handled[place].get_or_init(|| {
-            let code = Code::from_i32(i32::try_from(place).unwrap_or_default());
+    fn handled(&self, index: usize) -> &IntCounter {
+        self.handled[index].get_or_init(|| {
+            let code = Code::from_i32(i32::try_from(index).unwrap_or_default());
             let [kind, service, method] = self.labels;
             self.all_handled.with_label_values(&[kind, service, method, code_name(code)])
         })
@@ -71,8 +71,8 @@ impl RpcMetrics {
     /// Also shows the counters that are zero, as etcd does.
     pub(super) fn show_all(&self) {
         for rpc in self.rpcs.values() {
-            for place in 0..CODES {
-                rpc.handled(place);
+            for index in 0..CODES {
+                rpc.handled(index);
             }
         }
     }

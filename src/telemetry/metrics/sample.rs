@@ -67,7 +67,7 @@ impl GaugeSources {
         }
         catch_up(&metrics.dropped_log_lines, logging::dropped_lines());
         metrics.internal().audit_log_failing.set(i64::from(audit::is_failing()));
-        process::take(metrics);
+        process::sample(metrics);
     }
 
     fn consensus(&self, metrics: &Metrics) {
@@ -86,11 +86,11 @@ impl GaugeSources {
         metrics.log_write_bytes.set(signed(progress.log_bytes()));
         metrics.disk_full.set(i64::from(progress.is_out_of_space()));
         metrics.internal().log_kept_bytes.set(signed(progress.kept_log_bytes()));
-        metrics.internal().refuses_clients.set(i64::from(progress.health.is_sick()));
-        let present = progress.disk_fault();
+        metrics.internal().refuses_clients.set(i64::from(progress.health.is_unhealthy()));
+        let current_fault = progress.disk_fault();
         for fault in DiskFault::ALL {
             let gauge = metrics.internal().unfit_to_lead.with_label_values(&fault.labels());
-            gauge.set(i64::from(present == Some(fault)));
+            gauge.set(i64::from(current_fault == Some(fault)));
         }
         let peer_lag = &metrics.internal().peer_lag;
         peer_lag.reset();

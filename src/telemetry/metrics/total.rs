@@ -11,13 +11,13 @@ pub fn total(families: impl Iterator<Item = MetricFamily>) -> Vec<MetricFamily> 
     let mut totals = BTreeMap::new();
     for mut family in families {
         match totals.entry(family.name().to_owned()) {
-            Entry::Vacant(place) => drop(place.insert(family)),
+            Entry::Vacant(slot) => drop(slot.insert(family)),
             Entry::Occupied(mut total) => {
                 let total: &mut Vec<Metric> = MetricFamily::mut_metric(total.get_mut());
                 for metric in family.take_metric() {
                     match total.binary_search_by(|known| labels(known).cmp(labels(&metric))) {
-                        Ok(place) => add(&mut total[place], &metric),
-                        Err(place) => total.insert(place, metric),
+                        Ok(slot) => add(&mut total[slot], &metric),
+                        Err(slot) => total.insert(slot, metric),
                     }
                 }
             }

@@ -5,7 +5,7 @@ use prost::Message;
 
 use super::CallSubject;
 use crate::state::command::{Kind, MemberChange};
-use crate::state::members::size::set_by;
+use crate::state::members::size::size_in_change;
 use crate::wire::log::auth_change::Kind as AuthKind;
 use crate::wire::log::member_change::Kind as MemberKind;
 use crate::wire::{console, etcdserverpb as pb, moving, size, usage, v3electionpb, v3lockpb};
@@ -62,7 +62,7 @@ impl CallSubject {
 
     pub fn of_member_change(change: &MemberChange) -> Self {
         let of = |action: &str, id: u64| Self::default().with("action", action).with_id("member", id);
-        if let Some(size) = change.kind.as_ref().and_then(set_by) {
+        if let Some(size) = change.kind.as_ref().and_then(size_in_change) {
             return of("resize", 0).with("size", size);
         }
         match &change.kind {

@@ -45,7 +45,7 @@ impl CommittedLog {
     }
 
     /// Records an entry that a member has applied. Returns its successful commands if no member has applied it before.
-    pub fn applied(&mut self, seed: u64, applied: Applied) -> Vec<AppliedCommand> {
+    pub fn record_applied(&mut self, seed: u64, applied: Applied) -> Vec<AppliedCommand> {
         let Applied { position, data, outcomes } = applied;
         let index = position.index.0;
         assert!(index <= self.index() + 1, "seed {seed}: entry {index} is applied before its predecessor");
@@ -73,7 +73,7 @@ impl CommittedLog {
                 _ if is_stale => Err(Rejection::OtherTerm),
                 // The model has no users. `simulation::tokens` checks what they were allowed to do.
                 Err(Rejection::Auth(_)) => found.clone(),
-                _ => self.command(&command),
+                _ => self.apply_command(&command),
             };
             if outcome.is_ok() {
                 new_commands.push(AppliedCommand { command, proposer: batch.proposer, term });
@@ -85,10 +85,10 @@ impl CommittedLog {
         new_commands
     }
 
-    fn command(&mut self, command: &Command) -> CommandResult {
+    fn apply_command(&mut self, command: &Command) -> CommandResult {
         match command.kind.as_ref().expect("each command has a kind") {
             Kind::MemberChange(change) => {
-                self.change(change)?;
+                self.apply_member_change(change)?;
                 Ok(Outcome::Members(self.members.values().cloned().collect()))
             }
             Kind::Auth(_) => Ok(Outcome::Auth),
@@ -96,7 +96,7 @@ impl CommittedLog {
         }
     }
 
-    fn change(&mut self, change: &MemberChange) -> Result<(), Rejection> {
+    fn apply_member_change(&mut self, change: &MemberChange) -> Result<(), Rejection> {
         let url_is_taken = |member: &pb::Member| {
             let mut others = self.members.values().filter(|other| other.id != member.id);
             others.any(|other| other.peer_ur_ls == member.peer_ur_ls)
@@ -116,7 +116,7 @@ impl CommittedLog {
             }
             Change::Add(member) => {
                 let learners = self.members.values().filter(|member| member.is_learner).count() as u64;
-                if member.is_learner && change.max_learners.is_some_and(|most| learners >= most) {
+                if member.is_learner && change.max_learners.is_some_and(|max| learners >= max) {
                     return Err(Rejection::TooManyLearners);
                 }
                 self.members.insert(member.id, member.clone());

@@ -13,8 +13,8 @@ use crate::storage::{MemoryStore, Store};
 /// Clones are cheap and share the same disks.
 #[derive(Clone, Default)]
 pub struct Disks {
-    pub log: MemoryDisk,
-    pub log_is_full: Arc<AtomicBool>,
+    pub wal: MemoryDisk,
+    pub wal_is_full: Arc<AtomicBool>,
     stores: Arc<Mutex<Stores>>,
 }
 
@@ -26,20 +26,20 @@ struct Stores {
 
 impl Disks {
     /// Whether an error of the log has an injected cause.
-    pub fn log_has_fault(&self) -> bool {
-        self.log.failed_call().is_some() || self.log_is_full.load(Ordering::Relaxed)
+    pub fn wal_has_fault(&self) -> bool {
+        self.wal.failed_call().is_some() || self.wal_is_full.load(Ordering::Relaxed)
     }
 
     pub fn spare_segments(&self) -> usize {
-        self.log.list().expect("listing has no faults").iter().filter(|name| name.ends_with(".spare")).count()
+        self.wal.list().expect("listing has no faults").iter().filter(|name| name.ends_with(".spare")).count()
     }
 
     /// Simulates a power cut.
-    pub fn crash(&self, pick: u64) {
-        self.log.crash(pick);
+    pub fn crash(&self, seed: u64) {
+        self.wal.crash(seed);
         let stores = self.stores.lock();
         for store in [Some(&stores.live), stores.received.as_ref()].into_iter().flatten() {
-            store.crash(pick);
+            store.crash(seed);
         }
     }
 

@@ -5,7 +5,7 @@ use tokio::sync::oneshot::error::TryRecvError;
 use super::process::ELECTION_TICKS;
 use super::script::Script;
 use crate::base::ids::{LeaseId, MemberId};
-use crate::cluster::background::hanging_loop::Survey;
+use crate::cluster::background::stalled_loop::StatusPoll;
 use crate::pipeline::consensus::{ConsensusError, Message, MessageType};
 use crate::state::command::{Command, Kind};
 use crate::wire::etcdserverpb as pb;
@@ -14,14 +14,14 @@ use crate::wire::etcdserverpb as pb;
 #[test]
 fn a_leader_transfers_leadership_before_its_removal() {
     let mut script = Script::new(3);
-    script.lead(1);
-    let mut answer = script.remove(1, 1);
+    script.elect(1);
+    let mut response = script.remove(1, 1);
     script.settle(|_| true);
-    assert_eq!(answer.try_recv(), Ok(Err(ConsensusError::NotLeader)));
+    assert_eq!(response.try_recv(), Ok(Err(ConsensusError::NotLeader)));
     let leader = if script.process(2).is_leader() { 2 } else { 3 };
-    let mut answer = script.remove(leader, 1);
+    let mut response = script.remove(leader, 1);
     script.settle(|_| true);
-    assert!(matches!(answer.try_recv(), Ok(Ok(_))), "the new leader does not remove the old one");
+    assert!(matches!(response.try_recv(), Ok(Ok(_))), "the new leader does not remove the old one");
 }
 
 /// Simulated clusters, seed 15: the remaining member forgot in a crash that a removal was committed. It then needed the
@@ -30,17 +30,17 @@ fn a_leader_transfers_leadership_before_its_removal() {
 fn a_committed_removal_survives_a_crash() {
     for crash_store in [false, true] {
         let mut script = Script::new(2);
-        script.lead(1);
-        let mut answer = script.remove(1, 2);
+        script.elect(1);
+        let mut response = script.remove(1, 2);
         script.settle(|_| true);
-        assert!(matches!(answer.try_recv(), Ok(Ok(_))));
+        assert!(matches!(response.try_recv(), Ok(Ok(_))));
         if !crash_store {
             script.process(1).persist();
         }
         script.crash(2);
         script.crash(1);
         script.start(1);
-        script.lead(1);
+        script.elect(1);
     }
 }
 
@@ -49,7 +49,7 @@ fn a_committed_removal_survives_a_crash() {
 #[test]
 fn a_removed_leader_first_informs_the_remaining_members() {
     let mut script = Script::new(2);
-    script.lead(1);
+    script.elect(1);
     let index = script.process(1).applied().index.0 + 1;
     let _removal = script.remove(1, 2);
     // Member 2 receives the entry, but its answer is lost.
@@ -58,7 +58,7 @@ fn a_removed_leader_first_informs_the_remaining_members() {
         script.tick(1);
         script.settle(|_| false);
     }
-    script.lead_while(2, |message| message.from == 1 || message.commit < index);
+    script.elect_with_filter(2, |message| message.from == 1 || message.commit < index);
     assert!(!script.knows_removed(2, 2), "the leader applies its removal before member 1 knows of it");
     for _ in 0..2 {
         script.tick(2);
@@ -66,7 +66,7 @@ fn a_removed_leader_first_informs_the_remaining_members() {
     }
     assert!(script.knows_removed(1, 2) && script.knows_removed(2, 2));
     script.crash(2);
-    script.lead(1);
+    script.elect(1);
 }
 
 /// A member that lost its leader right after a snapshot campaigned from its old log position. The log no longer had
@@ -74,11 +74,11 @@ fn a_removed_leader_first_informs_the_remaining_members() {
 #[test]
 fn a_member_can_campaign_right_after_a_snapshot() {
     let mut script = Script::new(3);
-    script.lead(3);
+    script.elect(3);
     script.process(3).runner.idle().expect("no turn is running").limit_kept_log(0, false);
     for _ in 0..20 {
         let put = pb::PutRequest { key: "a".into(), value: vec![0; 1000].into(), ..Default::default() };
-        let _answer = script.process(3).propose(&Kind::Put(put).into());
+        let _response = script.process(3).propose(&Kind::Put(put).into());
         script.settle(|message| message.to != 1);
     }
     script.process(3).persist();
@@ -109,16 +109,21 @@ fn revoke() -> Kind {
 }
 
 pub(super) fn write(script: &mut Script, id: u64, kind: Kind) {
-    let mut answer = script.process(id).propose(&kind.into());
+    let mut response = script.process(id).propose(&kind.into());
     script.settle(|_| true);
-    assert!(matches!(answer.try_recv(), Ok(Ok(_))));
+    assert!(matches!(response.try_recv(), Ok(Ok(_))));
 }
 
 /// Lets these ticks pass for these members.
-pub(super) fn pass(script: &mut Script, ids: &[u64], ticks: usize, mut passes: impl FnMut(&Message) -> bool) {
+pub(super) fn run_ticks(
+    script: &mut Script,
+    ids: &[u64],
+    ticks: usize,
+    mut filter: impl FnMut(&Message) -> bool,
+) {
     for _ in 0..ticks {
         ids.iter().for_each(|id| script.tick(*id));
-        script.settle(&mut passes);
+        script.settle(&mut filter);
     }
 }
 
@@ -126,15 +131,15 @@ pub(super) fn pass(script: &mut Script, ids: &[u64], ticks: usize, mut passes: i
 #[test]
 fn a_single_voter_waits_for_what_its_learner_has_applied() {
     let mut script = Script::with_learners(1, 1);
-    script.lead(1);
+    script.elect(1);
     write(&mut script, 1, grant(60));
-    script.late = Some(1);
+    script.blocked_apply = Some(1);
     write(&mut script, 2, revoke());
     let (mut read, mut renewal) = (script.process(1).read(), script.process(1).renew(LeaseId(5)));
     script.settle(|_| true);
     assert_eq!(read.try_recv(), Err(TryRecvError::Empty));
     assert!(matches!(renewal.try_recv(), Err(TryRecvError::Empty)));
-    script.late = None;
+    script.blocked_apply = None;
     script.settle(|_| true);
     assert_eq!(read.try_recv(), Ok(Ok(())));
     assert!(matches!(renewal.try_recv(), Ok(Ok(Ok(0)))));
@@ -143,17 +148,17 @@ fn a_single_voter_waits_for_what_its_learner_has_applied() {
 /// Renewals without a barrier needed an answer from every member. Here no message arrives, so no barrier ends.
 #[test]
 fn a_majority_of_voters_in_the_term_confirms_a_renewal() {
-    for (answering, later_terms, is_confirmed) in [(2, 0, true), (2, 1, false), (4, 0, false)] {
+    for (responder, later_terms, is_confirmed) in [(2, 0, true), (2, 1, false), (4, 0, false)] {
         let mut script = Script::with_learners(3, 1);
-        script.lead(1);
+        script.elect(1);
         write(&mut script, 1, grant(60));
         let mut renewal = script.process(1).renew(LeaseId(5));
         script.tick(1);
         let leader = script.process(1);
         let raft_term = leader.handle.status().term.0 + later_terms;
         let status = pb::StatusResponse { raft_term, ..Default::default() };
-        Survey::begin(&leader.handle, &leader.members).hear(MemberId(answering), &status);
-        assert_eq!(matches!(renewal.try_recv(), Ok(Ok(Ok(60)))), is_confirmed, "member {answering}");
+        StatusPoll::start(&leader.handle, &leader.members).record_status(MemberId(responder), &status);
+        assert_eq!(matches!(renewal.try_recv(), Ok(Ok(Ok(60)))), is_confirmed, "member {responder}");
     }
 }
 
@@ -161,7 +166,7 @@ fn a_majority_of_voters_in_the_term_confirms_a_renewal() {
 #[test]
 fn only_commands_of_the_leader_outlive_their_callers() {
     let mut script = Script::new(1);
-    script.lead(1);
+    script.elect(1);
     write(&mut script, 1, grant(60));
     let process = script.process(1);
     let (revision, only_in_term) = (process.reader.revision(), process.handle.status().term.0);
@@ -174,20 +179,20 @@ fn only_commands_of_the_leader_outlive_their_callers() {
 
 /// A client revoked its lease at a follower, and granted the id again. The leader had applied neither, and expired it.
 #[test]
-fn the_expiry_of_a_revoked_lease_spares_a_new_one_with_its_id() {
+fn expiry_of_a_revoked_lease_does_not_revoke_a_new_lease_with_the_same_id() {
     let mut script = Script::new(3);
-    script.lead(1);
+    script.elect(1);
     write(&mut script, 1, grant(1));
     let term = script.process(1).handle.status().term;
     assert!(script.process(1).leader.lead(term));
-    pass(&mut script, &[1], 3 * ELECTION_TICKS, |_| true);
-    script.late = Some(1);
+    run_ticks(&mut script, &[1], 3 * ELECTION_TICKS, |_| true);
+    script.blocked_apply = Some(1);
     write(&mut script, 2, revoke());
     write(&mut script, 2, grant(600));
     let mut expiry = script.process(1).expire(term);
     script.settle(|_| true);
-    script.late = None;
-    pass(&mut script, &[1], 1, |_| true);
+    script.blocked_apply = None;
+    run_ticks(&mut script, &[1], 1, |_| true);
     assert_eq!(expiry.try_recv(), Ok(Ok(())));
     assert!(script.process(1).leases.exists(LeaseId(5)));
 }
@@ -197,22 +202,22 @@ fn the_expiry_of_a_revoked_lease_spares_a_new_one_with_its_id() {
 #[test]
 fn a_revocation_that_was_never_committed_delays_no_expiry() {
     let mut script = Script::new(3);
-    script.lead(1);
+    script.elect(1);
     write(&mut script, 1, grant(1));
     for kind in std::iter::repeat_with(put).take(5).chain([revoke()]) {
-        let _answer = script.process(1).propose(&kind.into());
+        let _response = script.process(1).propose(&kind.into());
         script.settle(|_| false);
     }
     for next in [2, 1] {
         let leader = 3 - next;
         script.process(next).handle.unreachable(MemberId(leader));
         script.process(3).handle.unreachable(MemberId(leader));
-        script.lead_while(next, |message| message.from != leader && message.to != leader);
-        pass(&mut script, &[next], 2, |_| true);
+        script.elect_with_filter(next, |message| message.from != leader && message.to != leader);
+        run_ticks(&mut script, &[next], 2, |_| true);
     }
     let term = script.process(1).handle.status().term;
     assert!(script.process(1).leader.lead(term));
-    pass(&mut script, &[1], 3 * ELECTION_TICKS, |_| true);
+    run_ticks(&mut script, &[1], 3 * ELECTION_TICKS, |_| true);
     let _expiry = script.process(1).expire(term);
     script.settle(|_| true);
     assert!(!script.process(1).leases.exists(LeaseId(5)));
@@ -223,39 +228,39 @@ fn a_revocation_that_was_never_committed_delays_no_expiry() {
 #[test]
 fn a_lease_that_is_granted_during_a_slow_expiry_gets_its_full_time() {
     let mut script = Script::new(3);
-    script.lead(1);
+    script.elect(1);
     write(&mut script, 1, grant(1));
     let term = script.process(1).handle.status().term;
     assert!(script.process(1).leader.lead(term));
-    pass(&mut script, &[1], 3 * ELECTION_TICKS, |_| true);
-    script.late = Some(1);
+    run_ticks(&mut script, &[1], 3 * ELECTION_TICKS, |_| true);
+    script.blocked_apply = Some(1);
     let mut expiry = script.process(1).expire(term);
-    pass(&mut script, &[1], 5 * ELECTION_TICKS, |_| true);
+    run_ticks(&mut script, &[1], 5 * ELECTION_TICKS, |_| true);
     write(&mut script, 2, grant(4));
-    script.late = None;
+    script.blocked_apply = None;
     script.settle(|_| true);
     assert_eq!(expiry.try_recv(), Ok(Ok(())));
     let process = script.process(1);
-    let left = process.leases.time_to_live(LeaseId(5), false, process.handle.progress().now());
-    assert_eq!(left.map(|lease| lease.remaining), Some(4));
+    let lease_ttl = process.leases.time_to_live(LeaseId(5), false, process.handle.progress().now());
+    assert_eq!(lease_ttl.map(|lease| lease.remaining), Some(4));
 }
 
 /// A stopping leader chose the follower with the higher id, although that had reported a slow store.
 #[test]
-fn a_slow_member_is_the_second_choice_for_a_handover() {
-    for (slow, fit) in [(2, 3), (3, 2)] {
+fn a_slow_member_is_the_second_choice_for_a_leadership_transfer() {
+    for (slow, fast) in [(2, 3), (3, 2)] {
         // Raft forgets once per election timeout which members it has heard.
         for ticks in 2 * ELECTION_TICKS..3 * ELECTION_TICKS {
             let mut script = Script::new(3);
-            script.lead(1);
-            script.process(slow).handle.progress().store_thread.begin_piece();
-            pass(&mut script, &[1, 2, 3], ticks, |_| true);
-            script.process(slow).handle.progress().store_thread.rest();
-            pass(&mut script, &[1, 2, 3], 3, |_| true);
-            pass(&mut script, &[1], 1, |_| false);
+            script.elect(1);
+            script.process(slow).handle.progress().store_thread.start_task();
+            run_ticks(&mut script, &[1, 2, 3], ticks, |_| true);
+            script.process(slow).handle.progress().store_thread.set_idle();
+            run_ticks(&mut script, &[1, 2, 3], 3, |_| true);
+            run_ticks(&mut script, &[1], 1, |_| false);
             script.process(1).handle.transfer_leadership(None);
             script.settle(|_| true);
-            assert!(script.process(fit).is_leader(), "member {slow} is slow for {ticks} ticks");
+            assert!(script.process(fast).is_leader(), "member {slow} is slow for {ticks} ticks");
         }
     }
 }
@@ -265,15 +270,15 @@ fn a_slow_member_is_the_second_choice_for_a_handover() {
 fn followers_of_a_lost_leader_campaign_one_after_the_other() {
     for (behind, winner, ticks) in [(3, 2, 2), (2, 3, 4)] {
         let mut script = Script::new(3);
-        script.lead(1);
+        script.elect(1);
         let term = script.process(1).handle.status().term.0;
-        let _answer = script.process(1).propose(&put().into());
+        let _response = script.process(1).propose(&put().into());
         script.settle(|message| message.to != behind);
         script.crash(1);
         [2, 3].into_iter().for_each(|id| script.process(id).handle.unreachable(MemberId(1)));
         script.settle(|_| true);
         let mut candidates = Vec::new();
-        pass(&mut script, &[2, 3], ticks, |message| {
+        run_ticks(&mut script, &[2, 3], ticks, |message| {
             candidates
                 .extend((message.get_msg_type() == MessageType::MsgRequestPreVote).then_some(message.from));
             true
@@ -291,8 +296,8 @@ fn a_member_does_not_campaign_just_after_its_vote() {
     let mut script = Script::new(3);
     let is_no_append = |message: &Message| message.get_msg_type() != MessageType::MsgAppend;
     script.process(3).handle.reachable(MemberId(1));
-    script.lead_while(3, is_no_append);
+    script.elect_with_filter(3, is_no_append);
     script.process(1).handle.reachable(MemberId(2));
     script.settle(is_no_append);
-    pass(&mut script, &[1], ELECTION_TICKS - 1, |message| panic!("a voter sends {message:?}"));
+    run_ticks(&mut script, &[1], ELECTION_TICKS - 1, |message| panic!("a voter sends {message:?}"));
 }

@@ -38,10 +38,10 @@ use crate::storage::Store;
 use crate::storage::wal::{Owner, Wal, WalOptions};
 use crate::tests::support::METRICS;
 use crate::wire::etcdserverpb as pb;
-use runner::{LogDisk, Runner};
+use runner::{Runner, WalDisk};
 
-pub use calls::{Answer, Call, Read, Renewed};
-pub use runner::{Turn, TurnResult};
+pub use calls::{Call, ProposalCall, ReadCall, RenewalCall};
+pub use runner::{Iteration, IterationResult};
 pub use stages::{Applied, SnapshotInTransit};
 
 const CLUSTER: ClusterId = ClusterId(5);
@@ -132,7 +132,7 @@ pub struct Process {
     outbox: Outbox,
     captures: HashMap<u64, SnapshotSource>,
     /// Whether a step publishes all its entries at once.
-    publishes_together: bool,
+    applies_in_batches: bool,
 }
 
 impl Process {
@@ -144,9 +144,9 @@ impl Process {
         clock: &Clock,
         seed: u64,
     ) -> Result<Self, StartError> {
-        let disk = Arc::new(LogDisk {
-            memory: disks.log.clone(),
-            is_full: disks.log_is_full.clone(),
+        let disk = Arc::new(WalDisk {
+            memory: disks.wal.clone(),
+            is_full: disks.wal_is_full.clone(),
             clock: clock.clone(),
         });
         let opened = Wal::open(disk, Owner { member: id, cluster: CLUSTER }, SMALL_SEGMENTS);
@@ -158,7 +158,7 @@ impl Process {
             bootstrap(&members, &mut wal, &mut content, &*store)
                 .map_err(|error| start_error(disks, &error))?;
         }
-        let (state, compaction_is_open) =
+        let (state, has_unfinished_compaction) =
             ReplicatedState::recover(store.clone()).expect("the store is intact");
         let Tables { leases, members, auth, .. } = state.tables.clone();
         let membership = Membership::clone(&members.now());
@@ -174,7 +174,7 @@ impl Process {
         let (progress, is_busy) = (handle.progress().clone(), apply_is_busy.clone());
         progress.set_applied(applied);
         progress.set_members(&members);
-        progress.apply_thread.observe(move || is_busy.load(Ordering::Relaxed));
+        progress.apply_thread.set_runnable_check(move || is_busy.load(Ordering::Relaxed));
         let (reader, write_buffer) = (state.keyspace.reader(), state.keyspace.write_buffer());
         let metrics = persist_metrics(&METRICS);
         let parts = PersistParts { store, reader: reader.clone(), write_buffer, progress, metrics };
@@ -190,7 +190,7 @@ impl Process {
             committed,
             unapplied: VecDeque::new(),
             apply_is_busy,
-            persist: Persist::new(parts, compaction_is_open).0,
+            persist: Persist::new(parts, has_unfinished_compaction).0,
             reader,
             applier: Applier::new(state, applied),
             leases,
@@ -204,7 +204,7 @@ impl Process {
             mailbox: Mailbox::default(),
             outbox: Outbox::default(),
             captures: HashMap::new(),
-            publishes_together: seed.count_ones().is_multiple_of(2),
+            applies_in_batches: seed.count_ones().is_multiple_of(2),
         })
     }
 
@@ -214,7 +214,7 @@ impl Process {
     }
 
     /// The membership that the loop has last told its links. `members` has that of `apply`.
-    pub fn members_of_raft(&self) -> Arc<Membership> {
+    pub fn raft_membership(&self) -> Arc<Membership> {
         self.outgoing.lock().members.clone()
     }
 
@@ -239,9 +239,9 @@ impl Process {
     }
 }
 
-fn leader(own: MemberId, consensus: &Handle, leases: &Leases, members: &Members) -> Leader {
+fn leader(local_id: MemberId, consensus: &Handle, leases: &Leases, members: &Members) -> Leader {
     Leader {
-        own,
+        own: local_id,
         consensus: consensus.clone(),
         leases: leases.clone(),
         members: members.clone(),
@@ -274,6 +274,6 @@ fn new_loop(log: RaftLog, options: &NodeOptions, outgoing: &Arc<Mutex<Outgoing>>
 }
 
 fn start_error(disks: &Disks, error: &dyn std::fmt::Display) -> StartError {
-    assert!(disks.log_has_fault(), "the member does not start without a fault: {error}");
+    assert!(disks.wal_has_fault(), "the member does not start without a fault: {error}");
     StartError::Stopped
 }

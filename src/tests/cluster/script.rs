@@ -3,7 +3,9 @@
 use std::collections::VecDeque;
 
 use super::disks::Disks;
-use super::process::{Answer, ELECTION_TICKS, InitialCluster, LOOP_OPTIONS, Process, SnapshotInTransit};
+use super::process::{
+    ELECTION_TICKS, InitialCluster, LOOP_OPTIONS, Process, ProposalCall, SnapshotInTransit,
+};
 use crate::base::clock::Clock;
 use crate::base::ids::MemberId;
 use crate::pipeline::consensus::{Loop, Message};
@@ -17,11 +19,11 @@ pub struct Script {
     disks: Vec<Disks>,
     clocks: Vec<Clock>,
     processes: Vec<Option<Process>>,
-    starts: u64,
+    start_count: u64,
     /// Snapshots that leaders have sent. The test delivers them.
     pub snapshots: Vec<SnapshotInTransit>,
     /// The member whose `apply` waits.
-    pub late: Option<u64>,
+    pub blocked_apply: Option<u64>,
 }
 
 impl Script {
@@ -37,8 +39,15 @@ impl Script {
         let disks = members.iter().map(|_| Disks::default()).collect();
         let clocks = members.iter().map(|_| Clock::manual()).collect();
         let processes = members.iter().map(|_| None).collect();
-        let mut script =
-            Self { members, disks, clocks, processes, starts: 0, snapshots: Vec::new(), late: None };
+        let mut script = Self {
+            members,
+            disks,
+            clocks,
+            processes,
+            start_count: 0,
+            snapshots: Vec::new(),
+            blocked_apply: None,
+        };
         (1..=size).for_each(|id| script.start(id));
         script
     }
@@ -48,12 +57,12 @@ impl Script {
     }
 
     pub fn start(&mut self, id: u64) {
-        self.starts += 1;
+        self.start_count += 1;
         let initial_cluster = InitialCluster::New(&self.members);
         let (disks, clock) = (&self.disks[Self::index(id)], &self.clocks[Self::index(id)]);
-        let process = Process::start(MemberId(id), &initial_cluster, disks, clock, self.starts);
+        let process = Process::start(MemberId(id), &initial_cluster, disks, clock, self.start_count);
         let mut process = process.unwrap_or_else(|_| panic!("member {id} does not start"));
-        process.runner.run(Loop::start_by_hand).expect("no fault is injected here");
+        process.runner.run(Loop::start_manually).expect("no fault is injected here");
         self.processes[Self::index(id)] = Some(process);
     }
 
@@ -76,9 +85,9 @@ impl Script {
     pub fn run(&mut self, id: u64) -> Vec<Message> {
         let Some(process) = &mut self.processes[Self::index(id)] else { return Vec::new() };
         loop {
-            process.runner.run(Loop::turn_by_hand).expect("no fault is injected here");
+            process.runner.run(Loop::iterate_manually).expect("no fault is injected here");
             process.take_committed(0);
-            if self.late != Some(id) {
+            if self.blocked_apply != Some(id) {
                 process.apply_due(0);
             }
             self.snapshots.append(&mut process.take_snapshots());
@@ -89,14 +98,14 @@ impl Script {
     }
 
     /// Delivers messages until none is left. Messages that `passes` refuses are lost.
-    pub fn settle(&mut self, mut passes: impl FnMut(&Message) -> bool) {
+    pub fn settle(&mut self, mut filter: impl FnMut(&Message) -> bool) {
         let mut messages = VecDeque::new();
         for id in 1..=self.members.len() as u64 {
             messages.extend(self.run(id));
         }
         while let Some(message) = messages.pop_front() {
             let to = message.to;
-            if passes(&message)
+            if filter(&message)
                 && let Some(process) = &mut self.processes[Self::index(to)]
             {
                 process.handle.receive(vec![message], 0);
@@ -106,23 +115,23 @@ impl Script {
     }
 
     /// Ticks a member until it leads.
-    pub fn lead(&mut self, id: u64) {
-        self.lead_while(id, |_| true);
+    pub fn elect(&mut self, id: u64) {
+        self.elect_with_filter(id, |_| true);
     }
 
     /// Like `lead`, but only the messages that `passes` accepts arrive.
-    pub fn lead_while(&mut self, id: u64, mut passes: impl FnMut(&Message) -> bool) {
+    pub fn elect_with_filter(&mut self, id: u64, mut filter: impl FnMut(&Message) -> bool) {
         for _ in 0..20 * ELECTION_TICKS {
             if self.process(id).is_leader() {
-                return self.settle(passes);
+                return self.settle(filter);
             }
             self.tick(id);
-            self.settle(&mut passes);
+            self.settle(&mut filter);
         }
         panic!("member {id} does not become the leader");
     }
 
-    pub fn remove(&mut self, leader: u64, id: u64) -> Answer {
+    pub fn remove(&mut self, leader: u64, id: u64) -> ProposalCall {
         let change = MemberChange { kind: Some(Change::Remove(id)), max_learners: None };
         self.process(leader).propose_change(change)
     }

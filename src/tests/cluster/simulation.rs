@@ -18,6 +18,7 @@
 //! `incident` is another kind of run, with one fault and checks of its own. `reluctance` has the runs with
 //! `--avoid-leading`.
 
+mod avoid_leading;
 mod checks;
 mod clients;
 mod degraded;
@@ -26,13 +27,12 @@ mod faults;
 mod health;
 mod incident;
 mod leases;
+mod local_faults;
 mod machines;
 mod operator;
-mod reluctance;
 mod resources;
+mod scheduler;
 mod tokens;
-mod troubles;
-mod turns;
 mod watches;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,9 +52,9 @@ use crate::tests::coverage::Coverage;
 use crate::wire::etcdserverpb as pb;
 use clients::PendingRequest;
 use leases::LeaseClients;
+use local_faults::LocalFault;
 use resources::Traffic;
 use tokens::TokenClients;
-use troubles::Trouble;
 use watches::WatchClient;
 
 pub use incident::INCIDENTS;
@@ -64,7 +64,7 @@ const TICK: u64 = 10;
 /// This makes a heartbeat interval of 100 ms.
 const UNIT: Duration = Duration::from_millis(10);
 const SECOND: u64 = 100;
-const FAULTY_UNITS: u64 = 6000;
+const FAULT_PHASE_UNITS: u64 = 6000;
 const ELECTION_UNITS: u64 = TICK * ELECTION_TICKS as u64;
 /// Without faults, the cluster must have a leader and equal members within this time. Some elections may be split.
 const QUIET_UNITS: u64 = 40 * ELECTION_UNITS;
@@ -78,9 +78,9 @@ struct Machine {
     process: Option<Process>,
     /// For a machine added to an existing cluster: the members at that time.
     existing_members: Option<BTreeSet<u64>>,
-    starts: u64,
+    start_count: u64,
     /// Units between its ticks. They differ by machine, as clocks drift.
-    period: u64,
+    tick_period: u64,
     clock: Clock,
     /// When the timer of its loop fires, on that clock.
     wakes_at: Instant,
@@ -89,11 +89,11 @@ struct Machine {
     /// When it starts again if it is stopped. A machine that was never a member has `u64::MAX`.
     restart_at: u64,
     /// From then on, the others find its ports closed. That is `None` while it runs, and after a power cut.
-    refuses_at: Option<u64>,
-    trouble: Option<Trouble>,
-    trouble_ends: u64,
+    ports_closed_at: Option<u64>,
+    local_fault: Option<LocalFault>,
+    local_fault_until: u64,
     /// The end of the flush for which its loop waits.
-    flush_ends: Option<u64>,
+    flush_done_at: Option<u64>,
     /// Peers that have connected since the last start without being known members.
     unknown_peers: BTreeSet<u64>,
     /// It knows of its removal, and stops then.
@@ -114,7 +114,7 @@ pub struct Simulation {
     has_good_network: bool,
     machines: Vec<Machine>,
     /// The ids of the members that start with `--avoid-leading`.
-    reluctant: BTreeSet<u64>,
+    avoids_leading: BTreeSet<u64>,
     committed: CommittedLog,
     initial_members: Vec<pb::Member>,
     /// Messages on their way, by arrival. The number separates those of the same moment.
@@ -150,16 +150,16 @@ impl Machine {
             disks: Disks::default(),
             process: None,
             existing_members: None,
-            starts: 0,
-            period: random.random_range(TICK - 1..=TICK + 1),
+            start_count: 0,
+            tick_period: random.random_range(TICK - 1..=TICK + 1),
             wakes_at: clock.now(),
             clock,
             paused_until: 0,
             restart_at: random.random_range(0..TICK),
-            refuses_at: None,
-            trouble: None,
-            trouble_ends: 0,
-            flush_ends: None,
+            ports_closed_at: None,
+            local_fault: None,
+            local_fault_until: 0,
+            flush_done_at: None,
             unknown_peers: BTreeSet::new(),
             stops_at: None,
             has_stopped: false,
@@ -189,7 +189,7 @@ impl Simulation {
             is_quiet: false,
             has_good_network: false,
             machines,
-            reluctant: BTreeSet::new(),
+            avoids_leading: BTreeSet::new(),
             committed: CommittedLog::new(&initial_members),
             initial_members,
             messages: BTreeMap::new(),
@@ -214,13 +214,13 @@ impl Simulation {
 
     /// Runs with faults and load, then without, and checks the end. Returns a hash of all events.
     pub fn run(&mut self) -> u64 {
-        while self.now < FAULTY_UNITS {
+        while self.now < FAULT_PHASE_UNITS {
             if self.random.random_ratio(1, 120) {
-                self.fault();
+                self.inject_random_fault();
             }
             self.disturb_catch_up();
-            self.leave_late_leader_alone();
-            self.burden_apply();
+            self.remove_peer_of_lagging_leader();
+            self.inject_heavy_entry();
             if self.random.random_ratio(1, 250) {
                 self.change_members();
             }
@@ -229,17 +229,17 @@ impl Simulation {
             }
             self.step();
         }
-        self.end_faults();
+        self.clear_faults();
         let before = self.revisions.len();
         self.run_until("the cluster accepts no write without faults", QUIET_UNITS, |cluster| {
             // Two voters need each other's disk. A late removal may have left only two.
             if cluster.committed.voters().len() <= 2 {
-                cluster.end_troubles();
+                cluster.clear_local_faults();
             }
             cluster.send_single_write();
             cluster.revisions.len() > before
         });
-        self.end_troubles();
+        self.clear_local_faults();
         self.finish()
     }
 
@@ -264,8 +264,8 @@ impl Simulation {
         self.run_until("late leases do not expire", leases::MAX_LEASE_UNITS, |cluster| {
             cluster.has_no_leases() && cluster.is_in_sync()
         });
-        self.check_end();
-        self.check_pending_work_ends();
+        self.check_final_state();
+        self.check_queues_drain();
     }
 
     fn run_until(&mut self, failure: &str, units: u64, mut is_reached: impl FnMut(&mut Self) -> bool) {
@@ -280,13 +280,13 @@ impl Simulation {
     fn step(&mut self) {
         self.now += 1;
         for index in 0..self.machines.len() {
-            if self.machines[index].trouble_ends <= self.now {
-                self.end_trouble(index);
+            if self.machines[index].local_fault_until <= self.now {
+                self.clear_local_fault(index);
             }
             let machine = &self.machines[index];
             // Rounded up, so that a tick is due after exactly `period` units.
             let nanoseconds = u64::try_from(UNIT.as_nanos()).expect("the unit fits") * TICK;
-            machine.clock.advance(Duration::from_nanos(nanoseconds.div_ceil(machine.period)));
+            machine.clock.advance(Duration::from_nanos(nanoseconds.div_ceil(machine.tick_period)));
             if machine.process.is_none() && !machine.has_stopped && machine.restart_at <= self.now {
                 self.start(index);
             }
@@ -307,10 +307,10 @@ impl Simulation {
             self.break_links(index);
             self.advance(index);
         }
-        self.load();
-        self.check_answers();
+        self.generate_load();
+        self.check_responses();
         self.step_renewals();
-        self.watch();
+        self.step_watches();
     }
 
     /// The time on a machine's own clock.
@@ -339,8 +339,8 @@ impl Simulation {
                 process.handle.status().term,
                 process.handle.status().leader,
                 process.applied(),
-                process.members_of_raft().list().iter().map(|member| member.id).collect::<Vec<_>>(),
-                self.is_sick(index_of(machine.id.0))
+                process.raft_membership().list().iter().map(|member| member.id).collect::<Vec<_>>(),
+                self.is_unhealthy(index_of(machine.id.0))
             ),
             None => format!("{} is down", machine.id),
         };

@@ -10,7 +10,7 @@ use crate::state::mvcc::{
     Change, ChangeKind, Error, RangeCursor, RangeOutput, RangeResult, Reader, Snapshot, TxnPath,
 };
 use crate::tests::model::naive::{Event, NaiveModel, Pin, ReadError, to_pair};
-use crate::tests::model::programs::Programs;
+use crate::tests::model::operations::OpGenerator;
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::request_op::Request;
 use crate::wire::etcdserverpb::response_op::Response;
@@ -85,23 +85,23 @@ impl HeldSnapshot {
     }
 
     /// One random read of each kind.
-    pub fn check(&self, naive: &NaiveModel, programs: &mut Programs) {
-        let requests: Vec<_> = (0..4).map(|_| programs.range(naive)).collect();
-        requests.iter().for_each(|request| self.range(naive, request));
-        self.txn(naive, requests);
-        let at = programs.revision(naive);
-        self.hash(naive, at);
-        self.changes(naive, programs);
-        self.previous(naive, programs);
+    pub fn check(&self, naive: &NaiveModel, ops: &mut OpGenerator) {
+        let requests: Vec<_> = (0..4).map(|_| ops.range(naive)).collect();
+        requests.iter().for_each(|request| self.check_range(naive, request));
+        self.check_txn(naive, requests);
+        let at = ops.revision(naive);
+        self.check_hash(naive, at);
+        self.check_changes(naive, ops);
+        self.check_previous(naive, ops);
     }
 
-    pub fn range(&self, naive: &NaiveModel, request: &pb::RangeRequest) {
+    pub fn check_range(&self, naive: &NaiveModel, request: &pb::RangeRequest) {
         let found = self.snapshot.range(request);
-        if let Ok(answer) = &found
+        if let Ok(result) = &found
             && request.revision <= 0
             && !request.count_only
         {
-            assert!(self.snapshot.estimate(request) >= answer.pairs.len() as u64, "{request:?}");
+            assert!(self.snapshot.estimate(request) >= result.pairs.len() as u64, "{request:?}");
         }
         let may_be_compacted = self.is_compacted(naive, request.revision);
         let response =
@@ -115,7 +115,7 @@ impl HeldSnapshot {
     }
 
     /// Reads the valid ranges in one transaction. Ranges that overlap need the same pairs.
-    fn txn(&self, naive: &NaiveModel, mut requests: Vec<pb::RangeRequest>) {
+    fn check_txn(&self, naive: &NaiveModel, mut requests: Vec<pb::RangeRequest>) {
         requests.retain(|request| request.revision >= 0 && self.pin.resolve(request.revision).is_ok());
         let may_be_compacted = requests.iter().any(|request| self.is_compacted(naive, request.revision));
         let expected: Result<Vec<_>, _> =
@@ -133,7 +133,7 @@ impl HeldSnapshot {
         compare(found, expected, may_be_compacted, &|| format!("{:?}: {txn:?}", self.pin));
     }
 
-    pub fn hash(&self, naive: &NaiveModel, at: i64) {
+    pub fn check_hash(&self, naive: &NaiveModel, at: i64) {
         let found = self.snapshot.hash_kv(at);
         if let Ok(hash) = &found {
             assert_eq!(hash.compacted.0, self.pin.compacted);
@@ -146,11 +146,11 @@ impl HeldSnapshot {
         compare(found, expected, may_be_compacted, &|| format!("{:?}: hash at {at}", self.pin));
     }
 
-    fn changes(&self, naive: &NaiveModel, programs: &mut Programs) {
+    fn check_changes(&self, naive: &NaiveModel, ops: &mut OpGenerator) {
         let first = naive.compacted.max(1);
-        let from = programs.random.random_range(first - 1..=naive.revision() + 1);
-        let through = programs.random.random_range(first - 1..=naive.revision() + 1);
-        let limit = programs.random.random_range(1..40);
+        let from = ops.random.random_range(first - 1..=naive.revision() + 1);
+        let through = ops.random.random_range(first - 1..=naive.revision() + 1);
+        let limit = ops.random.random_range(1..40);
         let mut found = Vec::new();
         let done = self.snapshot.changes(Revision(from), Revision(through), &mut |change| {
             found.push(change);
@@ -190,12 +190,12 @@ impl HeldSnapshot {
     }
 
     /// Checks the previous pair of a random change. A compaction may have removed it.
-    fn previous(&self, naive: &NaiveModel, programs: &mut Programs) {
+    fn check_previous(&self, naive: &NaiveModel, ops: &mut OpGenerator) {
         let visible = naive.events.iter().filter(|event| event.revision <= self.pin.revision).count();
         if visible == 0 {
             return;
         }
-        let event = &naive.events[programs.random.random_range(0..visible)];
+        let event = &naive.events[ops.random.random_range(0..visible)];
         let found =
             self.snapshot.previous(&event.key, Revision(event.revision)).expect("the previous pair is read");
         let before = naive.at(event.revision - 1).get(&event.key);
@@ -206,11 +206,11 @@ impl HeldSnapshot {
         assert_eq!(found, expected, "{:?}: the previous pair of {event:?}", self.pin);
     }
 
-    pub fn stream(&self, naive: &NaiveModel, programs: &mut Programs) -> Option<RangeStream> {
-        let (key, range_end) = programs.range_of_keys();
-        let limit = [0, 0, 3, 50][programs.random.random_range(0..4)];
-        let keys_only = programs.random.random_ratio(1, 4);
-        let revision = programs.revision(naive);
+    pub fn stream(&self, naive: &NaiveModel, ops: &mut OpGenerator) -> Option<RangeStream> {
+        let (key, range_end) = ops.range_of_keys();
+        let limit = [0, 0, 3, 50][ops.random.random_range(0..4)];
+        let keys_only = ops.random.random_ratio(1, 4);
+        let revision = ops.revision(naive);
         let request = pb::RangeRequest { key, range_end, limit, keys_only, revision, ..Default::default() };
         let expected = naive.range(self.pin, &request);
         match self.snapshot.cursor(request) {
@@ -229,10 +229,10 @@ impl HeldSnapshot {
 
 impl RangeStream {
     /// Reads the next pairs. Returns `false` at the end of the range.
-    pub fn read(&mut self, naive: &NaiveModel, programs: &mut Programs) -> bool {
+    pub fn read(&mut self, naive: &NaiveModel, ops: &mut OpGenerator) -> bool {
         let done = self.cursor.is_done();
-        let wanted = programs.random.random_range(0..8);
-        let max_bytes = programs.random.random_range(1..300);
+        let wanted = ops.random.random_range(0..8);
+        let max_bytes = ops.random.random_range(1..300);
         match self.cursor.next(wanted, max_bytes) {
             Ok(pairs) => {
                 assert!(

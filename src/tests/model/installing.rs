@@ -64,10 +64,10 @@ fn member(store: Arc<dyn Store>, entries: u64, length: usize) -> Member {
     Member { applier, reader, write_buffer }
 }
 
-fn snapshot_pieces(entries: u64, length: usize) -> Vec<Bytes> {
+fn snapshot_chunks(entries: u64, length: usize) -> Vec<Bytes> {
     let Member { applier, .. } = member(Arc::new(MemoryStore::new()), entries, length);
     let capture = applier.capture(Instant::now() + Duration::from_secs(3600));
-    capture.pieces().map(|piece| piece.expect("the piece is read")).collect()
+    capture.pieces().map(|chunk| chunk.expect("the piece is read")).collect()
 }
 
 /// Waits for the lock, because the engine releases it some time after the last handle is gone.
@@ -133,10 +133,10 @@ fn check_complete_snapshot(directory: &Path) {
 
 #[test]
 fn a_crash_during_an_install_never_mixes_states() {
-    let folder = tempfile::tempdir().expect("a temporary directory is created");
-    let directory = folder.path();
+    let temp_dir = tempfile::tempdir().expect("a temporary directory is created");
+    let directory = temp_dir.path();
     // Enough data for several store batches.
-    let sent = snapshot_pieces(40, 300_000);
+    let sent = snapshot_chunks(40, 300_000);
     assert!(sent.len() > 8);
     let store = Arc::new(open_store(directory, None).expect("the store opens"));
     let Member { mut applier, .. } = member(store.clone(), 5, 10);
@@ -144,8 +144,8 @@ fn a_crash_during_an_install_never_mixes_states() {
     let importer = importer(directory);
     let mut incoming = importer.begin().expect("the importer is free");
     check_incomplete_snapshot(directory);
-    for (number, piece) in sent.iter().enumerate() {
-        incoming.write(piece).expect("the piece is valid");
+    for (number, chunk) in sent.iter().enumerate() {
+        incoming.write(chunk).expect("the piece is valid");
         if number % 3 == 0 {
             check_incomplete_snapshot(directory);
         }
@@ -177,8 +177,8 @@ fn a_crash_during_an_install_never_mixes_states() {
     drop(importer.begin().expect("the importer is free"));
     assert_eq!(databases(directory), ["db-4294967296"]);
     let mut next = importer.begin().expect("the importer is free");
-    for piece in snapshot_pieces(50, 10) {
-        next.write(&piece).expect("the piece is valid");
+    for chunk in snapshot_chunks(50, 10) {
+        next.write(&chunk).expect("the piece is valid");
     }
     drop(next.finish().expect("the snapshot is complete"));
     assert_eq!(databases(directory), ["db-4294967296"]);
@@ -186,19 +186,19 @@ fn a_crash_during_an_install_never_mixes_states() {
 
 /// The log begins before the entries in the store, so it does not rely on the snapshot.
 #[test]
-fn an_unused_snapshot_is_removed_at_start() {
-    let folder = tempfile::tempdir().expect("a temporary directory is created");
-    let store = Arc::new(open_store(folder.path(), None).expect("the store opens"));
+fn an_unused_snapshot_is_removed_at_startup() {
+    let temp_dir = tempfile::tempdir().expect("a temporary directory is created");
+    let store = Arc::new(open_store(temp_dir.path(), None).expect("the store opens"));
     drop(member(store.clone(), 5, 10));
-    let mut incoming = importer(folder.path()).begin().expect("the importer is free");
-    for piece in snapshot_pieces(40, 10) {
-        incoming.write(&piece).expect("the piece is valid");
+    let mut incoming = importer(temp_dir.path()).begin().expect("the importer is free");
+    for chunk in snapshot_chunks(40, 10) {
+        incoming.write(&chunk).expect("the piece is valid");
     }
     let received = incoming.finish().expect("the data is complete");
     received.keep_files();
     drop(received);
     drop(store);
-    assert_eq!(recovered_entry(folder.path(), Some(position(3))).expect("the store opens"), 5);
+    assert_eq!(recovered_entry(temp_dir.path(), Some(position(3))).expect("the store opens"), 5);
 }
 
 #[test]
@@ -209,11 +209,11 @@ fn a_snapshot_without_disk_space_is_refused_early() {
     let pinned = keyspace.pinned_snapshot(Instant::now() + Duration::from_secs(60));
     let huge = SnapshotSource::new(position(3), pinned, Membership::default(), Vec::new(), 1 << 50);
     let header = huge.pieces().next().expect("a snapshot has a header").expect("the header is read");
-    let folder = tempfile::tempdir().expect("a temporary directory is created");
-    drop(open_store(folder.path(), None).expect("the store opens"));
-    let refused = importer(folder.path()).begin().expect("the importer is free").write(&header);
+    let temp_dir = tempfile::tempdir().expect("a temporary directory is created");
+    drop(open_store(temp_dir.path(), None).expect("the store opens"));
+    let refused = importer(temp_dir.path()).begin().expect("the importer is free").write(&header);
     assert!(matches!(refused, Err(Error::Store(StoreError::Full { .. }))), "{refused:?}");
-    assert_eq!(databases(folder.path()), ["db-1"]);
+    assert_eq!(databases(temp_dir.path()), ["db-1"]);
 }
 
 /// Batches after an install go to the new store. The old store gets no further writes.
@@ -237,8 +237,8 @@ fn batches_after_an_install_reach_the_new_store() {
     let into = store.clone();
     let importer = Importer::new(move || Ok(into.clone() as Arc<dyn Store>));
     let mut incoming = importer.begin().expect("the importer is free");
-    for piece in snapshot_pieces(40, 10) {
-        incoming.write(&piece).expect("the piece is valid");
+    for chunk in snapshot_chunks(40, 10) {
+        incoming.write(&chunk).expect("the piece is valid");
     }
     let defragmented = mailbox.defragment();
     mailbox.install(applier.install(incoming.finish().expect("the snapshot is complete")));
@@ -255,7 +255,7 @@ fn batches_after_an_install_reach_the_new_store() {
 /// Prevents this bug: a stop dropped the batch that waited for space, and wrote the next one. A start then skipped the
 /// first.
 #[test]
-fn a_stop_on_a_full_disk_skips_no_batch() {
+fn shutdown_on_a_full_disk_skips_no_batch() {
     let store = Arc::new(MemoryStore::new());
     let Member { reader, write_buffer, .. } = member(store.clone(), 5, 10);
     let (progress, metrics) = (Arc::new(Progress::default()), persist_metrics(&METRICS));

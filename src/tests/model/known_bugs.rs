@@ -7,7 +7,7 @@ use crate::base::ids::{LeaseId, Revision};
 use crate::state::command::{Command, Kind, Outcome, Rejection};
 use crate::state::mvcc::RangeOutput;
 use crate::storage::{Store, StoreBatch, StoredChange, Table};
-use crate::tests::model::test_member::{StorePlace, TestMember};
+use crate::tests::model::test_member::{StoreLocation, TestMember};
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::request_op::Request;
 use crate::wire::etcdserverpb::response_op::Response;
@@ -76,7 +76,7 @@ fn the_applied_index_is_stored_with_its_data() {
 /// A restart can replay entries that the state already includes. They must have no effect.
 #[test]
 fn a_replayed_entry_is_not_applied_again() {
-    let mut member = TestMember::new(StorePlace::memory());
+    let mut member = TestMember::new(StoreLocation::memory());
     apply(&mut member, put("a"));
     apply(&mut member, put("a"));
     member.publish();
@@ -90,7 +90,7 @@ fn a_replayed_entry_is_not_applied_again() {
 /// after the end.
 #[test]
 fn an_interrupted_defragmentation_keeps_the_applied_index() {
-    let mut member = TestMember::new(StorePlace::disk());
+    let mut member = TestMember::new(StoreLocation::disk());
     for _ in 0..400 {
         apply(&mut member, put("a"));
         member.publish();
@@ -112,7 +112,7 @@ fn an_interrupted_defragmentation_keeps_the_applied_index() {
 #[test]
 fn an_interrupted_compaction_never_lowers_the_revision() {
     for slices in 0..8 {
-        let mut member = TestMember::new(StorePlace::memory());
+        let mut member = TestMember::new(StoreLocation::memory());
         for key in ["a", "b", "c"] {
             apply(&mut member, put(key));
         }
@@ -128,17 +128,17 @@ fn an_interrupted_compaction_never_lowers_the_revision() {
         let applied = member.restart();
         assert_eq!((member.reader().revision(), member.reader().compacted()), (Revision(7), Revision(7)));
         member.replay(applied);
-        let Outcome::Put(answer) = apply(&mut member, put("d")) else {
+        let Outcome::Put(response) = apply(&mut member, put("d")) else {
             panic!("expected the outcome of a put")
         };
-        assert_eq!(answer.header.expect("each response has a header").revision, 8, "after {slices} slices");
+        assert_eq!(response.header.expect("each response has a header").revision, 8, "after {slices} slices");
     }
 }
 
 /// 18089 and 19179: a watch that began at the compacted revision missed a deletion at exactly this revision.
 #[test]
 fn a_deletion_at_the_compacted_revision_stays_readable() {
-    let mut member = TestMember::new(StorePlace::memory());
+    let mut member = TestMember::new(StoreLocation::memory());
     for command in [put("a"), put("b"), delete("a"), put("c"), compact(4)] {
         apply(&mut member, command);
     }
@@ -163,7 +163,7 @@ fn a_transaction_on_a_compacted_revision_always_fails() {
         let success = vec![op(Request::RequestPut(put)), op(Request::RequestRange(range))];
         Kind::Txn(pb::TxnRequest { success, ..Default::default() })
     };
-    let mut member = TestMember::new(StorePlace::memory());
+    let mut member = TestMember::new(StoreLocation::memory());
     for command in [put("a"), put("a"), put("a"), compact(4)] {
         apply(&mut member, command);
     }
@@ -183,7 +183,7 @@ fn a_transaction_on_a_compacted_revision_always_fails() {
 /// 3.5.23: a lease was renewed after it was revoked.
 #[test]
 fn a_revoked_lease_is_not_renewed() {
-    let mut member = TestMember::new(StorePlace::memory());
+    let mut member = TestMember::new(StoreLocation::memory());
     let now = std::time::Instant::now();
     apply(&mut member, Kind::LeaseGrant(pb::LeaseGrantRequest { id: 7, ttl: 60 }));
     assert!(member.leases().renew(LeaseId(7), now).is_some());
@@ -195,7 +195,7 @@ fn a_revoked_lease_is_not_renewed() {
 /// 15247: an old leader did not know about its successor, and revoked leases that the new leader had renewed.
 #[test]
 fn the_leader_of_another_term_cannot_revoke_leases() {
-    let mut member = TestMember::new(StorePlace::memory());
+    let mut member = TestMember::new(StoreLocation::memory());
     apply(&mut member, Kind::LeaseGrant(pb::LeaseGrantRequest { id: 7, ttl: 60 }));
     let revoke = Kind::LeaseRevoke(pb::LeaseRevokeRequest { id: 7 });
     let in_term = |term| vec![Command { only_in_term: term, ..revoke.clone().into() }];
@@ -208,7 +208,7 @@ fn the_leader_of_another_term_cannot_revoke_leases() {
 /// 9496: with each new leader and each restart, a lease got its full TTL again.
 #[test]
 fn a_checkpoint_survives_a_restart() {
-    let mut member = TestMember::new(StorePlace::disk());
+    let mut member = TestMember::new(StoreLocation::disk());
     apply(&mut member, Kind::LeaseGrant(pb::LeaseGrantRequest { id: 7, ttl: 1000 }));
     let checkpoints = vec![pb::LeaseCheckpoint { id: 7, remaining_ttl: 30 }];
     apply(&mut member, Kind::LeaseCheckpoint(pb::LeaseCheckpointRequest { checkpoints }));
@@ -222,7 +222,7 @@ fn a_checkpoint_survives_a_restart() {
 /// A bug of Decklog: a range of one key, read in pieces, returned the key again after its end.
 #[test]
 fn a_range_of_one_key_returns_it_once() {
-    let mut member = TestMember::new(StorePlace::memory());
+    let mut member = TestMember::new(StoreLocation::memory());
     apply(&mut member, put("a"));
     member.publish();
     let request = pb::RangeRequest { key: "a".into(), ..Default::default() };
@@ -235,7 +235,7 @@ fn a_range_of_one_key_returns_it_once() {
 /// A bug of Decklog: a concurrent compaction led to a checksum that matches no content.
 #[test]
 fn a_compaction_does_not_falsify_a_checksum() {
-    let mut member = TestMember::new(StorePlace::memory());
+    let mut member = TestMember::new(StoreLocation::memory());
     for command in [put("a"), put("a"), put("a")] {
         apply(&mut member, command);
     }
@@ -251,7 +251,7 @@ fn a_compaction_does_not_falsify_a_checksum() {
 /// `apply` read all ranges of a transaction that writes. A large answer then ended every member, at every start.
 #[tokio::test]
 async fn unread_ranges_of_a_transaction_survive_a_compaction() {
-    let mut member = TestMember::new(StorePlace::memory());
+    let mut member = TestMember::new(StoreLocation::memory());
     let large = |key: &'static str, byte| pb::PutRequest {
         key: key.into(),
         value: vec![byte; 200_000].into(),
@@ -271,8 +271,8 @@ async fn unread_ranges_of_a_transaction_survive_a_compaction() {
     let (response, ranges) = *unread;
     let Ok(RangeOutput::Complete(reply)) = ranges.answer(response) else { panic!("the pairs are not read") };
     let response: pb::TxnResponse = reply.into_message().await.expect("the response is valid");
-    let first_bytes = |place: usize| -> Vec<u8> {
-        let Some(Response::ResponseRange(range)) = &response.responses[place].response else {
+    let first_bytes = |index: usize| -> Vec<u8> {
+        let Some(Response::ResponseRange(range)) = &response.responses[index].response else {
             panic!("not a range")
         };
         range.kvs.iter().map(|pair| pair.decode().expect("the pair is valid").value[0]).collect()

@@ -56,7 +56,7 @@ struct NaiveLease {
     remaining: i64,
     keys: BTreeSet<Bytes>,
     /// The deadline; `None` until a call starts it.
-    end: Option<Instant>,
+    deadline: Option<Instant>,
     /// The latest deadline that a client was promised.
     promised: Option<Instant>,
 }
@@ -102,16 +102,16 @@ fn seconds(seconds: i64) -> Duration {
 impl NaiveLease {
     fn start(&mut self, now: Instant) {
         let left = if self.remaining > 0 { self.remaining } else { self.ttl };
-        self.end.get_or_insert(now + seconds(left));
+        self.deadline.get_or_insert(now + seconds(left));
     }
 
-    fn end(&self) -> Instant {
-        self.end.expect("the deadline has started")
+    fn deadline(&self) -> Instant {
+        self.deadline.expect("the deadline has started")
     }
 
     /// The remaining seconds, rounded down, plus one. `None` if the last checkpoint does not exceed them.
     fn seconds_to_checkpoint(&self, now: Instant) -> Option<i64> {
-        let left = i64::try_from(self.end().saturating_duration_since(now).as_secs())
+        let left = i64::try_from(self.deadline().saturating_duration_since(now).as_secs())
             .expect("the number is small")
             + 1;
         let checkpointed = if self.remaining > 0 { self.remaining } else { self.ttl };
@@ -169,12 +169,17 @@ impl Run {
 
     /// Advances by a random time, or to the next deadline, or to a nanosecond before or after it.
     fn advance_clock(&mut self) {
-        let end = self.naive.values().filter_map(|lease| lease.end).filter(|end| *end > self.now).min();
+        let deadline = self
+            .naive
+            .values()
+            .filter_map(|lease| lease.deadline)
+            .filter(|deadline| *deadline > self.now)
+            .min();
         let nanosecond = Duration::from_nanos(1);
-        self.now = match (end, self.random.random_range(0..6)) {
-            (Some(end), 0) => end,
-            (Some(end), 1) => end - nanosecond,
-            (Some(end), 2) => end + nanosecond,
+        self.now = match (deadline, self.random.random_range(0..6)) {
+            (Some(deadline), 0) => deadline,
+            (Some(deadline), 1) => deadline - nanosecond,
+            (Some(deadline), 2) => deadline + nanosecond,
             _ => self.now + Duration::from_millis(self.random.random_range(0..20_000)),
         };
     }
@@ -260,13 +265,13 @@ impl Run {
     fn renew(&mut self, id: i64) {
         self.start_all();
         let found = self.leases.renew(LeaseId(id), self.now);
-        let lease = self.naive.get_mut(&id).filter(|lease| lease.end() > self.now);
+        let lease = self.naive.get_mut(&id).filter(|lease| lease.deadline() > self.now);
         assert_eq!(found.map(|renewed| renewed.ttl), lease.as_ref().map(|lease| lease.ttl));
         let (Some(found), Some(lease)) = (found, lease) else {
             return;
         };
         let promised = self.now + seconds(lease.ttl);
-        lease.end = Some(promised);
+        lease.deadline = Some(promised);
         assert!(found.is_checkpointed || lease.remaining == 0);
         self.counts.renewed += 1;
         if found.is_checkpointed {
@@ -281,7 +286,7 @@ impl Run {
     fn expire(&mut self) {
         self.start_all();
         let mut due: Vec<_> = self.by_deadline();
-        due.retain(|(end, _)| *end <= self.now);
+        due.retain(|(deadline, _)| *deadline <= self.now);
         let limit = self.random.random_range(0..4);
         due.truncate(limit);
         let expected: Vec<_> = due.iter().map(|(_, id)| LeaseId(*id)).collect();
@@ -298,7 +303,7 @@ impl Run {
     }
 
     fn by_deadline(&self) -> Vec<(Instant, i64)> {
-        let mut order: Vec<_> = self.naive.iter().map(|(id, lease)| (lease.end(), *id)).collect();
+        let mut order: Vec<_> = self.naive.iter().map(|(id, lease)| (lease.deadline(), *id)).collect();
         order.sort();
         order
     }
@@ -321,7 +326,7 @@ impl Run {
         let left = self.leases.propose_checkpoint(&ids, self.now, <[_]>::to_vec);
         let left: Vec<_> = left.into_iter().map(|(id, left)| (id.0, left)).collect();
         let checkpointed = |id: i64| {
-            self.naive.get(&id).filter(|lease| lease.end.is_some())?.seconds_to_checkpoint(self.now)
+            self.naive.get(&id).filter(|lease| lease.deadline.is_some())?.seconds_to_checkpoint(self.now)
         };
         let expected: Vec<_> = ids.iter().filter_map(|id| Some((id.0, checkpointed(id.0)?))).collect();
         assert_eq!(left, expected);
@@ -333,7 +338,7 @@ impl Run {
         self.start_all();
         let found = self.leases.time_to_live(LeaseId(id), keys, self.now);
         let expected = self.naive.get(&id).map(|lease| {
-            let left = i64::try_from(lease.end().saturating_duration_since(self.now).as_secs())
+            let left = i64::try_from(lease.deadline().saturating_duration_since(self.now).as_secs())
                 .expect("the number is small");
             let keys = if keys { lease.keys.iter().cloned().collect() } else { Vec::new() };
             (left, lease.ttl, keys)
@@ -365,13 +370,13 @@ impl Run {
         self.leases = Leases::recover(&self.store, &attachments).expect("the leases are recovered");
         self.now += Duration::from_millis(self.random.random_range(0..3000));
         for lease in self.naive.values_mut() {
-            lease.end = None;
+            lease.deadline = None;
             lease.start(self.now);
             let promised = lease.promised.unwrap_or(self.now);
             assert!(
-                lease.end() >= promised,
+                lease.deadline() >= promised,
                 "the lease would expire {:?} early: {lease:?}",
-                promised - lease.end()
+                promised - lease.deadline()
             );
         }
         self.counts.recovered += 1;

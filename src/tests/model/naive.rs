@@ -56,10 +56,10 @@ pub struct NaiveModel {
     alarms: BTreeSet<(u64, i32)>,
 }
 
-pub type Answer = Result<Outcome, Rejection>;
+pub type ApplyResult = Result<Outcome, Rejection>;
 
 /// Whether a request for `from` and `range_end` includes `key`.
-pub fn is_in(key: &Bytes, from: &Bytes, range_end: &Bytes) -> bool {
+pub fn in_range(key: &Bytes, from: &Bytes, range_end: &Bytes) -> bool {
     match range_end.as_ref() {
         [] => key == from,
         [0] => key >= from,
@@ -88,13 +88,13 @@ struct PendingRevision {
     main: i64,
     map: Map,
     /// The map before the command.
-    base: Map,
+    before: Map,
     events: Vec<Event>,
 }
 
 impl PendingRevision {
-    fn new(main: i64, base: &Map) -> Self {
-        Self { main, map: base.clone(), base: base.clone(), events: Vec::new() }
+    fn new(main: i64, before: &Map) -> Self {
+        Self { main, map: before.clone(), before: before.clone(), events: Vec::new() }
     }
 
     fn revision(&self) -> i64 {
@@ -104,7 +104,7 @@ impl PendingRevision {
     fn change(&mut self, key: Bytes, row: Option<Row>) {
         let sub = u32::try_from(self.events.len()).expect("the number is small");
         let creates = row.as_ref().is_some_and(|row| row.version == 1);
-        let previous = self.base.get(&key).filter(|_| !creates).cloned();
+        let previous = self.before.get(&key).filter(|_| !creates).cloned();
         match &row {
             Some(row) => drop(self.map.insert(key.clone(), row.clone())),
             None => drop(self.map.remove(&key)),
@@ -129,7 +129,7 @@ impl PendingRevision {
     }
 
     fn delete(&mut self, request: &pb::DeleteRangeRequest) -> pb::DeleteRangeResponse {
-        let all = self.map.iter().filter(|(key, _)| is_in(key, &request.key, &request.range_end));
+        let all = self.map.iter().filter(|(key, _)| in_range(key, &request.key, &request.range_end));
         let deleted_pairs: Vec<_> = all.map(|(key, row)| (key.clone(), row.clone())).collect();
         for (key, _) in &deleted_pairs {
             self.change(key.clone(), None);
@@ -177,7 +177,7 @@ impl NaiveModel {
     }
 
     /// Applies a command, and returns the expected result.
-    pub fn apply(&mut self, command: &Kind) -> Answer {
+    pub fn apply(&mut self, command: &Kind) -> ApplyResult {
         self.check_alarms(command)?;
         match command {
             Kind::Put(request) => {

@@ -72,7 +72,7 @@ fn a_member_that_crashes_keeps_its_promises() {
 
 /// The machine stops at each call of its second run in turn. In the third run it stops at a random call.
 #[test]
-fn promises_survive_a_stop_at_any_call() {
+fn promises_survive_a_crash_at_any_call() {
     let seed = seed();
     let calls_of = |simulation: &mut Simulation| {
         simulation.run_member(PlannedFault::None);
@@ -80,12 +80,12 @@ fn promises_survive_a_stop_at_any_call() {
         simulation.run_member(PlannedFault::None);
         (simulation.calls().0 - before.0, simulation.calls().1 - before.1)
     };
-    let (log, store) = calls_of(&mut Simulation::new(seed));
+    let (wal, store) = calls_of(&mut Simulation::new(seed));
     let mut coverage = Coverage::default();
-    let in_log = (0..log).map(|call| PlannedFault::LogAtStart(call, Fault::Stop));
-    let all = in_log.chain((0..store).map(|call| PlannedFault::Store(call, Fault::Stop)));
+    let in_wal = (0..wal).map(|call| PlannedFault::WalAtStartup(call, Fault::Stop));
+    let all = in_wal.chain((0..store).map(|call| PlannedFault::Store(call, Fault::Stop)));
     // Below scale 1, only a sample of the calls is tried.
-    for planned in all.step_by((log + store).div_ceil(cases(log + store)).max(1) as usize) {
+    for planned in all.step_by((wal + store).div_ceil(cases(wal + store)).max(1) as usize) {
         let mut simulation = Simulation::new(seed);
         simulation.run_member(PlannedFault::None);
         simulation.run_member(planned);
@@ -94,5 +94,5 @@ fn promises_survive_a_stop_at_any_call() {
         simulation.run_member(PlannedFault::None);
         simulation.add_to(&mut coverage);
     }
-    println!("{log} calls of the log, {store} of the store: {coverage:#?}");
+    println!("{wal} calls of the log, {store} of the store: {coverage:#?}");
 }

@@ -8,8 +8,8 @@ use rand::Rng;
 use crate::base::ids::LeaseId;
 use crate::tests::model::checks::{HeldSnapshot, RangeStream};
 use crate::tests::model::naive::{Event, NaiveModel, Pin};
-use crate::tests::model::programs::Programs;
-use crate::tests::model::test_member::{StorePlace, TestMember};
+use crate::tests::model::operations::OpGenerator;
+use crate::tests::model::test_member::{StoreLocation, TestMember};
 use crate::tests::model::transfer::Transfer;
 use crate::tests::seeds::{scale, seeds};
 use crate::wire::etcdserverpb as pb;
@@ -21,14 +21,14 @@ const KEPT_HASHES: usize = 10;
 
 #[test]
 fn state_in_the_memory_store_matches_the_model() {
-    let transferred: u64 = seeds(60).map(|seed| Run::new(seed, StorePlace::memory()).run(STEPS)).sum();
+    let transferred: u64 = seeds(60).map(|seed| Run::new(seed, StoreLocation::memory()).run(STEPS)).sum();
     println!("{transferred} snapshots were transferred");
     assert!(scale() < 1.0 || transferred > 0, "no snapshot was transferred");
 }
 
 #[test]
 fn state_in_the_disk_store_matches_the_model() {
-    let transferred: u64 = seeds(12).map(|seed| Run::new(seed, StorePlace::disk()).run(STEPS)).sum();
+    let transferred: u64 = seeds(12).map(|seed| Run::new(seed, StoreLocation::disk()).run(STEPS)).sum();
     println!("{transferred} snapshots were transferred");
     assert!(scale() < 1.0 || transferred > 0, "no snapshot was transferred");
 }
@@ -45,7 +45,7 @@ fn all_keys_at(revision: i64) -> pb::RangeRequest {
 struct Run {
     member: TestMember,
     naive: NaiveModel,
-    programs: Programs,
+    ops: OpGenerator,
     /// The revisions that readers see.
     published: Pin,
     snapshots: Vec<HeldSnapshot>,
@@ -60,11 +60,11 @@ struct Run {
 }
 
 impl Run {
-    fn new(seed: u64, place: StorePlace) -> Self {
+    fn new(seed: u64, location: StoreLocation) -> Self {
         let naive = NaiveModel::default();
         Self {
-            programs: Programs::new(seed, matches!(place, StorePlace::Disk(_))),
-            member: TestMember::new(place),
+            ops: OpGenerator::new(seed, matches!(location, StoreLocation::Disk(_))),
+            member: TestMember::new(location),
             published: naive.pin(),
             pins: vec![naive.pin()],
             naive,
@@ -78,19 +78,19 @@ impl Run {
 
     fn run(mut self, steps: usize) -> u64 {
         for _ in 0..steps {
-            match self.programs.random.random_range(0..24) {
+            match self.ops.random.random_range(0..24) {
                 0..=9 => self.apply_entry(),
                 10..=12 => self.publish(),
                 13 | 14 => {
-                    let batches = self.programs.random.random_range(1..4);
-                    match self.programs.random.random_range(0..4) {
+                    let batches = self.ops.random.random_range(1..4);
+                    match self.ops.random.random_range(0..4) {
                         0 => self.member.persist_and_keep_buffer(batches),
                         _ => self.member.persist(batches),
                     }
                 }
-                15 | 16 => self.member.compact(self.programs.random.random_range(1..60)),
+                15 | 16 => self.member.compact(self.ops.random.random_range(1..60)),
                 17 => self.member.defragment(),
-                18 if self.programs.random.random_ratio(1, 4) => self.restart(),
+                18 if self.ops.random.random_ratio(1, 4) => self.restart(),
                 20..=23 => self.transfer(),
                 _ => self.read(),
             }
@@ -115,23 +115,23 @@ impl Run {
     fn transfer(&mut self) {
         let Some(mut transfer) = self.transfer.take() else {
             self.publish();
-            self.transfer = Transfer::begin(&mut self.member, &mut self.programs);
+            self.transfer = Transfer::start(&mut self.member, &mut self.ops);
             return;
         };
-        if !transfer.write_pieces(&mut self.programs) {
+        if !transfer.write_chunks(&mut self.ops) {
             self.transfer = Some(transfer);
             return;
         }
         self.snapshots.clear();
         self.streams.clear();
         let entries = transfer.entries;
-        let (follower, pinned) = transfer.install(&self.member, &mut self.programs, &self.pins);
+        let (follower, pinned) = transfer.install(&self.member, &mut self.ops, &self.pins);
         self.member = follower;
         self.check_revisions_after(entries);
         if let Some((held, pin)) = pinned {
             // A snapshot pinned before the install still reads the old state from the old store.
             for revision in pin.compacted.max(1)..=pin.revision {
-                held.range(&self.naive, &all_keys_at(revision));
+                held.check_range(&self.naive, &all_keys_at(revision));
             }
         }
         self.member.replay(entries);
@@ -157,9 +157,8 @@ impl Run {
     }
 
     fn apply_entry(&mut self) {
-        let commands: Vec<_> = (0..self.programs.random.random_range(1..4))
-            .map(|_| self.programs.command(&self.naive))
-            .collect();
+        let commands: Vec<_> =
+            (0..self.ops.random.random_range(1..4)).map(|_| self.ops.command(&self.naive)).collect();
         let expected: Vec<_> = commands.iter().map(|command| self.naive.apply(command)).collect();
         let found = self.member.apply(commands.clone());
         for ((found, expected), command) in found.iter().zip(&expected).zip(&commands) {
@@ -182,14 +181,14 @@ impl Run {
         }
         self.snapshots.push(HeldSnapshot::new(self.member.reader(), &self.naive));
         for held in &self.snapshots {
-            held.check(&self.naive, &mut self.programs);
+            held.check(&self.naive, &mut self.ops);
         }
         if let Some(newest) = self.snapshots.last() {
-            self.streams.extend(newest.stream(&self.naive, &mut self.programs));
+            self.streams.extend(newest.stream(&self.naive, &mut self.ops));
         }
-        self.streams.retain_mut(|stream| stream.read(&self.naive, &mut self.programs));
+        self.streams.retain_mut(|stream| stream.read(&self.naive, &mut self.ops));
         // Rarely, so that compactions must complete most hashes without a request.
-        if self.programs.random.random_ratio(1, 8) {
+        if self.ops.random.random_ratio(1, 8) {
             self.check_compaction_hashes();
         }
     }
@@ -211,18 +210,18 @@ impl Run {
         let now = HeldSnapshot::new(self.member.reader(), &self.naive);
         let readable = self.naive.compacted.max(1)..=self.naive.revision();
         for revision in readable.clone() {
-            now.range(&self.naive, &all_keys_at(revision));
-            let random_range = pb::RangeRequest { revision, ..self.programs.range(&self.naive) };
-            now.range(&self.naive, &random_range);
+            now.check_range(&self.naive, &all_keys_at(revision));
+            let random_range = pb::RangeRequest { revision, ..self.ops.range(&self.naive) };
+            now.check_range(&self.naive, &random_range);
         }
         for revision in readable.step_by(7).chain([0, self.naive.compacted]) {
-            now.hash(&self.naive, revision);
+            now.check_hash(&self.naive, revision);
         }
         for _ in 0..20 {
-            now.check(&self.naive, &mut self.programs);
+            now.check(&self.naive, &mut self.ops);
         }
         for stream in &mut self.streams {
-            while stream.read(&self.naive, &mut self.programs) {}
+            while stream.read(&self.naive, &mut self.ops) {}
         }
         self.streams.clear();
         assert_eq!(self.member.reader().live_keys(), self.naive.now().len() as u64);

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use super::test_member::{StorePlace, TestMember};
+use super::test_member::{StoreLocation, TestMember};
 use crate::state::command::Kind;
 use crate::state::mvcc::{HashKv, Keyspace, Reader};
 use crate::wire::etcdserverpb as pb;
@@ -38,14 +38,14 @@ fn request_compaction(member: &mut TestMember, physical: bool) {
 /// Finishes all due work, and returns the number of dropped changes that are still in the store.
 fn leftovers(member: &mut TestMember) -> u64 {
     member.settle();
-    member.begin_due_sweep();
+    member.start_due_sweep();
     member.settle();
     member.stored_revisions().len() as u64 - member.reader().snapshot().count_changes()
 }
 
 /// A member whose store has one overwritten value in each of five blocks.
 fn with_leftovers(quota_bytes: Option<u64>) -> TestMember {
-    let mut member = TestMember::new(StorePlace::disk());
+    let mut member = TestMember::new(StoreLocation::disk());
     member.allow_partial_compactions(quota_bytes);
     for (step, expected) in [(1, 0), (KEYS / 5, 5)] {
         write(&mut member, (0..KEYS).step_by(step).map(|key| put(key, 1000)));
@@ -142,7 +142,7 @@ impl History {
         if self.random.random_ratio(4, 5) {
             self.member.persist(usize::MAX);
         }
-        self.member.begin_due_sweep();
+        self.member.start_due_sweep();
         while self.member.is_compacting() && self.random.random_ratio(19, 20) {
             self.member.compact(self.random.random_range(1..80));
             self.check_recovery();

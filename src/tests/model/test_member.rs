@@ -30,12 +30,12 @@ use crate::wire::PairBuffer;
 use crate::wire::etcdserverpb::{AlarmType, CompactionRequest};
 
 /// The place of a member's store.
-pub enum StorePlace {
+pub enum StoreLocation {
     Memory(Arc<MemoryStore>),
     Disk(TempDir),
 }
 
-impl StorePlace {
+impl StoreLocation {
     pub fn memory() -> Self {
         Self::Memory(Arc::default())
     }
@@ -66,9 +66,9 @@ impl StorePlace {
             }
             Self::Disk(directory) => {
                 let path = directory.path().to_owned();
-                let begin =
+                let create_store =
                     move || Ok(Arc::new(DiskStore::create_staged(&path, &SMALL_CACHES)?) as Arc<dyn Store>);
-                (Importer::new(begin), None)
+                (Importer::new(create_store), None)
             }
         }
     }
@@ -77,7 +77,7 @@ impl StorePlace {
 const SMALL_CACHES: DiskStoreOptions = DiskStoreOptions { cache_bytes: 1 << 20, engine_cache_bytes: 1 << 20 };
 
 /// The parts of a change that the index needs.
-fn outline(change: OutlinedChange<'_>) -> (FullRevision, bool, PairBuffer, usize) {
+fn summarize(change: OutlinedChange<'_>) -> (FullRevision, bool, PairBuffer, usize) {
     let pair = PairBuffer::decode(change.pair).expect("a stored pair is valid");
     let pair = PairBuffer { value: Vec::new(), ..pair };
     (change.at, change.tombstone, pair, change.pair_bytes)
@@ -89,7 +89,7 @@ fn open_disk_store(directory: &Path, begins_after: Option<LogPosition>) -> DiskS
     let deadline = Instant::now() + Duration::from_secs(60);
     let (mut reported, mut scanned) = (Vec::new(), Vec::new());
     let store = loop {
-        let mut report = |change: OutlinedChange<'_>| reported.push(outline(change));
+        let mut report = |change: OutlinedChange<'_>| reported.push(summarize(change));
         match DiskStore::open_after(directory, &SMALL_CACHES, begins_after, &mut report) {
             Err(Error::Locked { .. }) if Instant::now() < deadline => std::thread::yield_now(),
             opened => break opened.expect("the store opens"),
@@ -97,7 +97,7 @@ fn open_disk_store(directory: &Path, begins_after: Option<LogPosition>) -> DiskS
     };
     let end = FullRevision::start_of(Revision(i64::MAX));
     let scan = store.scan(FullRevision::default(), end, &mut |change| {
-        scanned.push(outline(change.into()));
+        scanned.push(summarize(change.into()));
         ControlFlow::Continue(())
     });
     scan.expect("the store is scanned");
@@ -117,7 +117,7 @@ struct Running {
 }
 
 pub struct TestMember {
-    place: StorePlace,
+    location: StoreLocation,
     running: Option<Running>,
     /// All encoded entries.
     log: Vec<Bytes>,
@@ -125,7 +125,7 @@ pub struct TestMember {
 
 impl Running {
     fn start(store: Arc<dyn Store>) -> Self {
-        let (state, compaction_is_open) =
+        let (state, has_unfinished_compaction) =
             ReplicatedState::recover(store.clone()).expect("the state is recovered");
         let (reader, write_buffer, tables) =
             (state.keyspace.reader(), state.keyspace.write_buffer(), state.tables.clone());
@@ -136,7 +136,7 @@ impl Running {
             progress: Arc::new(Progress::default()),
             metrics: persist_metrics(&METRICS),
         };
-        let (persist, _) = Persist::new(parts, compaction_is_open);
+        let (persist, _) = Persist::new(parts, has_unfinished_compaction);
         let applier = Applier::new(state, store.applied());
         Self { applier, persist, reader, tables, store, unwritten: VecDeque::new() }
     }
@@ -149,9 +149,9 @@ impl Running {
 }
 
 impl TestMember {
-    pub fn new(place: StorePlace) -> Self {
-        let running = Running::start(place.open());
-        Self { place, running: Some(running), log: Vec::new() }
+    pub fn new(location: StoreLocation) -> Self {
+        let running = Running::start(location.open());
+        Self { location, running: Some(running), log: Vec::new() }
     }
 
     fn running(&mut self) -> &mut Running {
@@ -234,7 +234,7 @@ impl TestMember {
             Some(Running { persist: running.persist.with_partial_compactions(quota_bytes), ..running });
     }
 
-    pub fn begin_due_sweep(&mut self) {
+    pub fn start_due_sweep(&mut self) {
         self.running().persist.begin_next_compaction();
     }
 
@@ -277,7 +277,7 @@ impl TestMember {
     /// Starts again from the store, and returns the number of entries in it. `replay` applies the others.
     pub fn restart(&mut self) -> usize {
         self.running = None;
-        let running = Running::start(self.place.open());
+        let running = Running::start(self.location.open());
         let applied = running.store.applied().index.0;
         self.running = Some(running);
         usize::try_from(applied).expect("the number is small")
@@ -327,8 +327,8 @@ impl TestMember {
     }
 
     /// Another member with the same log. It has applied only the first `entries`.
-    pub fn follower(&self, place: StorePlace, entries: usize) -> Self {
-        let mut follower = Self::new(place);
+    pub fn follower(&self, location: StoreLocation, entries: usize) -> Self {
+        let mut follower = Self::new(location);
         follower.log.clone_from(&self.log);
         follower.replay_to(0, entries);
         follower
@@ -340,13 +340,13 @@ impl TestMember {
     }
 
     pub fn importer(&self) -> (Importer, Option<Arc<MemoryStore>>) {
-        self.place.importer()
+        self.location.importer()
     }
 
     /// Installs a received snapshot in the state machine. `persist_installed` installs it in the store.
     pub fn install(&mut self, received: ReceivedSnapshot, store: Option<Arc<MemoryStore>>) -> StoreSwap {
         if let Some(store) = store {
-            self.place = StorePlace::Memory(store);
+            self.location = StoreLocation::Memory(store);
         }
         let running = self.running();
         running.unwritten.clear();
@@ -362,20 +362,20 @@ impl TestMember {
 
     /// Restarts after the log has accepted a received snapshot, but before its install.
     pub fn restart_after(&mut self, received: ReceivedSnapshot, store: Option<Arc<MemoryStore>>) {
-        let begin = received.position();
+        let snapshot_position = received.position();
         received.keep_files();
         drop(received);
         if let Some(store) = store {
-            self.place = StorePlace::Memory(store);
+            self.location = StoreLocation::Memory(store);
         }
-        self.restart_at(begin);
+        self.restart_at(snapshot_position);
     }
 
     /// Restarts with a log that begins after this entry. Nothing was written since.
-    pub fn restart_at(&mut self, begin: LogPosition) {
+    pub fn restart_at(&mut self, snapshot_position: LogPosition) {
         self.running = None;
-        let store = self.place.open_after(Some(begin));
-        assert_eq!(store.applied(), begin);
+        let store = self.location.open_after(Some(snapshot_position));
+        assert_eq!(store.applied(), snapshot_position);
         self.running = Some(Running::start(store));
     }
 }

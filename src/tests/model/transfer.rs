@@ -13,8 +13,8 @@ use crate::state::snapshot::{Error, Importer, IncomingSnapshot, MAX_PIECE_BYTES,
 use crate::storage::{MemoryStore, Store, TableWrite};
 use crate::tests::model::checks::HeldSnapshot;
 use crate::tests::model::naive::{NaiveModel, Pin};
-use crate::tests::model::programs::Programs;
-use crate::tests::model::test_member::{StorePlace, TestMember};
+use crate::tests::model::operations::OpGenerator;
+use crate::tests::model::test_member::{StoreLocation, TestMember};
 use crate::tests::seeds::seeds;
 use crate::wire::etcdserverpb::alarm_request::AlarmAction;
 use crate::wire::etcdserverpb::{AlarmRequest, PutRequest};
@@ -31,7 +31,7 @@ struct SmallTables {
 pub struct Transfer {
     /// The number of entries that the snapshot includes.
     pub entries: usize,
-    pieces: Pieces,
+    chunks: Pieces,
     small_tables: SmallTables,
     follower: TestMember,
     follower_entries: usize,
@@ -41,24 +41,24 @@ pub struct Transfer {
 
 impl Transfer {
     /// Everything is published.
-    pub fn begin(member: &mut TestMember, programs: &mut Programs) -> Option<Self> {
+    pub fn start(member: &mut TestMember, ops: &mut OpGenerator) -> Option<Self> {
         let entries = member.entries();
-        let follower_entries = programs.random.random_range(0..entries.max(1));
-        let place =
-            if programs.random.random_ratio(1, 8) { StorePlace::disk() } else { StorePlace::memory() };
+        let follower_entries = ops.random.random_range(0..entries.max(1));
+        let location =
+            if ops.random.random_ratio(1, 8) { StoreLocation::disk() } else { StoreLocation::memory() };
         if entries == 0 {
             return None;
         }
         let capture = member.capture(Instant::now() + Duration::from_secs(3600));
         let (leases, alarms, members) = member.small_tables();
-        let follower = member.follower(place, follower_entries);
+        let follower = member.follower(location, follower_entries);
         let (importer, store) = follower.importer();
         let incoming = importer.begin().expect("the importer is free");
         assert!(matches!(importer.begin(), Err(Error::Busy)));
         let small_tables = SmallTables { leases, alarms, members };
         Some(Self {
             entries,
-            pieces: capture.pieces(),
+            chunks: capture.pieces(),
             small_tables,
             follower,
             follower_entries,
@@ -68,20 +68,20 @@ impl Transfer {
     }
 
     /// Transfers some pieces, while the receiver continues its work. Returns `true` after the last piece.
-    pub fn write_pieces(&mut self, programs: &mut Programs) -> bool {
-        match programs.random.random_range(0..4) {
-            0 => self.follower.persist(programs.random.random_range(1..4)),
-            1 => self.follower.compact(programs.random.random_range(1..20)),
+    pub fn write_chunks(&mut self, ops: &mut OpGenerator) -> bool {
+        match ops.random.random_range(0..4) {
+            0 => self.follower.persist(ops.random.random_range(1..4)),
+            1 => self.follower.compact(ops.random.random_range(1..20)),
             2 => self.follower.defragment(),
             _ => {}
         }
-        for _ in 0..programs.random.random_range(0..3) {
-            let Some(piece) = self.pieces.next() else {
+        for _ in 0..ops.random.random_range(0..3) {
+            let Some(chunk) = self.chunks.next() else {
                 return true;
             };
-            let piece = piece.expect("the piece is read");
-            assert!(piece.len() <= MAX_PIECE_BYTES);
-            self.incoming.write(&piece).expect("the piece is valid");
+            let chunk = chunk.expect("the piece is read");
+            assert!(chunk.len() <= MAX_PIECE_BYTES);
+            self.incoming.write(&chunk).expect("the piece is valid");
         }
         false
     }
@@ -90,7 +90,7 @@ impl Transfer {
     pub fn install(
         self,
         from: &TestMember,
-        programs: &mut Programs,
+        ops: &mut OpGenerator,
         pins: &[Pin],
     ) -> (TestMember, Option<(HeldSnapshot, Pin)>) {
         let Self { mut follower, small_tables, store, .. } = self;
@@ -102,17 +102,17 @@ impl Transfer {
         };
         assert_eq!(found, small_tables, "after entry {}", self.entries);
         follower.copy_log(from);
-        match programs.random.random_range(0..3) {
+        match ops.random.random_range(0..3) {
             0 => follower.restart_after(received, store),
             1 => {
-                let begin = received.position();
+                let snapshot_position = received.position();
                 drop(follower.install(received, store));
                 follower.replay(self.entries);
-                follower.restart_at(begin);
+                follower.restart_at(snapshot_position);
             }
             _ => {
                 let held = HeldSnapshot::at(follower.reader(), pins[self.follower_entries]);
-                follower.persist(programs.random.random_range(0..3));
+                follower.persist(ops.random.random_range(0..3));
                 // A compaction has an open snapshot, and ends with its store.
                 let open = follower.reader().open_snapshots() - usize::from(follower.is_compacting());
                 let store_swap = follower.install(received, store);
@@ -130,25 +130,25 @@ impl Transfer {
 }
 
 /// A member with some history, and with values that need several pieces and chunks.
-fn member_with_history(seed: u64) -> (TestMember, Programs) {
-    let mut programs = Programs::new(seed, true);
-    let (mut member, mut naive) = (TestMember::new(StorePlace::memory()), NaiveModel::default());
+fn member_with_history(seed: u64) -> (TestMember, OpGenerator) {
+    let mut ops = OpGenerator::new(seed, true);
+    let (mut member, mut naive) = (TestMember::new(StoreLocation::memory()), NaiveModel::default());
     for number in 0..120 {
-        let command = programs.command(&naive);
+        let command = ops.command(&naive);
         drop(naive.apply(&command));
         member.apply(vec![command]);
         if number % 12 == 0 {
             disarm_alarms(&mut member);
             member.apply(vec![large_put(number)]);
         }
-        if programs.random.random_ratio(1, 3) {
+        if ops.random.random_ratio(1, 3) {
             member.publish();
             member.persist(2);
             member.compact(5);
         }
     }
     member.publish();
-    (member, programs)
+    (member, ops)
 }
 
 fn large_put(number: usize) -> Kind {
@@ -176,27 +176,27 @@ fn put_superseded_value(member: &mut TestMember) {
     member.settle();
 }
 
-fn pieces(member: &mut TestMember) -> Vec<Bytes> {
+fn chunks(member: &mut TestMember) -> Vec<Bytes> {
     let capture = member.capture(Instant::now() + Duration::from_secs(3600));
-    capture.pieces().map(|piece| piece.expect("the piece is read")).collect()
+    capture.pieces().map(|chunk| chunk.expect("the piece is read")).collect()
 }
 
 fn importer() -> (Importer, Arc<MemoryStore>) {
-    let (importer, store) = TestMember::new(StorePlace::memory()).importer();
+    let (importer, store) = TestMember::new(StoreLocation::memory()).importer();
     (importer, store.expect("a memory importer returns its store"))
 }
 
-fn receive(importer: &Importer, pieces: &[Bytes]) -> Result<ReceivedSnapshot, Error> {
+fn receive(importer: &Importer, chunks: &[Bytes]) -> Result<ReceivedSnapshot, Error> {
     let mut incoming = importer.begin()?;
-    for piece in pieces {
-        incoming.write(piece)?;
+    for chunk in chunks {
+        incoming.write(chunk)?;
     }
     incoming.finish()
 }
 
 /// The data in some pieces, without the announced size and the checksum that includes it.
-fn content(pieces: &[Bytes]) -> Vec<u8> {
-    let mut content: Vec<u8> = pieces.iter().flat_map(|piece| piece.slice(16..)).collect();
+fn content(chunks: &[Bytes]) -> Vec<u8> {
+    let mut content: Vec<u8> = chunks.iter().flat_map(|chunk| chunk.slice(16..)).collect();
     content[54..62].fill(0);
     content.truncate(content.len() - 4);
     content
@@ -206,48 +206,48 @@ fn content(pieces: &[Bytes]) -> Vec<u8> {
 #[test]
 fn members_at_the_same_entry_send_equal_snapshots() {
     for seed in seeds(20) {
-        let (mut member, mut programs) = member_with_history(seed);
-        let mut other = member.follower(StorePlace::memory(), member.entries());
+        let (mut member, mut ops) = member_with_history(seed);
+        let mut other = member.follower(StoreLocation::memory(), member.entries());
         other.publish();
-        let sent = content(&pieces(&mut member));
-        assert!(sent == content(&pieces(&mut other)));
+        let sent = content(&chunks(&mut member));
+        assert!(sent == content(&chunks(&mut other)));
         for _ in 0..20 {
-            other.persist(programs.random.random_range(1..9));
-            other.compact(programs.random.random_range(1..9));
+            other.persist(ops.random.random_range(1..9));
+            other.compact(ops.random.random_range(1..9));
         }
-        assert!(sent == content(&pieces(&mut other)));
+        assert!(sent == content(&chunks(&mut other)));
         member.settle();
-        assert!(sent == content(&pieces(&mut member)));
+        assert!(sent == content(&chunks(&mut member)));
     }
 }
 
 #[test]
-fn damaged_pieces_are_refused_and_discarded() {
+fn corrupt_chunks_are_rejected_and_discarded() {
     for seed in seeds(10) {
-        let (mut member, mut programs) = member_with_history(seed);
+        let (mut member, mut ops) = member_with_history(seed);
         // Enough for more than one piece after any compaction.
         disarm_alarms(&mut member);
         member.apply((0..5).map(large_put).collect());
         member.publish();
-        let sent = pieces(&mut member);
+        let sent = chunks(&mut member);
         assert!(sent.len() > 1);
         let (mut others, _) = member_with_history(seed.wrapping_add(1));
-        let others = pieces(&mut others);
-        let random = &mut programs.random;
+        let others = chunks(&mut others);
+        let random = &mut ops.random;
         for kind in 0..60 {
             let mut wrong = sent.clone();
-            let place = random.random_range(0..wrong.len());
+            let index = random.random_range(0..wrong.len());
             match kind % 6 {
-                0 => wrong.truncate(place),
-                1 => drop(wrong.remove(place)),
-                2 => wrong.insert(place, wrong[place].clone()),
-                3 => wrong[place] = wrong[place].slice(..random.random_range(0..wrong[place].len())),
-                4 => wrong[place] = others[place.min(others.len() - 1)].clone(),
+                0 => wrong.truncate(index),
+                1 => drop(wrong.remove(index)),
+                2 => wrong.insert(index, wrong[index].clone()),
+                3 => wrong[index] = wrong[index].slice(..random.random_range(0..wrong[index].len())),
+                4 => wrong[index] = others[index.min(others.len() - 1)].clone(),
                 _ => {
-                    let mut piece = wrong[place].to_vec();
-                    let byte = random.random_range(0..piece.len());
-                    piece[byte] ^= 1 << random.random_range(0..8);
-                    wrong[place] = piece.into();
+                    let mut chunk = wrong[index].to_vec();
+                    let byte = random.random_range(0..chunk.len());
+                    chunk[byte] ^= 1 << random.random_range(0..8);
+                    wrong[index] = chunk.into();
                 }
             }
             if wrong == sent {
@@ -255,7 +255,7 @@ fn damaged_pieces_are_refused_and_discarded() {
             }
             let (importer, store) = importer();
             let refused = receive(&importer, &wrong);
-            assert!(matches!(refused, Err(Error::Damaged(_))), "kind {kind} at {place} of {}", sent.len());
+            assert!(matches!(refused, Err(Error::Damaged(_))), "kind {kind} at {index} of {}", sent.len());
             assert_eq!(store.applied().index.0, 0, "an incomplete snapshot has a log position");
             drop(importer.begin().expect("the next snapshot can be received"));
         }
@@ -272,7 +272,7 @@ fn damaged_pieces_are_refused_and_discarded() {
 #[test]
 fn a_dropped_snapshot_allows_the_next_one() {
     let (mut member, _) = member_with_history(1);
-    let sent = pieces(&mut member);
+    let sent = chunks(&mut member);
     let (importer, _) = importer();
     drop(receive(&importer, &sent).expect("the snapshot is received"));
     let relied_on = receive(&importer, &sent).expect("the snapshot is received");
@@ -292,13 +292,13 @@ fn a_compaction_waits_while_a_snapshot_is_sent() {
         let revision = member.reader().revision().0;
         member.publish_compaction(revision);
         // Read only now, because the new compaction may displace the oldest of the ten hashes that a snapshot carries.
-        let expected: Vec<_> = early.pieces().map(|piece| piece.expect("the piece is read")).collect();
+        let expected: Vec<_> = early.pieces().map(|chunk| chunk.expect("the piece is read")).collect();
         member.persist(usize::MAX);
         for _ in 0..50 {
             member.compact(10);
         }
         assert_eq!(member.stored_revisions(), before, "the compaction did not wait for the snapshot");
-        let found: Vec<_> = capture.pieces().map(|piece| piece.expect("the piece is read")).collect();
+        let found: Vec<_> = capture.pieces().map(|chunk| chunk.expect("the piece is read")).collect();
         assert!(found == expected);
         member.settle();
         assert!(

@@ -14,8 +14,8 @@ use rand::Rng;
 use crate::pipeline::apply::Published;
 use crate::pipeline::watch::{HubHandle, HubInput, HubLimits, HubOptions, HubThread, connect};
 use crate::tests::model::naive::NaiveModel;
-use crate::tests::model::programs::Programs;
-use crate::tests::model::test_member::{StorePlace, TestMember};
+use crate::tests::model::operations::OpGenerator;
+use crate::tests::model::test_member::{StoreLocation, TestMember};
 use crate::tests::seeds::{scale, seeds};
 use client::{Client, Counts};
 
@@ -47,7 +47,7 @@ fn every_watcher_receives_exactly_its_events() {
 struct Run {
     member: TestMember,
     naive: NaiveModel,
-    programs: Programs,
+    ops: OpGenerator,
     hub: HubThread,
     input: HubInput,
     watches: HubHandle,
@@ -62,18 +62,18 @@ struct Run {
 
 impl Run {
     fn new(seed: u64) -> Self {
-        let mut programs = Programs::new(seed, false);
-        let mut member = TestMember::new(StorePlace::memory());
+        let mut ops = OpGenerator::new(seed, false);
+        let mut member = TestMember::new(StoreLocation::memory());
         let mut naive = NaiveModel::default();
         // The hub can start at a later revision.
-        for _ in 0..programs.random.random_range(0..20) {
-            let command = programs.command(&naive);
+        for _ in 0..ops.random.random_range(0..20) {
+            let command = ops.command(&naive);
             drop(naive.apply(&command));
             member.apply(vec![command]);
         }
         member.publish();
-        let is_without_delay = programs.random.random_ratio(1, 4);
-        let random = &mut programs.random;
+        let is_without_delay = ops.random.random_ratio(1, 4);
+        let random = &mut ops.random;
         let mut small =
             |from: usize, to: usize| if is_without_delay { 64 } else { random.random_range(from..to) };
         let limits = HubLimits {
@@ -88,7 +88,7 @@ impl Run {
         Self {
             member,
             naive,
-            programs,
+            ops,
             hub,
             input,
             watches,
@@ -102,21 +102,21 @@ impl Run {
 
     fn run(mut self) -> Counts {
         for _ in 0..STEPS {
-            match self.programs.random.random_range(0..25) {
+            match self.ops.random.random_range(0..25) {
                 0..=6 => self.apply_entry(),
                 7..=9 => self.deliver(),
                 10 => {
-                    let batches = self.programs.random.random_range(1..5);
+                    let batches = self.ops.random.random_range(1..5);
                     self.member.persist(batches);
                 }
-                11 => self.member.compact(self.programs.random.random_range(1..40)),
+                11 => self.member.compact(self.ops.random.random_range(1..40)),
                 12 => self.open_client(),
                 13..=16 => self.send_request(),
-                17 => self.now += Duration::from_millis(self.programs.random.random_range(0..8000)),
+                17 => self.now += Duration::from_millis(self.ops.random.random_range(0..8000)),
                 18 => self.disconnect(),
                 19 | 20 => self.read(),
                 24 => self.install(),
-                _ => self.turn(),
+                _ => self.run_hub(),
             }
             if self.is_without_delay {
                 self.check_without_delay();
@@ -127,9 +127,8 @@ impl Run {
 
     /// Applies and publishes one entry. The hub receives it later.
     fn apply_entry(&mut self) {
-        let commands: Vec<_> = (0..self.programs.random.random_range(1..3))
-            .map(|_| self.programs.command(&self.naive))
-            .collect();
+        let commands: Vec<_> =
+            (0..self.ops.random.random_range(1..3)).map(|_| self.ops.command(&self.naive)).collect();
         for command in &commands {
             drop(self.naive.apply(command));
         }
@@ -142,7 +141,7 @@ impl Run {
         if let Some(published) = self.undelivered.pop_front()
             && !published.changes.is_empty()
         {
-            if self.programs.random.random() {
+            if self.ops.random.random() {
                 self.input.publish(published.revision, published.changes);
             } else {
                 self.input.deliver(published.revision, published.changes).expect("the hub runs");
@@ -153,12 +152,12 @@ impl Run {
     /// Installs the snapshot of a member that is ahead. Watchers receive the missing events from the snapshot, unless
     /// they are compacted. This can cancel a watcher that was never behind, so runs without delay do not install.
     fn install(&mut self) {
-        if self.is_without_delay || self.programs.random.random_ratio(1, 2) {
+        if self.is_without_delay || self.ops.random.random_ratio(1, 2) {
             return;
         }
-        let mut ahead = self.member.follower(StorePlace::memory(), self.member.entries());
-        for _ in 0..self.programs.random.random_range(1..12) {
-            let command = self.programs.command(&self.naive);
+        let mut ahead = self.member.follower(StoreLocation::memory(), self.member.entries());
+        for _ in 0..self.ops.random.random_range(1..12) {
+            let command = self.ops.command(&self.naive);
             drop(self.naive.apply(&command));
             ahead.apply(vec![command]);
         }
@@ -166,13 +165,13 @@ impl Run {
         while !self.undelivered.is_empty() {
             self.deliver();
         }
-        if self.programs.random.random() {
-            self.turn();
+        if self.ops.random.random() {
+            self.run_hub();
         }
         let (importer, store) = self.member.importer();
         let mut incoming = importer.begin().expect("the importer is free");
-        for piece in ahead.capture(Instant::now() + Duration::from_secs(3600)).pieces() {
-            incoming.write(&piece.expect("the piece is read")).expect("the piece is valid");
+        for chunk in ahead.capture(Instant::now() + Duration::from_secs(3600)).pieces() {
+            incoming.write(&chunk.expect("the piece is read")).expect("the piece is valid");
         }
         let received = incoming.finish().expect("the snapshot is complete");
         self.member.copy_log(&ahead);
@@ -182,7 +181,7 @@ impl Run {
         self.counts.installed += 1;
     }
 
-    fn turn(&mut self) {
+    fn run_hub(&mut self) {
         self.hub.turn(self.now).expect("the hub runs");
     }
 
@@ -194,21 +193,21 @@ impl Run {
 
     fn send_request(&mut self) {
         if !self.clients.is_empty() {
-            let place = self.programs.random.random_range(0..self.clients.len());
-            self.clients[place].send_request(&self.naive, &mut self.programs);
+            let index = self.ops.random.random_range(0..self.clients.len());
+            self.clients[index].send_request(&self.naive, &mut self.ops);
         }
     }
 
     /// A client closes its stream, stops reading, or disconnects without a close.
     fn disconnect(&mut self) {
-        if self.clients.is_empty() || self.programs.random.random_ratio(3, 4) {
+        if self.clients.is_empty() || self.ops.random.random_ratio(3, 4) {
             return;
         }
-        let place = self.programs.random.random_range(0..self.clients.len());
-        match self.programs.random.random_range(0..4) {
-            0 => self.clients.remove(place).disconnect(),
-            1 if !self.clients[place].has_stopped_reading() => self.clients[place].stop_reading(),
-            _ => drop(self.clients.remove(place)),
+        let index = self.ops.random.random_range(0..self.clients.len());
+        match self.ops.random.random_range(0..4) {
+            0 => self.clients.remove(index).disconnect(),
+            1 if !self.clients[index].has_stopped_reading() => self.clients[index].stop_reading(),
+            _ => drop(self.clients.remove(index)),
         }
     }
 
@@ -216,16 +215,16 @@ impl Run {
         if self.clients.is_empty() {
             return;
         }
-        let place = self.programs.random.random_range(0..self.clients.len());
-        let limit = self.programs.random.random_range(1..20);
-        self.clients[place].read(&self.naive, limit, &mut self.counts);
+        let index = self.ops.random.random_range(0..self.clients.len());
+        let limit = self.ops.random.random_range(1..20);
+        self.clients[index].read(&self.naive, limit, &mut self.counts);
     }
 
     fn check_without_delay(&mut self) {
         while !self.undelivered.is_empty() {
             self.deliver();
         }
-        self.turn_until_idle(5);
+        self.run_until_idle(5);
         for client in &self.clients {
             assert_eq!(client.unexpectedly_compacted, 0, "a watcher that was never behind was cancelled");
         }
@@ -233,14 +232,14 @@ impl Run {
 
     /// Turns the hub until it has no more work. A turn takes one request, and some requests have no response.
     fn settle(&mut self) {
-        self.turn_until_idle(64 * (MAX_CLIENTS + 1));
+        self.run_until_idle(64 * (MAX_CLIENTS + 1));
     }
 
     /// Turns the hub until this number of turns in a row have sent no response.
-    fn turn_until_idle(&mut self, idle_turns: usize) {
+    fn run_until_idle(&mut self, idle_iterations: usize) {
         let mut idle = 0;
-        while idle < idle_turns {
-            self.turn();
+        while idle < idle_iterations {
+            self.run_hub();
             let before = self.counts.responses;
             for client in &mut self.clients {
                 client.read(&self.naive, usize::MAX, &mut self.counts);

@@ -8,9 +8,9 @@ use clap::Args;
 use prost::Message;
 use serde_json::{Value, json};
 
-use super::{Error, OpenBackup, has_prefix, no_faults, print, shown, times};
+use super::{Error, OpenBackup, escape_bytes, fail_on_faults, has_prefix, print, times};
 use crate::backup::records::{self, Effect};
-use crate::backup::{Moment, RestorePoint, Segment, Timeline};
+use crate::backup::{RestorePoint, RestoreTarget, Segment, Timeline};
 use crate::storage::{Table, TableWrite};
 use crate::tools::output::OutputArguments;
 use crate::tools::terminal;
@@ -30,30 +30,34 @@ pub(super) struct ChangeFilter {
 
 pub(super) fn run(backup: &OpenBackup, filter: &ChangeFilter) -> Result<(), Error> {
     let mut faults = 0;
-    for timeline in backup.chosen() {
-        if backup.chosen().count() > 1 && !filter.output.is_json() {
+    for timeline in backup.selected_timelines() {
+        if backup.selected_timelines().count() > 1 && !filter.output.is_json() {
             print(&format!("timeline {}\n", timeline.number))?;
         }
         faults += filter.show(backup, timeline)?;
     }
-    no_faults(faults)
+    fail_on_faults(faults)
 }
 
 impl ChangeFilter {
     /// Returns the number of faults.
     fn show(&self, backup: &OpenBackup, timeline: &Timeline) -> Result<usize, Error> {
         let (archive, summary) = (&backup.archive, &backup.summary);
-        let point = |moment: Moment| summary.point(timeline.number, &moment).bumped(summary.blind_bump());
-        let mut bases = timeline.spans.iter().flat_map(|span| &span.bases);
-        let earlier = bases.rfind(|base| self.since.is_some_and(|since| base.header.end.time < since));
-        let numbers = archive.segments_from(timeline.number, earlier.map_or(0, |base| base.number + 1))?;
-        let (mut faults, mut previous) = (0, earlier.map(|base| base.number));
+        let restore_target = |point: RestorePoint| {
+            summary.restore_target(timeline.number, &point).bumped(summary.unknown_revision_bump())
+        };
+        let mut full_backups = timeline.spans.iter().flat_map(|span| &span.full_backups);
+        let earlier = full_backups
+            .rfind(|full_backup| self.since.is_some_and(|since| full_backup.header.end.time < since));
+        let numbers = archive
+            .segments_from(timeline.number, earlier.map_or(0, |full_backup| full_backup.number + 1))?;
+        let (mut faults, mut previous) = (0, earlier.map(|full_backup| full_backup.number));
         for (number, read) in
             numbers.iter().zip(archive.read_segments(timeline.number, numbers.iter().copied()))
         {
             let (segment, entries) = match read {
-                Err(flaw) if flaw.is_flaw() => {
-                    terminal::print_error(&format!("Warning: {flaw}"));
+                Err(defect) if defect.is_defect() => {
+                    terminal::print_error(&format!("Warning: {defect}"));
                     faults += 1;
                     continue;
                 }
@@ -61,14 +65,15 @@ impl ChangeFilter {
             };
             if previous
                 .replace(*number)
-                .is_some_and(|previous| segment.begins_run() || previous + 1 < *number)
+                .is_some_and(|previous| segment.starts_run() || previous + 1 < *number)
             {
                 let gap = || json!({ "timeline": timeline.number, "kind": "gap" });
                 print(&self.output.render(|| "GAP: changes may be missing here\n".to_owned(), gap))?;
             }
-            let lines = entries.iter().map(|entry| self.lines(timeline.number, &segment, entry, &point));
+            let lines =
+                entries.iter().map(|entry| self.lines(timeline.number, &segment, entry, &restore_target));
             let lines = lines.collect::<Result<String, _>>();
-            print(&lines.map_err(|what| crate::backup::Error::damaged(&segment.name(), what))?)?;
+            print(&lines.map_err(|reason| crate::backup::Error::damaged(&segment.name(), reason))?)?;
         }
         Ok(faults)
     }
@@ -77,20 +82,20 @@ impl ChangeFilter {
         &self,
         timeline: u64,
         segment: &Segment,
-        entry: &(Moment, Bytes),
-        point: &dyn Fn(Moment) -> RestorePoint,
+        entry: &(RestorePoint, Bytes),
+        restore_target: &dyn Fn(RestorePoint) -> RestoreTarget,
     ) -> Result<String, &'static str> {
         let ((after, mut effects), mut users) = (entry.clone(), Vec::new());
-        let is_sure = segment.header.times.is_sure(after.index);
+        let is_reliable = segment.header.times.is_reliable(after.index);
         let line = |text: String, mut json: Value| {
-            let doubt = if is_sure { "" } else { " (unsure)" };
+            let marker = if is_reliable { "" } else { " (unsure)" };
             let json = || {
                 json["timeline"] = json!(timeline);
-                json["time"] = json!(times::in_utc(after.time));
-                json["time_is_sure"] = json!(is_sure);
+                json["time"] = json!(times::format_rfc3339(after.time));
+                json["time_is_sure"] = json!(is_reliable);
                 json
             };
-            self.output.render(|| format!("{}{doubt}  {text}\n", times::shown(after.time)), json)
+            self.output.render(|| format!("{}{marker}  {text}\n", times::format_time(after.time)), json)
         };
         let mut lines = String::new();
         while !effects.is_empty() && self.since.is_none_or(|since| since <= after.time) {
@@ -115,14 +120,14 @@ impl ChangeFilter {
                     "key": String::from_utf8_lossy(&pair.key),
                     "key_base64": BASE64_STANDARD.encode(&pair.key),
                 });
-                lines += &line(format!("revision {revision}  {kind}  {}", shown(&pair.key)), json);
+                lines += &line(format!("revision {revision}  {kind}  {}", escape_bytes(&pair.key)), json);
             }
         }
         for (kind, name) in user_changes(&users) {
-            let before = point(records::moment_before(entry)).to_string();
+            let before = restore_target(records::point_before(entry)).to_string();
             let json =
                 json!({ "kind": kind, "name": name.map(String::from_utf8_lossy), "point_before": before });
-            let name = name.map(|name| format!("  {}", shown(name))).unwrap_or_default();
+            let name = name.map(|name| format!("  {}", escape_bytes(name))).unwrap_or_default();
             lines += &line(format!("after --point {before}  {kind}{name}"), json);
         }
         Ok(lines)
@@ -133,12 +138,12 @@ impl ChangeFilter {
 ///
 /// Each command ends with the row of the switch. If it has no other row, it has turned that switch.
 fn user_changes(rows: &[TableWrite]) -> impl Iterator<Item = (String, Option<&[u8]>)> {
-    rows.iter().enumerate().filter_map(|(place, row)| {
+    rows.iter().enumerate().filter_map(|(index, row)| {
         let kind = if row.value.is_some() { "written" } else { "deleted" };
         match row.key.split_first()? {
             (b'u', name) => Some((format!("user {kind}"), Some(name))),
             (b'r', name) => Some((format!("role {kind}"), Some(name))),
-            _ if rows[..place].last().is_some_and(|previous| previous.key != row.key) => None,
+            _ if rows[..index].last().is_some_and(|previous| previous.key != row.key) => None,
             _ if row.value.as_ref()?.starts_with(&[1]) => Some(("auth enabled".to_owned(), None)),
             _ => Some(("auth disabled".to_owned(), None)),
         }

@@ -5,9 +5,9 @@ use std::fmt;
 
 use serde_json::{Value, json};
 
-use super::times::{described, in_utc};
-use super::{Error, no_faults, say};
-use crate::backup::{Base, Moment, Span, Timeline};
+use super::times::{describe_point, format_rfc3339};
+use super::{Error, fail_on_faults, print_line};
+use crate::backup::{FullBackup, RestorePoint, Span, Timeline};
 use crate::tools::output::OutputArguments;
 use crate::tools::table;
 
@@ -41,7 +41,7 @@ impl FindingPrinter {
 
     pub fn add(&self, finding: BackupFinding<'_>) {
         if !self.output.is_json() {
-            return say(&finding.to_string());
+            return print_line(&finding.to_string());
         }
         let mut timelines = self.timelines.borrow_mut();
         let (list, item) = match finding {
@@ -65,7 +65,7 @@ impl FindingPrinter {
     pub fn finish(self, faults: usize) -> Result<(), Error> {
         let report = json!({ "ok": faults == 0, "timelines": self.timelines.into_inner() });
         let printed = super::print(&self.output.render(String::new, || report));
-        no_faults(faults).and(printed)
+        fail_on_faults(faults).and(printed)
     }
 }
 
@@ -97,13 +97,19 @@ impl fmt::Display for BackupFinding<'_> {
                 )
             }
             Self::Span(span) => {
-                let (newest, bases, segments) = (newest_base(span), span.bases.len(), segments(span));
+                let (newest, full_backups, segments) =
+                    (newest_full_backup(span), span.full_backups.len(), segments(span));
                 let key = newest.key.as_ref().map_or("not encrypted".to_owned(), |id| format!("key {id}"));
                 let size = table::size(newest.header.bytes);
-                writeln!(f, "  from {}\n  to   {}", described(&span.start()), described(&span.end))?;
+                writeln!(
+                    f,
+                    "  from {}\n  to   {}",
+                    describe_point(&span.start()),
+                    describe_point(&span.end)
+                )?;
                 write!(
                     f,
-                    "       full backups: {bases}, segments: {segments}, last full backup: {size}, {key}"
+                    "       full backups: {full_backups}, segments: {segments}, last full backup: {size}, {key}"
                 )
             }
             Self::Remark(kind, text) => write!(f, "  {}: {text}", kind.label()),
@@ -112,14 +118,15 @@ impl fmt::Display for BackupFinding<'_> {
 }
 
 fn span_json(span: &Span) -> Value {
-    let moment = |moment: &Moment| json!({ "revision": moment.revision, "time": in_utc(moment.time) });
+    let point =
+        |point: &RestorePoint| json!({ "revision": point.revision, "time": format_rfc3339(point.time) });
     json!({
-        "from": moment(&span.start()),
-        "to": moment(&span.end),
-        "bases": span.bases.len(),
+        "from": point(&span.start()),
+        "to": point(&span.end),
+        "bases": span.full_backups.len(),
         "segments": segments(span),
-        "data_bytes": newest_base(span).header.bytes,
-        "key_id": newest_base(span).key,
+        "data_bytes": newest_full_backup(span).header.bytes,
+        "key_id": newest_full_backup(span).key,
     })
 }
 
@@ -127,10 +134,10 @@ fn cluster_of(timeline: &Timeline) -> Option<&str> {
     timeline.head.as_ref().map(|head| head.header.cluster.as_str())
 }
 
-fn newest_base(span: &Span) -> &Base {
-    &span.bases[span.bases.len() - 1]
+fn newest_full_backup(span: &Span) -> &FullBackup {
+    &span.full_backups[span.full_backups.len() - 1]
 }
 
 fn segments(span: &Span) -> u64 {
-    span.last - span.bases[0].number
+    span.last_segment - span.full_backups[0].number
 }

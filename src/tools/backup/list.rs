@@ -1,6 +1,6 @@
 //! `decklog backup list`: the moments that can be restored, as far as names and heads show it.
 
-use super::choice::last_point;
+use super::choice::describe_last_point;
 use super::findings::RemarkKind::{Fault, Gap, Note};
 use super::findings::{BackupFinding, FindingPrinter};
 use super::{Error, OpenBackup};
@@ -13,39 +13,41 @@ pub(super) const REMEDY: &str = "to protect the running cluster again, run deckl
 pub(super) fn run(backup: &OpenBackup, output: OutputArguments) -> Result<(), Error> {
     let printer = FindingPrinter::new(output);
     let mut faults = 0;
-    for timeline in backup.chosen() {
+    for timeline in backup.selected_timelines() {
         faults += show(timeline, &|finding| printer.add(finding)) + check_keys(backup, timeline, &printer)?;
     }
     printer.finish(faults)
 }
 
 /// Returns the number of faults.
-pub(super) fn show(timeline: &Timeline, say: &dyn Fn(BackupFinding<'_>)) -> usize {
-    say(BackupFinding::Timeline(timeline));
-    let mut faults = timeline.flaws.len();
-    for (place, span) in timeline.spans.iter().enumerate() {
-        say(BackupFinding::Span(span));
-        if let Some(flaw) = &span.broken_by {
+pub(super) fn show(timeline: &Timeline, emit: &dyn Fn(BackupFinding<'_>)) -> usize {
+    emit(BackupFinding::Timeline(timeline));
+    let mut faults = timeline.defects.len();
+    for (index, span) in timeline.spans.iter().enumerate() {
+        emit(BackupFinding::Span(span));
+        if let Some(defect) = &span.broken_by {
             let remedy =
-                if place + 1 == timeline.spans.len() { format!("; {REMEDY}") } else { String::new() };
-            say(Fault.with(&format!("{flaw}; {}{remedy}", last_point(Some(&span.end)))));
+                if index + 1 == timeline.spans.len() { format!("; {REMEDY}") } else { String::new() };
+            emit(Fault.with(&format!("{defect}; {}{remedy}", describe_last_point(Some(&span.end)))));
             faults += 1;
-        } else if span.last < timeline.last {
-            say(Gap.with("the period from here to the next full backup cannot be restored"));
+        } else if span.last_segment < timeline.last_segment {
+            emit(Gap.with("the period from here to the next full backup cannot be restored"));
         }
     }
-    timeline.flaws.iter().for_each(|flaw| say(Fault.with(&flaw.to_string())));
+    timeline.defects.iter().for_each(|defect| emit(Fault.with(&defect.to_string())));
     for manifest in &timeline.unfinished {
-        say(Note.with(&format!("{manifest} is missing; that full backup is in progress or was interrupted")));
+        emit(
+            Note.with(&format!("{manifest} is missing; that full backup is in progress or was interrupted")),
+        );
     }
-    if timeline.lacks_base() {
+    if timeline.lacks_full_backup() {
         let loss = match timeline.spans.is_empty() {
             true => "it has no completed full backup, so nothing can be restored",
             false => {
                 "no base follows the gap, so the latest writes cannot be restored without a new full backup"
             }
         };
-        say(Fault.with(&format!(
+        emit(Fault.with(&format!(
             "{loss}; unless a full backup is in progress, check the members' logs for the cause"
         )));
         faults += 1;
@@ -55,10 +57,10 @@ pub(super) fn show(timeline: &Timeline, say: &dyn Fn(BackupFinding<'_>)) -> usiz
 
 /// The way to read a span. With a key file, that refuses objects without encryption, because a writer without the key
 /// could have planted them. A span from before the backup got its key is read without the file, as its restore must be.
-pub(super) fn reader_of(backup: &OpenBackup, timeline: &Timeline, span: &Span) -> Archive {
-    let is_encrypted = |span: &Span| span.bases[0].key.is_some();
+pub(super) fn reader_for(backup: &OpenBackup, timeline: &Timeline, span: &Span) -> Archive {
+    let is_encrypted = |span: &Span| span.full_backups[0].key.is_some();
     let is_before_key = match timeline.spans.iter().find(|other| is_encrypted(other)) {
-        Some(encrypted) => span.last < encrypted.last,
+        Some(encrypted) => span.last_segment < encrypted.last_segment,
         None => {
             let later = backup.timelines.iter().filter(|other| other.number > timeline.number);
             later.flat_map(|other| &other.spans).any(is_encrypted)
@@ -71,9 +73,10 @@ pub(super) fn reader_of(backup: &OpenBackup, timeline: &Timeline, span: &Span) -
 fn check_keys(backup: &OpenBackup, timeline: &Timeline, printer: &FindingPrinter) -> Result<usize, Error> {
     let mut faults = 0;
     for span in timeline.spans.iter().filter(|_| backup.archive.key_id().is_some()) {
-        if let Err(error) = reader_of(backup, timeline, span).recorded_hash(&span.bases[span.bases.len() - 1])
+        if let Err(error) =
+            reader_for(backup, timeline, span).recorded_hash(&span.full_backups[span.full_backups.len() - 1])
         {
-            printer.add(Fault.with(&error.into_flaw()?.to_string()));
+            printer.add(Fault.with(&error.into_defect()?.to_string()));
             faults += 1;
         }
     }

@@ -1,7 +1,7 @@
 //! `decklog open`: serves a snapshot file or a moment of a backup as a temporary copy. The copy is an ordinary single
 //! member within this process, restored into a private folder. It listens only on a socket in that folder.
 
-mod folder;
+mod directory;
 mod restore;
 
 use std::ffi::OsString;
@@ -12,20 +12,20 @@ use std::time::Duration;
 use clap::Parser;
 use tokio::task::spawn_blocking;
 
-use super::choice::WantedMoment;
+use super::choice::PointSelector;
 use super::snapshot_file::{EntryChoice, SnapshotFile};
-use super::{Error, Reading, print, times};
+use super::{Error, ReadOptions, print, times};
 use crate::config::{self, BackupLocation, Config, CopyAccess, Invocation};
 use crate::net::client::{ChannelOptions, ClientIdentity, ClientSettings, EtcdClient};
 use crate::net::tls::TlsArguments;
 use crate::server::{self, OpenedStore, process};
 use crate::tools::ctl::prefix_range;
 use crate::tools::help_text::examples;
-use crate::tools::temporary::Unfinished;
-use crate::tools::ui_server::Site;
+use crate::tools::temporary::CleanupGuard;
+use crate::tools::ui_server::ConsoleServer;
 use crate::tools::{runtime, terminal, utl};
 use crate::wire::etcdserverpb::RangeRequest;
-use folder::CopyFolder;
+use directory::CopyDirectory;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The `ETCDCTL_` variables that suit the copy. Others could lead a command to production, or make it insist on TLS.
@@ -50,7 +50,7 @@ pub(super) struct OpenCommand {
     #[arg(long, value_parser = times::parse)]
     time: Option<i64>,
     #[command(flatten)]
-    reading: Reading,
+    reading: ReadOptions,
     #[command(flatten)]
     entry: EntryChoice,
     /// Allow changes to keys and leases in the copy. Changes are discarded on exit.
@@ -63,17 +63,17 @@ pub(super) struct OpenCommand {
 
 impl OpenCommand {
     pub fn run(&self) -> Result<ExitCode, Error> {
-        let folder = CopyFolder::create()?;
-        let config = self.configure(&folder).map_err(utl::Error::from)?;
-        let (store, name) = self.restore(&config, &folder)?;
+        let directory = CopyDirectory::create()?;
+        let config = self.configure(&directory).map_err(utl::Error::from)?;
+        let (store, name) = self.restore(&config, &directory)?;
         let max_open_files = process::use_all_files().map_err(Error::Runtime)?;
         let work = async {
             let mut running = server::start_with(config, max_open_files, Some(store)).await?;
             let result = tokio::select! {
-                result = self.serve(&name, folder.endpoint()) => result,
+                result = self.serve(&name, directory.endpoint()) => result,
                 failure = running.failed() => Err(failure.into()),
             };
-            Unfinished::end_command();
+            CleanupGuard::terminate_child();
             // The data is deleted next, so a failure to save it does not matter.
             drop(running.stop().await);
             result
@@ -82,11 +82,11 @@ impl OpenCommand {
     }
 
     /// Reads no variable. An operator's shell may have those of a member, which would make the copy write to its backup.
-    fn configure(&self, folder: &CopyFolder) -> Result<Config, config::Error> {
-        let endpoint = folder.endpoint();
+    fn configure(&self, directory: &CopyDirectory) -> Result<Config, config::Error> {
+        let endpoint = directory.endpoint();
         let flags = [
             "--name=copy".to_owned(),
-            format!("--data-dir={}", folder.data_dir().display()),
+            format!("--data-dir={}", directory.data_dir().display()),
             format!("--listen-client-urls={endpoint}"),
             format!("--advertise-client-urls={endpoint}"),
             // Nothing listens there. The default URL could be that of a real member on this machine.
@@ -105,16 +105,16 @@ impl OpenCommand {
     }
 
     /// Writes the data directory, and returns its store, with a name for what that holds.
-    fn restore(&self, config: &Config, folder: &CopyFolder) -> Result<(OpenedStore, String), Error> {
-        let wanted = self.revision.map(WantedMoment::Revision).or(self.time.map(WantedMoment::Time));
+    fn restore(&self, config: &Config, directory: &CopyDirectory) -> Result<(OpenedStore, String), Error> {
+        let wanted = self.revision.map(PointSelector::Revision).or(self.time.map(PointSelector::Time));
         if let Some(path) = SnapshotFile::path_in(&self.source)? {
             if wanted.is_some() || self.reading.timeline.is_some() {
-                return Err(Error::NoMoments(
+                return Err(Error::NoRestorePoints(
                     "open it without selecting either, and read its history with etcdctl get --rev",
                 ));
             }
             let file = SnapshotFile::open(&path, self.entry)?;
-            folder.check_space(file.state.pair_bytes())?;
+            directory.check_space(file.state.pair_bytes())?;
             let name = file.name.clone();
             if file.state.pair_bytes() == 0 {
                 terminal::print_error(&format!(
@@ -124,21 +124,21 @@ impl OpenCommand {
             }
             return Ok((restore::from_file(config, file)?, name));
         }
-        self.entry.refuse(&self.source)?;
+        self.entry.reject_if_set(&self.source)?;
         let backup = self.reading.open(&self.source)?;
-        let (replay, _) = wanted.unwrap_or(WantedMoment::Newest).find(&backup)?;
-        folder.check_space(replay.pair_bytes())?;
-        let (timeline, time) = (replay.base.timeline, times::shown(replay.moment.time));
+        let (replay, _) = wanted.unwrap_or(PointSelector::Latest).find(&backup)?;
+        directory.check_space(replay.pair_bytes())?;
+        let (timeline, time) = (replay.full_backup.timeline, times::format_time(replay.point.time));
         let name = format!("{}, timeline {timeline}, at {time}", self.source);
-        Ok((restore::from_moment(config, &backup.archive, &replay)?, name))
+        Ok((restore::from_replay(config, &backup.archive, &replay)?, name))
     }
 
     /// Runs the command. Without one, it serves the console until a signal ends the process.
     async fn serve(&self, name: &str, endpoint: String) -> Result<ExitCode, Error> {
-        let channel = ChannelOptions::of_flags(&TlsArguments::default())?;
+        let channel = ChannelOptions::from_flags(&TlsArguments::default())?;
         let settings = ClientSettings::new(channel, ClientIdentity::Anonymous);
         let client =
-            EtcdClient::new(settings, std::slice::from_ref(&endpoint))?.with_limit(Some(CALL_TIMEOUT));
+            EtcdClient::new(settings, std::slice::from_ref(&endpoint))?.with_timeout(Some(CALL_TIMEOUT));
         let (key, range_end) = prefix_range("".into());
         let all =
             client.call(RangeRequest { key, range_end, count_only: true, ..Default::default() }).await?;
@@ -148,12 +148,12 @@ impl OpenCommand {
             all.count,
             if self.writable { "writable" } else { "read-only" }
         );
-        if let Some((program, args)) = self.command.split_first() {
+        if let Some((executable, args)) = self.command.split_first() {
             // Standard output belongs to the command.
             terminal::print_error(&summary);
-            return run_command(Command::new(program).args(args).env("ETCDCTL_ENDPOINTS", endpoint)).await;
+            return run_command(Command::new(executable).args(args).env("ETCDCTL_ENDPOINTS", endpoint)).await;
         }
-        let console = Site::of_copy(client, name, !self.writable).await.map_err(Error::Runtime)?;
+        let console = ConsoleServer::for_copy(client, name, !self.writable).await.map_err(Error::Runtime)?;
         let unset: String = unsuitable_variables().map(|name| format!("unset {name}\n")).collect();
         print(&format!(
             "{summary}\nAuthentication is disabled, and leases do not expire. Press Ctrl-C to delete the \
@@ -173,9 +173,9 @@ async fn run_command(command: &mut Command) -> Result<ExitCode, Error> {
     for name in unsuitable_variables() {
         command.env_remove(name);
     }
-    let program = command.get_program().to_owned();
-    let failed = |error| Error::Command(program.clone().into(), error);
-    let wait = Unfinished::start_command(command).map_err(failed)?;
+    let executable = command.get_program().to_owned();
+    let failed = |error| Error::Command(executable.clone().into(), error);
+    let wait = CleanupGuard::spawn_child(command).map_err(failed)?;
     let status = spawn_blocking(wait).await.expect("waiting does not panic").map_err(failed)?;
     // As in shells, a signal gives 128 plus its number.
     let code = status.code().or(status.signal().map(|signal| 128 + signal));

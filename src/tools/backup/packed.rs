@@ -9,16 +9,16 @@ use std::path::{Path, PathBuf};
 
 use flate2::bufread::GzDecoder;
 
-use super::shown;
+use super::escape_bytes;
 use crate::state::etcd_files::database_bytes;
 use crate::storage::disk::private_file;
 use crate::tools::table;
-use crate::tools::temporary::{TemporaryFolder, Unsuitable};
+use crate::tools::temporary::{TemporaryDir, UnsuitableTempDir};
 use crate::tools::terminal::{self, ByteProgress};
 
 /// The beginning of a file that tells its kind.
-const HEAD_BYTES: u64 = 512;
-const PIECE_BYTES: usize = 1 << 20;
+const HEADER_PROBE_BYTES: u64 = 512;
+const CHUNK_BYTES: usize = 1 << 20;
 /// Unpacking leaves this much space to the other users of the disk.
 const SPARE_BYTES: u64 = 100_000_000;
 /// Each layer has its own buffers, and an archive can be made to contain itself.
@@ -26,7 +26,7 @@ const MAX_LAYERS: usize = 8;
 /// The tar crate keeps the long name of a file in memory, whatever its size.
 const MAX_HEADER_BYTES: u64 = 16 << 20;
 /// The user may have meant a file with such a name, so it is not skipped silently.
-const TELLING_NAMES: [&str; 2] = [".db", "snap"];
+const SNAPSHOT_NAME_HINTS: [&str; 2] = [".db", "snap"];
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
@@ -37,7 +37,7 @@ pub(super) enum Error {
     #[error("choose one of the snapshots in {0} with --entry NUMBER:{1}")]
     Choose(String, String),
     #[error(transparent)]
-    Temporary(#[from] Unsuitable),
+    Temporary(#[from] UnsuitableTempDir),
 }
 
 /// A snapshot from a packed file. Dropping this deletes it.
@@ -45,7 +45,7 @@ pub(super) struct Unpacked {
     pub path: PathBuf,
     /// For the user, such as `snap.db in backups.tar`.
     pub name: String,
-    _folder: TemporaryFolder,
+    _directory: TemporaryDir,
 }
 
 #[derive(Clone, Copy)]
@@ -60,7 +60,7 @@ pub(super) enum FileKind {
 
 /// One pass through a packed file.
 struct Search<'a> {
-    folder: &'a TemporaryFolder,
+    directory: &'a TemporaryDir,
     /// The number of the snapshot to unpack. The first one has 1.
     wanted: usize,
     /// The name and the size of each snapshot so far.
@@ -79,7 +79,7 @@ impl FileKind {
     /// `None` also for what is no readable file. Opening a pipe could block.
     pub fn of_file(path: &Path) -> Option<Self> {
         let mut file = path.is_file().then(|| File::open(path))?.ok()?;
-        Self::of(&head_of(&mut file).ok()?)
+        Self::of(&read_head(&mut file).ok()?)
     }
 
     fn of(head: &[u8]) -> Option<Self> {
@@ -101,13 +101,13 @@ impl Unpacked {
             None | Some(FileKind::Snapshot(_)) => return Ok(None),
             Some(kind) => kind,
         };
-        let (folder, name) = (TemporaryFolder::of_tool("unpack")?, path.display().to_string());
+        let (directory, name) = (TemporaryDir::for_tool("unpack")?, path.display().to_string());
         let mut search =
-            Search { folder: &folder, wanted: entry.unwrap_or(1), found: Vec::new(), skipped: None };
+            Search { directory: &directory, wanted: entry.unwrap_or(1), found: Vec::new(), skipped: None };
         let file = File::open(path).map_err(unreadable(&name))?;
         match kind {
-            FileKind::Zip => search.zip(file, &name, 1)?,
-            _ => search.file(&mut BufReader::new(file), &name, 0)?,
+            FileKind::Zip => search.search_zip(file, &name, 1)?,
+            _ => search.search_file(&mut BufReader::new(file), &name, 0)?,
         }
         let (path, Search { wanted, found, skipped, .. }) = (search.snapshot_path(), search);
         if found.is_empty() {
@@ -119,7 +119,7 @@ impl Unpacked {
                     "decklog: skipped {skipped}, which is corrupt, not a snapshot, or in an unsupported format"
                 ));
             }
-            return Ok(Some(Self { path, name: name.clone(), _folder: folder }));
+            return Ok(Some(Self { path, name: name.clone(), _directory: directory }));
         }
         let within = format!(" in {name}");
         let line = |(number, (name, bytes)): (usize, &(String, u64))| {
@@ -132,17 +132,20 @@ impl Unpacked {
 
 impl Search<'_> {
     fn snapshot_path(&self) -> PathBuf {
-        self.folder.path().join("snapshot")
+        self.directory.path().join("snapshot")
     }
 
     /// Searches a file that is inside this many layers.
-    fn file(&mut self, reader: &mut dyn Read, name: &str, layers: usize) -> Result<(), Error> {
+    fn search_file(&mut self, reader: &mut dyn Read, name: &str, layers: usize) -> Result<(), Error> {
         let failed = unreadable(name);
-        let head = head_of(reader).map_err(&failed)?;
+        let head = read_head(reader).map_err(&failed)?;
         let Some(kind) = FileKind::of(&head) else {
-            let own_name = name.split(" in ").next().and_then(|path| path.rsplit('/').next()).unwrap_or(name);
+            let file_name =
+                name.split(" in ").next().and_then(|path| path.rsplit('/').next()).unwrap_or(name);
             // Checksums and the notes of macOS have such names, too, but they are short.
-            if head.len() as u64 == HEAD_BYTES && TELLING_NAMES.iter().any(|part| own_name.contains(part)) {
+            if head.len() as u64 == HEADER_PROBE_BYTES
+                && SNAPSHOT_NAME_HINTS.iter().any(|part| file_name.contains(part))
+            {
                 self.skipped = Some(name.to_owned());
             }
             return Ok(());
@@ -160,18 +163,18 @@ impl Search<'_> {
             }
             FileKind::Gzip => {
                 let mut content = GzipMembers(Some(GzDecoder::new(BufReader::new(&mut whole))));
-                self.file(&mut content, name, layers + 1)?;
+                self.search_file(&mut content, name, layers + 1)?;
             }
             FileKind::Zstd => {
-                self.file(&mut zstd::Decoder::new(&mut whole).map_err(&failed)?, name, layers + 1)?
+                self.search_file(&mut zstd::Decoder::new(&mut whole).map_err(&failed)?, name, layers + 1)?
             }
-            FileKind::Tar => self.tar(&mut whole, name, layers + 1)?,
+            FileKind::Tar => self.search_tar(&mut whole, name, layers + 1)?,
             // The list of its files is at its end, so it cannot be read as a stream.
             FileKind::Zip => {
-                let path = self.folder.path().join(format!("zip-{layers}"));
+                let path = self.directory.path().join(format!("zip-{layers}"));
                 let file = self.save(&mut whole, name, &path, 0)?;
-                fs::remove_file(&path).map_err(|error| self.folder.refusal(error.to_string()))?;
-                self.zip(file, name, layers + 1)?;
+                fs::remove_file(&path).map_err(|error| self.directory.unsuitable(error.to_string()))?;
+                self.search_zip(file, name, layers + 1)?;
             }
         }
         // The layer around it compares its checksum at the end. A database from a data directory has no other one.
@@ -181,26 +184,26 @@ impl Search<'_> {
         Ok(())
     }
 
-    fn tar(&mut self, reader: &mut dyn Read, name: &str, layers: usize) -> Result<(), Error> {
+    fn search_tar(&mut self, reader: &mut dyn Read, name: &str, layers: usize) -> Result<(), Error> {
         let allowed = Cell::new(MAX_HEADER_BYTES);
         for entry in tar::Archive::new(Limited(reader, &allowed)).entries().map_err(unreadable(name))? {
             let mut entry = entry.map_err(unreadable(name))?;
             allowed.set(u64::MAX);
-            let name = format!("{} in {name}", shown(&entry.path_bytes()));
-            self.file(&mut entry, &name, layers)?;
+            let name = format!("{} in {name}", escape_bytes(&entry.path_bytes()));
+            self.search_file(&mut entry, &name, layers)?;
             io::copy(&mut entry, &mut io::sink()).map_err(unreadable(&name))?;
             allowed.set(MAX_HEADER_BYTES);
         }
         Ok(())
     }
 
-    fn zip(&mut self, file: File, name: &str, layers: usize) -> Result<(), Error> {
+    fn search_zip(&mut self, file: File, name: &str, layers: usize) -> Result<(), Error> {
         let failed = |error| unreadable(name)(io::Error::other(error));
         let mut archive = zip::ZipArchive::new(BufReader::new(file)).map_err(failed)?;
         for number in 0..archive.len() {
             let mut entry = archive.by_index(number).map_err(failed)?;
-            let name = format!("{} in {name}", shown(entry.name_raw()));
-            self.file(&mut entry, &name, layers)?;
+            let name = format!("{} in {name}", escape_bytes(entry.name_raw()));
+            self.search_file(&mut entry, &name, layers)?;
         }
         Ok(())
     }
@@ -213,21 +216,21 @@ impl Search<'_> {
         path: &Path,
         expected_bytes: u64,
     ) -> Result<File, Error> {
-        self.folder.check_space(expected_bytes.saturating_add(SPARE_BYTES))?;
-        let unwritable = |error: io::Error| self.folder.refusal(error.to_string());
+        self.directory.check_space(expected_bytes.saturating_add(SPARE_BYTES))?;
+        let unwritable = |error: io::Error| self.directory.unsuitable(error.to_string());
         let mut file = private_file().read(true).create_new(true).open(path).map_err(unwritable)?;
-        let (mut progress, mut done, mut piece) = (ByteProgress::new("unpacking"), 0, Vec::new());
+        let (mut progress, mut done, mut chunk) = (ByteProgress::new("unpacking"), 0, Vec::new());
         loop {
-            piece.clear();
-            match reader.take(PIECE_BYTES as u64).read_to_end(&mut piece).map_err(unreadable(name))? {
+            chunk.clear();
+            match reader.take(CHUNK_BYTES as u64).read_to_end(&mut chunk).map_err(unreadable(name))? {
                 0 => return Ok(file),
                 bytes => done += bytes as u64,
             }
-            if self.folder.check_space(SPARE_BYTES).is_err() {
+            if self.directory.check_space(SPARE_BYTES).is_err() {
                 let why = format!("it is nearly full after {} of {name}", table::size(done));
-                return Err(self.folder.refusal(why).into());
+                return Err(self.directory.unsuitable(why).into());
             }
-            file.write_all(&piece).map_err(unwritable)?;
+            file.write_all(&chunk).map_err(unwritable)?;
             progress.set(done, expected_bytes.max(done));
         }
     }
@@ -259,13 +262,13 @@ impl<R: BufRead> Read for GzipMembers<R> {
     }
 }
 
-fn head_of(reader: &mut dyn Read) -> io::Result<Vec<u8>> {
+fn read_head(reader: &mut dyn Read) -> io::Result<Vec<u8>> {
     let mut head = Vec::new();
-    reader.take(HEAD_BYTES).read_to_end(&mut head)?;
+    reader.take(HEADER_PROBE_BYTES).read_to_end(&mut head)?;
     Ok(head)
 }
 
 fn unreadable(name: &str) -> impl Fn(io::Error) -> Error {
     // The messages about a damaged tar header quote its bytes.
-    move |error| Error::Unreadable(name.to_owned(), shown(error.to_string().as_bytes()))
+    move |error| Error::Unreadable(name.to_owned(), escape_bytes(error.to_string().as_bytes()))
 }

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use prost::Message;
 use serde_json::json;
 
-use super::choice::{self, WantedMoment};
+use super::choice::{self, PointSelector};
 use super::restore_report::RestoreReport;
 use super::{Error, OpenBackup};
-use crate::backup::{self, Archive, Replay, RestorePoint};
+use crate::backup::{self, Archive, Replay, RestoreTarget};
 use crate::base::ids::LeaseId;
 use crate::state::lease::{MAX_TTL, StoredLease};
 use crate::storage::Table;
@@ -19,12 +19,12 @@ pub(super) fn find(
     backup: &OpenBackup,
     revision: Option<i64>,
     report: RestoreReport,
-) -> Result<(Replay, RestorePoint), Error> {
-    let timeline = revision.map_or(WantedMoment::Newest, WantedMoment::Revision).timeline(backup)?;
+) -> Result<(Replay, RestoreTarget), Error> {
+    let timeline = revision.map_or(PointSelector::Latest, PointSelector::Revision).timeline(backup)?;
     let spinner = terminal::spinner(format!("reading timeline {}", timeline.number));
     let rescued = backup.archive.rescue(timeline, revision.unwrap_or(i64::MAX));
     spinner.finish_and_clear();
-    let (mut replay, losses) = rescued?.ok_or(choice::Error::NoBase(timeline.number))?;
+    let (mut replay, losses) = rescued?.ok_or(choice::Error::NoFullBackup(timeline.number))?;
     losses.iter().for_each(|loss| report.line("missing", &format!("Missing: {loss}"), json!({})));
     for id in missing_leases(&backup.archive, &replay)? {
         let text = format!("Missing: the lease {id:016x}; its keys stay until you revoke it");
@@ -38,16 +38,16 @@ pub(super) fn find(
              disabled: check them before clients connect.",
         );
     }
-    let point = backup.summary.point(timeline.number, &replay.moment);
-    Ok((replay, point))
+    let target = backup.summary.restore_target(timeline.number, &replay.point);
+    Ok((replay, target))
 }
 
 /// The leases that keys name, and whose grant was in a hole.
 fn missing_leases(archive: &Archive, replay: &Replay) -> Result<BTreeSet<i64>, backup::Error> {
     let mut leases = BTreeSet::new();
-    archive.pairs(replay, &|_| true, &mut |change| {
+    archive.read_pairs(replay, &|_| true, &mut |change| {
         let pair = KeyValue::decode(change.pair)
-            .map_err(|error| backup::Error::damaged(&replay.base.name(), error))?;
+            .map_err(|error| backup::Error::damaged(&replay.full_backup.name(), error))?;
         leases.extend(Some(pair.lease).filter(|id| *id != 0));
         Ok(())
     })?;

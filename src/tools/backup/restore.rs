@@ -5,17 +5,17 @@ use std::path::{Path, PathBuf};
 use clap::{ArgGroup, Parser};
 use serde_json::json;
 
-use super::choice::WantedMoment;
+use super::choice::PointSelector;
 use super::restore_report::RestoreReport;
-use super::scratch::{self, RaisedState};
+use super::scratch::{self, RestoreInput};
 use super::snapshot_file::{EntryChoice, SnapshotFile};
-use super::{Error, OpenBackup, Reading, rescue, times, undo};
-use crate::backup::{BackupSummary, MAX_BUMP, Replay, RestorePoint, Timeline};
+use super::{Error, OpenBackup, ReadOptions, rescue, times, undo};
+use crate::backup::{BackupSummary, MAX_BUMP, Replay, RestoreTarget, Timeline};
 use crate::config::{BackupLocation, Config};
 use crate::net::client::ConnectionArguments;
 use crate::server;
 use crate::tools::help_text::examples;
-use crate::tools::temporary::TemporaryFolder;
+use crate::tools::temporary::TemporaryDir;
 use crate::tools::terminal;
 use crate::tools::utl::MemberArguments;
 
@@ -56,7 +56,7 @@ pub(super) struct RestoreCommand {
     #[arg(long, value_name = "URL")]
     from: BackupLocation,
     #[command(flatten)]
-    reading: Reading,
+    reading: ReadOptions,
     #[command(flatten)]
     report: RestoreReport,
     /// Use the last restore point at this revision.
@@ -67,7 +67,7 @@ pub(super) struct RestoreCommand {
     time: Option<i64>,
     /// Use the exact restore point printed by an earlier restore or dry run.
     #[arg(long)]
-    point: Option<RestorePoint>,
+    point: Option<RestoreTarget>,
     /// Increase the revision by at least this additional amount. Use it if clients have seen revisions that are not
     /// in the backup.
     #[arg(long, value_name = "NUMBER", default_value = "0", conflicts_with_all = ["point", "endpoints"])]
@@ -100,39 +100,39 @@ impl RestoreCommand {
         let is_undo = !self.connection.access.endpoints.is_empty();
         if is_undo && let Some(path) = SnapshotFile::path_in(&self.from)? {
             if self.time.is_some() || self.point.is_some() || self.reading.timeline.is_some() || self.rescue {
-                return Err(Error::NoMoments("use --revision, or omit it for the latest state"));
+                return Err(Error::NoRestorePoints("use --revision, or omit it for the latest state"));
             }
             return self.undo().with_file(SnapshotFile::open(&path, self.entry)?, self.revision);
         }
-        self.entry.refuse(&self.from)?;
+        self.entry.reject_if_set(&self.from)?;
         // Mistakes are found before the long work.
         match &self.to_snapshot {
             Some(file) if file.symlink_metadata().is_ok() => return Err(Error::FileExists(file.clone())),
             None if !is_undo && !self.dry_run => drop(self.member.config()?),
             _ => {}
         }
-        let founders = self.member.planned_config()?.member.cluster_id.0;
-        let wanted = (self.revision.map(WantedMoment::Revision))
-            .or(self.time.map(WantedMoment::Time))
-            .or(self.point.map(WantedMoment::Point));
-        self.time.inspect(|time| self.report.note(&format!("Wanted: {}", times::shown(*time))));
-        let backup = OpenBackup { founders, ..self.reading.open(&self.from)? };
-        let (replay, point) = match self.rescue {
+        let initial_cluster_hash = self.member.planned_config()?.member.cluster_id.0;
+        let selector = (self.revision.map(PointSelector::Revision))
+            .or(self.time.map(PointSelector::Time))
+            .or(self.point.map(PointSelector::Target));
+        self.time.inspect(|time| self.report.note(&format!("Wanted: {}", times::format_time(*time))));
+        let backup = OpenBackup { initial_cluster_hash, ..self.reading.open(&self.from)? };
+        let (replay, target) = match self.rescue {
             true => rescue::find(&backup, self.revision, self.report)?,
-            false => wanted.unwrap_or(WantedMoment::Newest).find(&backup)?,
+            false => selector.unwrap_or(PointSelector::Latest).find(&backup)?,
         };
         let end = if replay.has_reached_bound { "" } else { "; this is the latest restore point" };
-        let (moment, timeline) = (times::described(&replay.moment), replay.base.timeline);
+        let (description, timeline) = (times::describe_point(&replay.point), replay.full_backup.timeline);
         let (revision, time, keys) =
-            (replay.moment.revision, times::in_utc(replay.moment.time), replay.keys());
+            (replay.point.revision, times::format_rfc3339(replay.point.time), replay.keys());
         self.report.line(
             "found",
-            &format!("Found:  {moment}, timeline {timeline}, keys: {keys}{end}"),
+            &format!("Found:  {description}, timeline {timeline}, keys: {keys}{end}"),
             json!({ "timeline": timeline, "revision": revision, "time": time, "keys": keys }),
         );
         if is_undo {
-            let unnamed_end = wanted.is_none().then_some(revision);
-            return undo::Undo { unnamed_end, ..self.undo() }.with_moment(&backup.archive, &replay);
+            let implicit_end = selector.is_none().then_some(revision);
+            return undo::Undo { implicit_end, ..self.undo() }.with_replay(&backup.archive, &replay);
         }
         if let Some(timeline) = backup.summary.unknown_timeline()
             && self.point.is_none()
@@ -140,25 +140,25 @@ impl RestoreCommand {
         {
             return Err(Error::UnknownRevisions(timeline));
         }
-        let point = point.bumped(self.bump_revision);
+        let target = target.bumped(self.bump_revision);
         // No point names a rescued state.
         if !self.rescue {
-            self.check_rivals(point, &backup.timelines)?;
-            self.show_point(point, &replay, &backup.summary);
+            self.check_earlier_restores(target, &backup.timelines)?;
+            self.show_target(target, &replay, &backup.summary);
         }
-        let state = (&backup.archive, &replay, point.raised);
-        let made = match &self.to_snapshot {
+        let state = (&backup.archive, &replay, target.start_revision);
+        let outcome = match &self.to_snapshot {
             _ if self.dry_run => "Nothing was written. The new cluster would continue".to_owned(),
             Some(file) => {
                 format!("Wrote {}. It continues", write_snapshot(file, state).map(|()| file.display())?)
             }
             None => format!(
                 "Restored {}. It continues",
-                self.write_directory(point, state, &backup.summary)?.display()
+                self.write_directory(target, state, &backup.summary)?.display()
             ),
         };
-        let result = json!({ "revision": point.raised, "dry_run": self.dry_run });
-        self.report.line("result", &format!("{made} at revision {}.", point.raised), result);
+        let result = json!({ "revision": target.start_revision, "dry_run": self.dry_run });
+        self.report.line("result", &format!("{outcome} at revision {}.", target.start_revision), result);
         Ok(())
     }
 
@@ -169,87 +169,90 @@ impl RestoreCommand {
             selection: &self.selection,
             overwrites: self.overwrite,
             is_dry_run: self.dry_run,
-            unnamed_end: None,
+            implicit_end: None,
         }
     }
 
-    fn show_point(&self, point: RestorePoint, replay: &Replay, summary: &BackupSummary) {
-        let text = format!("Point:  {point}; every member of the new cluster needs the same --point");
-        self.report.line("point", &text, json!({ "point": point.to_string() }));
-        let fresh = summary.point(point.timeline, &replay.moment);
-        if point.raised < fresh.raised {
+    fn show_target(&self, target: RestoreTarget, replay: &Replay, summary: &BackupSummary) {
+        let text = format!("Point:  {target}; every member of the new cluster needs the same --point");
+        self.report.line("point", &text, json!({ "point": target.to_string() }));
+        let fresh = summary.restore_target(target.timeline, &replay.point);
+        if target.start_revision < fresh.start_revision {
             self.report.note(&format!(
                 "Note:   a cluster may have used the revisions of this point; a new one needs --point {fresh}"
             ));
         }
         if self.dry_run {
-            let it = summary.candidate(RestorePoint { raised: point.raised.max(fresh.raised), ..fresh });
-            let losses = summary.losses(Some(it.point));
+            let candidate = summary.candidate(RestoreTarget {
+                start_revision: target.start_revision.max(fresh.start_revision),
+                ..fresh
+            });
+            let losses = summary.describe_losses(Some(candidate.target));
             let text = format!(
                 "Code:   --accept-restore={} lets initial members in auto mode restore it, and loses {losses}",
-                it.code
+                candidate.code
             );
-            self.report.line("code", &text, json!({ "code": it.code, "loses": losses }));
+            self.report.line("code", &text, json!({ "code": candidate.code, "loses": losses }));
         }
     }
 
     /// Members are often restored one by one, while the first ones already write a timeline. A later member could then
     /// belong to their cluster, or begin another one from the same moment.
-    fn check_rivals(&self, point: RestorePoint, timelines: &[Timeline]) -> Result<(), Error> {
-        let mut rivals = if self.point.is_some() { Vec::new() } else { point.rivals(timelines) };
+    fn check_earlier_restores(&self, target: RestoreTarget, timelines: &[Timeline]) -> Result<(), Error> {
+        let mut restores = if self.point.is_some() { Vec::new() } else { target.earlier_restores(timelines) };
         if !self.dry_run && self.to_snapshot.is_none() {
             // With the flags of the member, the id of the cluster tells whether that timeline began at this moment.
-            for (number, rival) in std::mem::take(&mut rivals) {
-                let cluster = format!("{:x}", self.member_at(rival)?.member.cluster_id.0);
+            for (number, earlier) in std::mem::take(&mut restores) {
+                let cluster = format!("{:x}", self.member_config_for(earlier)?.member.cluster_id.0);
                 let head = timelines
                     .iter()
                     .find(|other| other.number == number)
                     .and_then(|other| other.head.as_ref());
-                rivals.extend(
-                    head.is_none_or(|head| head.header.cluster == cluster).then_some((number, rival)),
+                restores.extend(
+                    head.is_none_or(|head| head.header.cluster == cluster).then_some((number, earlier)),
                 );
             }
         }
-        let join = |(timeline, rival): &(u64, RestorePoint)| {
-            format!("\n  to join the cluster of timeline {timeline}: --point {rival}")
+        let join = |(timeline, earlier): &(u64, RestoreTarget)| {
+            format!("\n  to join the cluster of timeline {timeline}: --point {earlier}")
         };
-        let choices =
-            rivals.iter().map(join).collect::<String>() + &format!("\n  for a new cluster: --point {point}");
-        let doubt = Error::SeveralPoints(choices);
+        let choices = restores.iter().map(join).collect::<String>()
+            + &format!("\n  for a new cluster: --point {target}");
+        let ambiguity = Error::SeveralPoints(choices);
         match &self.to_snapshot {
-            _ if rivals.is_empty() => {}
-            None if self.dry_run => self.report.note(&format!("Note:   {doubt}")),
-            None if self.member.config()?.member.initial.len() > 1 => return Err(doubt),
+            _ if restores.is_empty() => {}
+            None if self.dry_run => self.report.note(&format!("Note:   {ambiguity}")),
+            None if self.member.config()?.member.initial.len() > 1 => return Err(ambiguity),
             _ => {}
         }
         Ok(())
     }
 
     /// The point becomes a part of the cluster's id. So members with different data refuse each other.
-    fn member_at(&self, point: RestorePoint) -> Result<Config, Error> {
+    fn member_config_for(&self, target: RestoreTarget) -> Result<Config, Error> {
         let mut member = self.member.clone();
-        member.initial_cluster_token += &format!("/{point}");
+        member.initial_cluster_token += &format!("/{target}");
         Ok(member.config()?)
     }
 
     fn write_directory(
         &self,
-        point: RestorePoint,
-        state: RaisedState<'_>,
+        target: RestoreTarget,
+        state: RestoreInput<'_>,
         summary: &BackupSummary,
     ) -> Result<PathBuf, Error> {
-        let config = self.member_at(point)?;
-        server::restore_replacing(&config, &summary.ends(), |store, position, members| {
+        let config = self.member_config_for(target)?;
+        server::restore_replacing(&config, &summary.timeline_ends(), |store, position, members| {
             scratch::fill(state, store, position, members)
         })?;
         Ok(config.data_dir)
     }
 }
 
-fn write_snapshot(path: &Path, state: RaisedState<'_>) -> Result<(), Error> {
-    let folder = TemporaryFolder::beside(path).map_err(|error| Error::Io(path.to_owned(), error))?;
-    scratch::with_state(&folder, state, |state| {
+fn write_snapshot(path: &Path, state: RestoreInput<'_>) -> Result<(), Error> {
+    let directory = TemporaryDir::beside(path).map_err(|error| Error::Io(path.to_owned(), error))?;
+    scratch::with_state(&directory, state, |state| {
         let _spinner = terminal::spinner(format!("writing {}", path.display()));
-        Ok(folder.save_snapshot(state, path)?)
+        Ok(directory.save_snapshot(state, path)?)
     })
 }

@@ -4,7 +4,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::{say, shown};
+use super::{escape_bytes, print_line};
 use crate::tools::output::OutputArguments;
 
 #[derive(Args, Clone, Copy)]
@@ -17,20 +17,23 @@ impl RestoreReport {
     /// `fields` is an object.
     pub fn line(self, kind: &str, text: &str, mut fields: Value) {
         if !self.output.is_json() {
-            return say(text);
+            return print_line(text);
         }
         (fields["kind"], fields["text"]) = (json!(kind), json!(text));
-        say(&fields.to_string());
+        print_line(&fields.to_string());
     }
 
     pub fn note(self, text: &str) {
         self.line("note", text, json!({}));
     }
 
-    pub fn key(self, fate: &str, key: &[u8], cause: Option<&str>) {
-        let text =
-            format!("{fate:20}  {}{}", shown(key), cause.map(|it| format!(": {it}")).unwrap_or_default());
+    pub fn key(self, status: &str, key: &[u8], cause: Option<&str>) {
+        let text = format!(
+            "{status:20}  {}{}",
+            escape_bytes(key),
+            cause.map(|cause| format!(": {cause}")).unwrap_or_default()
+        );
         let (name, exact) = (String::from_utf8_lossy(key), BASE64_STANDARD.encode(key));
-        self.line("key", &text, json!({ "fate": fate, "key": name, "key_base64": exact }));
+        self.line("key", &text, json!({ "fate": status, "key": name, "key_base64": exact }));
     }
 }

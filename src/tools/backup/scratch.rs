@@ -9,18 +9,18 @@ use crate::config::{self, Invocation};
 use crate::server;
 use crate::state::members::Membership;
 use crate::state::snapshot::{IncomingSnapshot, ReceivedSnapshot, SnapshotSource};
-use crate::tools::temporary::TemporaryFolder;
+use crate::tools::temporary::TemporaryDir;
 use crate::tools::{terminal, utl};
 
 /// No compaction runs, so the time for reading the state is not limited.
-const READING_TIME: Duration = Duration::from_secs(365 * 24 * 3600);
+const PIN_DURATION: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// A state in a backup, and the revision that it gets.
-pub(super) type RaisedState<'a> = (&'a Archive, &'a Replay, i64);
+pub(super) type RestoreInput<'a> = (&'a Archive, &'a Replay, i64);
 
 /// Fills a store, and shows the progress.
 pub(super) fn fill(
-    state: RaisedState<'_>,
+    state: RestoreInput<'_>,
     store: IncomingSnapshot,
     position: LogPosition,
     members: &Membership,
@@ -31,11 +31,11 @@ pub(super) fn fill(
 
 /// Restores a state into a temporary folder, and lets `read` have it.
 pub(super) fn with_state<T>(
-    folder: &TemporaryFolder,
-    state: RaisedState<'_>,
+    temp_dir: &TemporaryDir,
+    state: RestoreInput<'_>,
     read: impl FnOnce(SnapshotSource) -> Result<T, Error>,
 ) -> Result<T, Error> {
-    let directory = folder.path().join("data");
+    let directory = temp_dir.path().join("data");
     let args = vec!["--data-dir".into(), directory.into()];
     let Invocation::Serve(config) = config::load(args, &[], &|_| false).map_err(utl::Error::from)? else {
         unreachable!("this flag prints no text");
@@ -44,7 +44,7 @@ pub(super) fn with_state<T>(
     server::restore(&config, |store, position, members| {
         let received = fill(state, store, position, members)?;
         let (keyspace, rows) = (&received.state.keyspace, received.state.tables.rows());
-        let pinned = keyspace.pinned_snapshot(Instant::now() + READING_TIME);
+        let pinned = keyspace.pinned_snapshot(Instant::now() + PIN_DURATION);
         result = Some(read(SnapshotSource::new(position, pinned, members.clone(), rows, 0))?);
         Ok::<_, Error>(received)
     })?;

@@ -34,7 +34,7 @@ pub(super) struct SnapshotFile {
 
 impl EntryChoice {
     /// For a source that is not packed.
-    pub fn refuse(self, source: impl ToString) -> Result<(), Error> {
+    pub fn reject_if_set(self, source: impl ToString) -> Result<(), Error> {
         self.entry.map_or(Ok(()), |_| Err(Error::NoArchive(source.to_string())))
     }
 }
@@ -42,7 +42,7 @@ impl EntryChoice {
 impl SnapshotFile {
     /// The file that a location means, or `None` for a continuous backup.
     pub fn path_in(location: &BackupLocation) -> Result<Option<PathBuf>, Error> {
-        let BackupLocation::Folder(path) = location else { return Ok(None) };
+        let BackupLocation::Directory(path) = location else { return Ok(None) };
         if !path.metadata().map_err(|error| Error::Io(path.clone(), error))?.is_dir() {
             return Ok(Some(path.clone()));
         }
@@ -50,7 +50,7 @@ impl SnapshotFile {
         if path.join(PROBE).exists() {
             return Ok(None);
         }
-        if utl::is_of_decklog(path) {
+        if utl::is_decklog_dir(path) {
             return Err(Error::DataDirectory(path.clone()));
         }
         Ok(Some(path.join("member/snap/db")).filter(|database| database.exists()))
@@ -60,7 +60,7 @@ impl SnapshotFile {
         let unpacked = Unpacked::of(path, choice.entry.map(|number| number as usize))?;
         let (path, name) = match &unpacked {
             Some(unpacked) => (unpacked.path.as_path(), unpacked.name.clone()),
-            None => choice.refuse(path.display()).map(|()| (path, path.display().to_string()))?,
+            None => choice.reject_if_set(path.display()).map(|()| (path, path.display().to_string()))?,
         };
         let lock = utl::lock(path, LOCK_TIMEOUT)?;
         // Together, both read the disk once. A wrong digest explains any other error.
@@ -71,7 +71,7 @@ impl SnapshotFile {
             (checked, opening.join().expect("reading a file does not panic"))
         });
         // The path of an unpacked file means nothing to the user.
-        let named = |error| match error {
+        let with_name = |error| match error {
             etcd_files::Error::Damaged { detail, .. } => {
                 etcd_files::Error::Damaged { path: name.clone(), detail }
             }
@@ -86,23 +86,26 @@ impl SnapshotFile {
                 ));
             }
             Err(etcd_files::Error::NoDigest) | Ok(()) => {}
-            Err(error) => return Err(named(error).into()),
+            Err(error) => return Err(with_name(error).into()),
         }
-        Ok(Self { state: state.map_err(named)?, name, _lock: lock, _unpacked: unpacked })
+        Ok(Self { state: state.map_err(with_name)?, name, _lock: lock, _unpacked: unpacked })
     }
 }
 
 /// The error for a location without a timeline. It may be a folder of snapshots, or etcd's `member` or `member/snap`.
-pub(super) fn why_no_backup(location: &BackupLocation) -> Error {
-    let BackupLocation::Folder(folder) = location else { return Error::Empty(location.clone()) };
+pub(super) fn no_backup_error(location: &BackupLocation) -> Error {
+    let BackupLocation::Directory(directory) = location else { return Error::Empty(location.clone()) };
     let entries =
-        [folder.read_dir(), folder.join("snap").read_dir()].into_iter().flatten().flatten().flatten();
+        [directory.read_dir(), directory.join("snap").read_dir()].into_iter().flatten().flatten().flatten();
     let files = entries.filter_map(|entry| {
         // OpenShift saves an archive of other files next to each snapshot.
         let is_plain = matches!(FileKind::of_file(&entry.path())?, FileKind::Snapshot(_));
         Some((is_plain, entry.metadata().ok()?.modified().ok()?, entry.path()))
     });
     files.max().map_or(Error::Empty(location.clone()), |(.., newest)| {
-        Error::FolderOfSnapshots(folder.clone(), super::shown(newest.as_os_str().as_encoded_bytes()))
+        Error::SnapshotDirectory(
+            directory.clone(),
+            super::escape_bytes(newest.as_os_str().as_encoded_bytes()),
+        )
     })
 }

@@ -9,31 +9,31 @@ mod oracle;
 mod target;
 mod world;
 
-use super::say;
+use super::print_line;
 use crate::tests::seeds::{scale, seeds};
 use oracle::Outcomes;
-use world::{Day, SimWorld};
+use world::{Scenario, SimWorld};
 
 const STEPS: usize = 400;
 const STEPS_PER_CHECK: usize = 100;
 
 #[test]
-fn restores_on_bad_days_are_right_or_refused() {
-    let outcomes = run_seeds(Day::Bad, 16);
-    assert!(scale() < 1.0 || outcomes.right > 0, "no restore has succeeded: {outcomes:?}");
+fn restores_with_faults_are_correct_or_refused() {
+    let outcomes = run_seeds(Scenario::Faulty, 16);
+    assert!(scale() < 1.0 || outcomes.correct > 0, "no restore has succeeded: {outcomes:?}");
 }
 
 #[test]
-fn restores_on_good_days_are_never_refused() {
-    let outcomes = run_seeds(Day::Good, 5);
+fn restores_without_faults_are_never_refused() {
+    let outcomes = run_seeds(Scenario::FaultFree, 5);
     assert!(outcomes.refused.is_empty(), "{outcomes:?}");
-    assert!(scale() < 1.0 || outcomes.right > 0, "no restore has succeeded: {outcomes:?}");
+    assert!(scale() < 1.0 || outcomes.correct > 0, "no restore has succeeded: {outcomes:?}");
 }
 
-fn run_seeds(day: Day, runs: u64) -> Outcomes {
+fn run_seeds(scenario: Scenario, runs: u64) -> Outcomes {
     let mut outcomes = Outcomes::default();
     for seed in seeds(runs) {
-        let mut world = SimWorld::new(seed, day);
+        let mut world = SimWorld::new(seed, scenario);
         for step in 1..=STEPS {
             world.step();
             if step % STEPS_PER_CHECK == 0 {
@@ -43,6 +43,6 @@ fn run_seeds(day: Day, runs: u64) -> Outcomes {
         world.heal();
         oracle::check_healed(&world);
     }
-    say(&format!("{outcomes:?}"));
+    print_line(&format!("{outcomes:?}"));
     outcomes
 }

@@ -5,12 +5,12 @@ use chrono::{
     TimeDelta, TimeZone,
 };
 
-pub(super) use crate::backup::{described, distance, shown_time as shown};
+pub(super) use crate::backup::{describe_point, format_interval, format_time};
 
-const FORMS: &str = "expected 2026-12-25T14:30:00Z, \"2026-12-25 14:30\", 14:30, \"yesterday 14:30\", \"10m \
+const SYNTAX_HINT: &str = "expected 2026-12-25T14:30:00Z, \"2026-12-25 14:30\", 14:30, \"yesterday 14:30\", \"10m \
                      ago\" or @SECONDS; the time zone can be UTC or an offset such as +01:00";
 /// After ISO 8601 come the outputs of `date` in common locales, and of `date -R`. Their zone is taken out before.
-const DATE_AND_TIME: [&str; 7] = [
+const DATE_TIME_FORMATS: [&str; 7] = [
     "%Y-%m-%d %H:%M:%S%.f",
     "%Y-%m-%d %H:%M",
     "%a %b %e %H:%M:%S %Y",
@@ -20,7 +20,7 @@ const DATE_AND_TIME: [&str; 7] = [
     "%a %e %b %Y %H:%M:%S",
 ];
 /// Seconds since 1970 have this many digits, from 2001 to 2286. Other numbers need an `@`.
-const DIGITS_OF_SECONDS: usize = 10;
+const UNIX_TIME_DIGITS: usize = 10;
 
 /// A time without a zone is in that of this machine.
 pub(super) fn parse(text: &str) -> Result<i64, String> {
@@ -29,20 +29,20 @@ pub(super) fn parse(text: &str) -> Result<i64, String> {
     let time = if upper.ends_with("AGO") {
         now.checked_sub_signed(duration(text[..text.len() - "AGO".len()].trim())?)
             .map(|time| time.timestamp_micros())
-    } else if let Some(time) = since_1970(text) {
+    } else if let Some(time) = parse_unix_time(text) {
         Some(time)
     } else {
         let (rest, zone) = split_zone(&upper);
         match zone {
-            Some(zone) => on_clock(&rest, &now.with_timezone(&zone))?,
-            None => on_clock(&rest, &now)?,
+            Some(zone) => parse_in_zone(&rest, &now.with_timezone(&zone))?,
+            None => parse_in_zone(&rest, &now)?,
         }
     };
-    time.ok_or_else(|| FORMS.to_owned())
+    time.ok_or_else(|| SYNTAX_HINT.to_owned())
 }
 
 /// A time for programs, by RFC 3339. `None` for one that no calendar has.
-pub(super) fn in_utc(time: i64) -> Option<String> {
+pub(super) fn format_rfc3339(time: i64) -> Option<String> {
     DateTime::from_timestamp_micros(time).map(|time| time.to_rfc3339_opts(SecondsFormat::Micros, true))
 }
 
@@ -52,15 +52,15 @@ fn duration(text: &str) -> Result<TimeDelta, &'static str> {
         return Err("M may mean minutes or months; use min or months");
     }
     let duration = humantime::parse_duration(&text.to_ascii_lowercase()).ok();
-    duration.and_then(|duration| TimeDelta::from_std(duration).ok()).ok_or(FORMS)
+    duration.and_then(|duration| TimeDelta::from_std(duration).ok()).ok_or(SYNTAX_HINT)
 }
 
-fn since_1970(text: &str) -> Option<i64> {
+fn parse_unix_time(text: &str) -> Option<i64> {
     let number = text.strip_prefix('@').unwrap_or(text);
     let (seconds, fraction) = number.split_once('.').unwrap_or((number, ""));
     let is_number = [seconds, fraction].iter().all(|digits| digits.bytes().all(|byte| byte.is_ascii_digit()));
-    let is_meant = !seconds.is_empty() && (text.starts_with('@') || seconds.len() == DIGITS_OF_SECONDS);
-    (is_number && is_meant).then(|| format!("{seconds}{fraction:0<6.6}").parse().ok())?
+    let is_unix_time = !seconds.is_empty() && (text.starts_with('@') || seconds.len() == UNIX_TIME_DIGITS);
+    (is_number && is_unix_time).then(|| format!("{seconds}{fraction:0<6.6}").parse().ok())?
 }
 
 /// Takes the zone out of a text in capitals. It is a word of its own, or it ends the time of day.
@@ -68,8 +68,8 @@ fn split_zone(text: &str) -> (String, Option<FixedOffset>) {
     let mut text = text.replace(", ", " ").replace(',', ".");
     if text.starts_with(|first: char| first.is_ascii_digit()) {
         // The T of ISO 8601 follows a digit, unlike that of UTC.
-        let joint = text.find('T').filter(|at| text.as_bytes()[at - 1].is_ascii_digit());
-        joint.into_iter().for_each(|at| text.replace_range(at..=at, " "));
+        let separator = text.find('T').filter(|at| text.as_bytes()[at - 1].is_ascii_digit());
+        separator.into_iter().for_each(|at| text.replace_range(at..=at, " "));
     }
     let (mut words, mut zone) = (Vec::new(), None);
     for word in text.split_whitespace() {
@@ -93,8 +93,8 @@ fn offset(word: &str) -> Option<FixedOffset> {
 }
 
 /// Reads a date, a time of day or both, as the clock of `now` shows them. `None` for any other text.
-fn on_clock<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Result<Option<i64>, &'static str> {
-    let full = DATE_AND_TIME.iter().find_map(|form| NaiveDateTime::parse_from_str(text, form).ok());
+fn parse_in_zone<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Result<Option<i64>, &'static str> {
+    let full = DATE_TIME_FORMATS.iter().find_map(|format| NaiveDateTime::parse_from_str(text, format).ok());
     let midnight = || Some(text.parse::<NaiveDate>().ok()?.and_time(NaiveTime::MIN));
     let recent = || {
         let (days, time) = match text.split_once(' ') {

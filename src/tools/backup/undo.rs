@@ -18,7 +18,7 @@ use tonic::{Code, Status};
 
 use super::restore_report::RestoreReport;
 use super::snapshot_file::SnapshotFile;
-use super::{Error, shown};
+use super::{Error, escape_bytes};
 use crate::backup::{self, Archive, Replay};
 use crate::base::ids::Revision;
 use crate::base::prefix_quota;
@@ -32,11 +32,11 @@ use crate::tools::terminal::{self, ByteProgress};
 use crate::wire::KeyValue;
 use crate::wire::etcdserverpb::{self as pb, compare, request_op};
 use deletions::Deletions;
-use kubernetes::{Phase, Place};
-pub(super) use selection::{Absent, Selection};
+use kubernetes::{ObjectPath, Phase};
+pub(super) use selection::{MissingKeys, Selection};
 
 const KEYS_PER_PAGE: i64 = 500;
-const WRITES_AT_ONCE: usize = 32;
+const MAX_CONCURRENT_WRITES: usize = 32;
 /// A short lease can end between its grant and the write, if the cluster is slow.
 const GRANTS_PER_KEY: usize = 3;
 const TOO_LARGE_HINT: &str = "A conditional write is larger than the original put. Increase \
@@ -49,14 +49,14 @@ pub(super) struct Undo<'a> {
     pub overwrites: bool,
     pub is_dry_run: bool,
     /// The last revision of the backup, if the user has named no moment. The backup may have stopped long ago.
-    pub unnamed_end: Option<i64>,
+    pub implicit_end: Option<i64>,
 }
 
 /// The pairs of the moment, compared with those of the cluster.
 #[derive(Default)]
-struct Difference {
+struct KeyDiff {
     /// Each with the revision that its key has now, or 0 if the key is gone.
-    lost: BTreeMap<Bytes, (KeyValue, i64)>,
+    to_restore: BTreeMap<Bytes, (KeyValue, i64)>,
     /// Keys that did not exist at the moment.
     added: BTreeSet<Bytes>,
     equal: BTreeSet<Bytes>,
@@ -76,11 +76,11 @@ impl Undo<'_> {
         let found = format!("Found:  revision {revision} in {}", file.name);
         self.report.line("found", &found, json!({ "revision": revision }));
         let (mut progress, total) = (ByteProgress::new("reading the keys"), file.state.pair_bytes());
-        let is_wanted = |key: &[u8]| self.selection.has(key);
+        let is_wanted = |key: &[u8]| self.selection.contains(key);
         let pairs =
             file.state.pairs_at(Revision(revision), &is_wanted, &mut |done| progress.set(done, total))?;
         drop(progress);
-        if let Some(absent) = self.selection.absent_from(&pairs) {
+        if let Some(absent) = self.selection.missing_from(&pairs) {
             return Err(Error::NotAtRevision { absent, revision });
         }
         // The end of this block deletes an unpacked snapshot. A signal during the password prompt would leave it behind.
@@ -90,50 +90,55 @@ impl Undo<'_> {
         };
         match self.run(pairs, &ttls)?.len() {
             0 => Ok(()),
-            objects => {
-                Err(Error::LeftOut { objects, remedy: "an earlier --revision, or an older snapshot".into() })
-            }
+            objects => Err(Error::TerminatingSkipped {
+                objects,
+                remedy: "an earlier --revision, or an older snapshot".into(),
+            }),
         }
     }
 
-    pub fn with_moment(&self, archive: &Archive, replay: &Replay) -> Result<(), Error> {
+    pub fn with_replay(&self, archive: &Archive, replay: &Replay) -> Result<(), Error> {
         let mut pairs = Vec::new();
-        archive.pairs(replay, &|key| self.selection.has(key), &mut |change| {
+        archive.read_pairs(replay, &|key| self.selection.contains(key), &mut |change| {
             // Copied, because a slice would keep its whole object in memory.
             let pair = KeyValue::decode(&*change.pair);
-            let pair = pair.map_err(|error| backup::Error::damaged(&replay.base.name(), error))?;
+            let pair = pair.map_err(|error| backup::Error::damaged(&replay.full_backup.name(), error))?;
             pairs.push(pair);
             Ok(())
         })?;
-        if let Some(absent) = self.selection.absent_from(&pairs) {
+        if let Some(absent) = self.selection.missing_from(&pairs) {
             let is_wanted = |key: &[u8]| match self.selection.namespace() {
-                Some(namespace) => namespace.is_at(key),
-                None => self.selection.has(key),
+                Some(namespace) => namespace.is_namespace_key(key),
+                None => self.selection.contains(key),
             };
             return Err(match Deletions::of(archive, replay, &is_wanted)?.before_last() {
                 Some(revision) => Error::DeletedEarlier { what: absent.what, revision },
                 None => Error::NoKeys(absent),
             });
         }
-        let left_out = self.run(pairs, &lease_ttls(replay.rows()))?;
-        if left_out.is_empty() {
+        let skipped = self.run(pairs, &lease_ttls(replay.rows()))?;
+        if skipped.is_empty() {
             return Ok(());
         }
-        let keys: BTreeSet<&[u8]> = left_out.iter().map(|object| &*object.key).collect();
+        let keys: BTreeSet<&[u8]> = skipped.iter().map(|object| &*object.key).collect();
         let deletions = Deletions::of(archive, replay, &|key| keys.contains(key))?;
-        Err(Error::LeftOut { objects: left_out.len(), remedy: self.advise_revisions(&left_out, &deletions) })
+        Err(Error::TerminatingSkipped {
+            objects: skipped.len(),
+            remedy: self.advise_revisions(&skipped, &deletions),
+        })
     }
 
     /// Lists the last revision at which each terminating object was intact, and returns the remedy for the error. A
     /// namespace gets no common revision, because one of its objects may have been terminating for weeks.
     fn advise_revisions(&self, objects: &[KeyValue], deletions: &Deletions) -> String {
-        if objects.iter().all(|object| self.selection.names(&object.key)) {
+        if objects.iter().all(|object| self.selection.matches_key_flags(&object.key)) {
             let revision = objects.iter().map(|object| deletions.before(object)).fold(i64::MAX, i64::min);
             return format!("--revision {revision}");
         }
         for object in objects {
             let (key, revision) = (String::from_utf8_lossy(&object.key), deletions.before(object));
-            let text = format!("Before its deletion: --only {} --revision {revision}", shown(&object.key));
+            let text =
+                format!("Before its deletion: --only {} --revision {revision}", escape_bytes(&object.key));
             self.report.line("intact", &text, json!({ "key": key, "revision": revision }));
         }
         "the --revision listed for each".into()
@@ -147,57 +152,60 @@ impl Undo<'_> {
                 return Err(Error::WasTerminating(since));
             }
         }
-        self.selection.note_unused(&pairs, self.report);
+        self.selection.report_unused_flags(&pairs, self.report);
         let ranges = self.selection.ranges(&pairs);
-        let lost = pairs.into_iter().map(|pair| (pair.key.clone(), (pair, 0))).collect();
-        let mut difference = Difference { lost, ..Difference::default() };
+        let to_restore = pairs.into_iter().map(|pair| (pair.key.clone(), (pair, 0))).collect();
+        let mut diff = KeyDiff { to_restore, ..KeyDiff::default() };
         let work = async {
-            let client = self.connection.client(terminal::ask_password).await?;
+            let client = self.connection.client(terminal::prompt_password).await?;
             for range in ranges {
-                read_range(&client, range, |now| {
-                    if self.selection.is_namespace(&now.key) && self.terminating_since(now, "now").is_some() {
+                read_range(&client, range, |live| {
+                    if self.selection.is_namespace(&live.key) && self.terminating_since(live, "now").is_some()
+                    {
                         return Err(Error::IsTerminating);
                     }
-                    difference.add(now);
+                    diff.add(live);
                     Ok(())
                 })
                 .await?;
             }
-            let volumes = self.leave_out_volumes(&mut difference);
-            let mut left_out = self.leave_out_terminating(&mut difference);
-            left_out.retain(|object| self.selection.names(&object.key) || !kubernetes::is_pod(&object.key));
-            self.show(&difference);
-            difference.lost.retain(|key, (_, revision)| {
-                *revision == 0 || (self.overwrites && !difference.conflicts.contains_key(key))
+            let volumes = self.skip_volumes(&mut diff);
+            let mut skipped = self.skip_terminating(&mut diff);
+            skipped.retain(|object| {
+                self.selection.matches_key_flags(&object.key) || !kubernetes::is_pod(&object.key)
             });
-            if let Some(end) = self.unnamed_end
-                && difference.lost.values().any(|(_, revision)| *revision > end)
+            self.show(&diff);
+            diff.to_restore.retain(|key, (_, revision)| {
+                *revision == 0 || (self.overwrites && !diff.conflicts.contains_key(key))
+            });
+            if let Some(end) = self.implicit_end
+                && diff.to_restore.values().any(|(_, revision)| *revision > end)
             {
                 return Err(Error::NewerThanBackup(end));
             }
             if let Some(namespace) = self.selection.namespace() {
-                namespace.describe(difference.lost.keys(), self.report);
+                namespace.describe(diff.to_restore.keys(), self.report);
             }
-            let to_write = difference.lost.values().map(|(pair, _)| pair);
+            let to_write = diff.to_restore.values().map(|(pair, _)| pair);
             kubernetes::warn_of_encryption(to_write.clone(), self.report);
             kubernetes::warn_of_unknown_phases(to_write, self.report);
-            difference.warn_of_unknown_owners(self.report);
-            self.warn_of_absent_namespaces(&client, &difference).await?;
+            diff.warn_of_unknown_owners(self.report);
+            self.warn_of_absent_namespaces(&client, &diff).await?;
             if self.is_dry_run {
-                let keys = difference.lost.len();
+                let keys = diff.to_restore.len();
                 let text = format!("Nothing was written. Keys to restore: {keys}");
                 self.report.line("result", &text, json!({ "keys": keys, "dry_run": true }));
             } else {
-                let lost = difference.lost.into_values();
-                let (first, rest) = lost.partition(|(pair, _)| self.selection.is_namespace(&pair.key));
-                put_back(self.report, &client, ttls, [first, rest]).await?;
+                let to_restore = diff.to_restore.into_values();
+                let (first, rest) = to_restore.partition(|(pair, _)| self.selection.is_namespace(&pair.key));
+                write_pairs(self.report, &client, ttls, [first, rest]).await?;
             }
             // The error for terminating objects takes precedence, because it names the revision to use.
-            let recreated = if self.overwrites { difference.conflicts.len() } else { 0 };
-            match (left_out.len(), volumes, recreated) {
+            let recreated = if self.overwrites { diff.conflicts.len() } else { 0 };
+            match (skipped.len(), volumes, recreated) {
                 (0, 1.., _) => Err(Error::VolumesSkipped(volumes)),
                 (0, 0, 1..) => Err(Error::Recreated(recreated)),
-                _ => Ok(left_out),
+                _ => Ok(skipped),
             }
         };
         block_on(work).map_err(Error::Runtime)?
@@ -205,54 +213,51 @@ impl Undo<'_> {
 
     /// Kubernetes would delete a terminating object again, along with all that depends on it. So such a value must
     /// neither come back nor replace a live one.
-    fn leave_out_terminating(&self, difference: &mut Difference) -> Vec<KeyValue> {
-        let mut left_out = Vec::new();
-        difference.lost.retain(|key, (pair, _)| {
+    fn skip_terminating(&self, diff: &mut KeyDiff) -> Vec<KeyValue> {
+        let mut skipped = Vec::new();
+        diff.to_restore.retain(|key, (pair, _)| {
             let Phase::Terminating(since) = Phase::of_pair(pair) else { return true };
             self.report.key("terminating, skipped", key, Some(&format!("its deletion began at {since}")));
-            left_out.push(pair.clone());
-            difference.conflicts.remove(key);
+            skipped.push(pair.clone());
+            diff.conflicts.remove(key);
             false
         });
-        left_out
+        skipped
     }
 
     /// An old PersistentVolume names its claim by UID. If that claim is gone, Kubernetes may erase the storage, even if
     /// another volume uses it now. Returns the number of volumes that would otherwise have been written.
-    fn leave_out_volumes(&self, difference: &mut Difference) -> usize {
+    fn skip_volumes(&self, diff: &mut KeyDiff) -> usize {
         let mut skipped = 0;
-        difference.lost.retain(|key, (pair, revision)| {
+        diff.to_restore.retain(|key, (pair, revision)| {
             if !kubernetes::is_persistent_volume(pair) {
                 return true;
             }
             let is_requested = *revision == 0 || self.overwrites;
-            let fate = if is_requested { "volume, skipped" } else { "changed, stays" };
-            self.report.key(fate, key, Some("restoring a PersistentVolume could erase its storage"));
+            let status = if is_requested { "volume, skipped" } else { "changed, stays" };
+            self.report.key(status, key, Some("restoring a PersistentVolume could erase its storage"));
             skipped += usize::from(is_requested);
-            difference.conflicts.remove(key);
+            diff.conflicts.remove(key);
             false
         });
         skipped
     }
 
     /// Names each namespace that gets objects, but will be missing or terminating afterwards.
-    async fn warn_of_absent_namespaces(
-        &self,
-        client: &EtcdClient,
-        difference: &Difference,
-    ) -> Result<(), Error> {
-        let keys = || difference.lost.keys();
-        let mut absent: BTreeSet<&[u8]> = keys().filter_map(|key| Some(Place::of(key)?.namespace)).collect();
-        for restored in keys().filter_map(|key| kubernetes::namespace_at(key)) {
+    async fn warn_of_absent_namespaces(&self, client: &EtcdClient, diff: &KeyDiff) -> Result<(), Error> {
+        let keys = || diff.to_restore.keys();
+        let mut absent: BTreeSet<&[u8]> =
+            keys().filter_map(|key| Some(ObjectPath::of(key)?.namespace)).collect();
+        for restored in keys().filter_map(|key| kubernetes::namespace_name(key)) {
             absent.remove(restored);
         }
         for prefix in kubernetes::namespace_prefixes() {
             if absent.is_empty() {
                 break;
             }
-            let read = read_range(client, prefix_range(prefix), |now| {
-                if !matches!(Phase::of(&now.value), Phase::Terminating(_)) {
-                    absent.remove(kubernetes::namespace_at(&now.key).unwrap_or_default());
+            let read = read_range(client, prefix_range(prefix), |live| {
+                if !matches!(Phase::of(&live.value), Phase::Terminating(_)) {
+                    absent.remove(kubernetes::namespace_name(&live.key).unwrap_or_default());
                 }
                 Ok(())
             });
@@ -266,7 +271,7 @@ impl Undo<'_> {
                 read => read?,
             }
         }
-        for name in absent.into_iter().map(shown) {
+        for name in absent.into_iter().map(escape_bytes) {
             self.report.note(&format!(
                 "Warning: the namespace {name} is missing or terminating in the cluster, so Kubernetes \
                  cannot use its objects. Restore it with --namespace {name}, or recreate it."
@@ -288,42 +293,42 @@ impl Undo<'_> {
         None
     }
 
-    fn show(&self, difference: &Difference) {
-        for (key, (_, revision)) in &difference.lost {
-            let conflict = difference.conflicts.get(key).copied();
-            let fate = match conflict {
+    fn show(&self, diff: &KeyDiff) {
+        for (key, (_, revision)) in &diff.to_restore {
+            let conflict = diff.conflicts.get(key).copied();
+            let status = match conflict {
                 _ if *revision == 0 => "deleted, to put back",
                 _ if !self.overwrites => "changed, stays",
                 Some(_) => "recreated, stays",
                 None => "changed, to replace",
             };
-            self.report.key(fate, key, conflict);
+            self.report.key(status, key, conflict);
         }
-        difference.added.iter().for_each(|key| self.report.key("new, stays", key, None));
-        self.report.note(&format!("Unchanged keys: {}", difference.equal.len()));
-        let changed = difference.lost.values().filter(|(_, revision)| *revision != 0).count();
-        if !self.overwrites && changed > difference.conflicts.len() {
+        diff.added.iter().for_each(|key| self.report.key("new, stays", key, None));
+        self.report.note(&format!("Unchanged keys: {}", diff.equal.len()));
+        let changed = diff.to_restore.values().filter(|(_, revision)| *revision != 0).count();
+        if !self.overwrites && changed > diff.conflicts.len() {
             self.report.note("To also replace the changed keys, add --overwrite.");
         }
-        if !difference.conflicts.is_empty() {
+        if !diff.conflicts.is_empty() {
             self.report.note(owners::CONFLICT_ADVICE);
         }
     }
 }
 
-impl Difference {
+impl KeyDiff {
     /// Ranges may overlap, so a key may come twice.
-    fn add(&mut self, now: &KeyValue) {
-        let key = Bytes::copy_from_slice(&now.key);
-        self.live_uids.extend(owners::active_uid(now));
+    fn add(&mut self, live: &KeyValue) {
+        let key = Bytes::copy_from_slice(&live.key);
+        self.live_uids.extend(owners::active_uid(live));
         self.conflicts.remove(&key);
-        match self.lost.get_mut(&key) {
-            Some((then, revision)) if (&then.value, then.lease) != (&now.value, now.lease) => {
-                *revision = now.mod_revision;
-                self.conflicts.extend(owners::conflict(then, now).map(|reason| (key, reason)));
+        match self.to_restore.get_mut(&key) {
+            Some((old, revision)) if (&old.value, old.lease) != (&live.value, live.lease) => {
+                *revision = live.mod_revision;
+                self.conflicts.extend(owners::conflict(old, live).map(|reason| (key, reason)));
             }
             Some(_) => {
-                self.lost.remove(&key);
+                self.to_restore.remove(&key);
                 self.equal.insert(key);
             }
             None if self.equal.contains(&key) => {}
@@ -333,12 +338,12 @@ impl Difference {
 
     /// `lost` must contain only the pairs that will be written.
     fn warn_of_unknown_owners(&self, report: RestoreReport) {
-        let restored_uids = self.lost.values().filter_map(|(pair, _)| owners::active_uid(pair));
+        let restored_uids = self.to_restore.values().filter_map(|(pair, _)| owners::active_uid(pair));
         let known_uids = self.live_uids.iter().cloned().chain(restored_uids).collect();
         // A live object that is terminating may have lost its owner, too.
         let is_active =
             |pair: &KeyValue| owners::active_uid(pair).is_some_and(|uid| self.live_uids.contains(&uid));
-        let deleted = self.lost.values().filter(|(pair, revision)| *revision == 0 || !is_active(pair));
+        let deleted = self.to_restore.values().filter(|(pair, revision)| *revision == 0 || !is_active(pair));
         let deleted = deleted.map(|(pair, _)| pair);
         owners::warn_of_unknown_owners(deleted, &known_uids, report);
     }
@@ -348,16 +353,16 @@ impl Difference {
 async fn read_range(
     client: &EtcdClient,
     (mut key, range_end): (Bytes, Bytes),
-    mut take: impl FnMut(&KeyValue) -> Result<(), Error>,
+    mut on_pair: impl FnMut(&KeyValue) -> Result<(), Error>,
 ) -> Result<(), Error> {
     loop {
         let (range_end, limit) = (range_end.clone(), KEYS_PER_PAGE);
         let page = client.call(pb::RangeRequest { key, range_end, limit, ..Default::default() }).await?;
         key = Bytes::new();
         for pair in &page.kvs {
-            let now = pair.decode().map_err(|error| client::Error::Broken(error.to_string()))?;
-            key = [&*now.key, &[0]].concat().into();
-            take(&now)?;
+            let live = pair.decode().map_err(|error| client::Error::Broken(error.to_string()))?;
+            key = [&*live.key, &[0]].concat().into();
+            on_pair(&live)?;
         }
         if !page.more || key.is_empty() {
             return Ok(());
@@ -374,7 +379,7 @@ fn lease_ttls(rows: impl Iterator<Item = TableWrite>) -> BTreeMap<i64, i64> {
 
 /// A key that the cluster refuses does not keep the others from coming back. But a stage begins only when the one
 /// before it is complete, so that no object comes back without its Namespace.
-async fn put_back(
+async fn write_pairs(
     report: RestoreReport,
     client: &EtcdClient,
     ttls: &BTreeMap<i64, i64>,
@@ -394,7 +399,7 @@ async fn put_back(
             let lease = ttls.get(&pair.lease).map(|ttl| pb::LeaseGrantRequest { id: pair.lease, ttl: *ttl });
             (pair.key.clone(), write(client, put_if_unchanged(pair, revision), lease).await)
         });
-        let mut writes = writes.buffer_unordered(WRITES_AT_ONCE);
+        let mut writes = writes.buffer_unordered(MAX_CONCURRENT_WRITES);
         while let Some((key, result)) = writes.next().await {
             match result {
                 Ok(true) => written += 1,
@@ -418,7 +423,7 @@ async fn put_back(
     }
     match (refused.len(), raced.len()) {
         (0, 0) => Ok(()),
-        (0, raced) => Err(Error::Raced(raced)),
+        (0, raced) => Err(Error::ConcurrentlyModified(raced)),
         (refused, _) => Err(Error::Refused(refused)),
     }
 }

@@ -4,15 +4,15 @@
 use std::thread;
 use std::time::Duration;
 
-use super::choice::{self, last_point};
+use super::choice::{self, describe_last_point};
 use super::findings::RemarkKind::{Clock, Fault, Note, Passed};
 use super::findings::{BackupFinding, FindingPrinter};
-use super::times::described;
-use super::{Error, OpenBackup, list, say, scratch};
-use crate::backup::{self, Archive, Base, Bounds, Replay, Span, Timeline, state_hash};
+use super::times::describe_point;
+use super::{Error, OpenBackup, list, print_line, scratch};
+use crate::backup::{self, Archive, Bounds, FullBackup, Replay, Span, Timeline, state_hash};
 use crate::storage::disk::make_directory;
 use crate::tools::output::OutputArguments;
-use crate::tools::temporary::TemporaryFolder;
+use crate::tools::temporary::TemporaryDir;
 use crate::tools::terminal;
 
 /// A server begins a base within a second after a gap. `verify` waits this many seconds for it.
@@ -24,7 +24,7 @@ const ATTEMPTS: usize = 4;
 pub(super) struct TimelineCheck<'a> {
     backup: &'a OpenBackup,
     timeline: &'a Timeline,
-    say: &'a dyn Fn(BackupFinding<'_>),
+    emit: &'a dyn Fn(BackupFinding<'_>),
     pub faults: usize,
     /// The newest state so far, and the way to read it.
     newest: Option<(Archive, Replay)>,
@@ -33,35 +33,35 @@ pub(super) struct TimelineCheck<'a> {
 pub(super) fn run(backup: &OpenBackup, output: OutputArguments) -> Result<(), Error> {
     let printer = FindingPrinter::new(output);
     let mut faults = 0;
-    for timeline in backup.chosen() {
+    for timeline in backup.selected_timelines() {
         faults += verify(backup, timeline, &|finding| printer.add(finding))?;
     }
     if faults == 0 && !output.is_json() {
-        say("The backup is intact.");
+        print_line("The backup is intact.");
     }
     printer.finish(faults)
 }
 
 /// Returns the number of faults.
-fn verify(backup: &OpenBackup, listed: &Timeline, say: &dyn Fn(BackupFinding<'_>)) -> Result<usize, Error> {
-    let mut relisted = wait_for_base(backup, listed)?;
+fn verify(backup: &OpenBackup, listed: &Timeline, emit: &dyn Fn(BackupFinding<'_>)) -> Result<usize, Error> {
+    let mut relisted = wait_for_full_backup(backup, listed)?;
     for _ in 0..ATTEMPTS {
-        let mut check = TimelineCheck::run(backup, relisted.as_ref().unwrap_or(listed), say)?;
+        let mut check = TimelineCheck::run(backup, relisted.as_ref().unwrap_or(listed), emit)?;
         if check.restore_newest()? || check.faults > 0 {
             return Ok(check.faults);
         }
         relisted = Some(backup.archive.timeline(listed.number)?);
     }
-    Err(Error::Overtaken(listed.number))
+    Err(Error::PrunedWhileReading(listed.number))
 }
 
 /// Lists a timeline again, while it lacks a base that a running server may be writing.
-fn wait_for_base(backup: &OpenBackup, listed: &Timeline) -> Result<Option<Timeline>, Error> {
+fn wait_for_full_backup(backup: &OpenBackup, listed: &Timeline) -> Result<Option<Timeline>, Error> {
     let age = listed.head.as_ref().map(|head| backup.now.saturating_sub(head.header.end.time) / 1_000_000);
     let mut relisted = None;
     for _ in age.map_or(0, |age| age.max(0))..GRACE_SECONDS {
-        if relisted.as_ref().unwrap_or(listed).lacks_base() {
-            while_showing("a full backup in progress", || thread::park_timeout(Duration::from_secs(1)));
+        if relisted.as_ref().unwrap_or(listed).lacks_full_backup() {
+            with_spinner("a full backup in progress", || thread::park_timeout(Duration::from_secs(1)));
             relisted = Some(backup.archive.timeline(listed.number)?);
         }
     }
@@ -73,74 +73,87 @@ impl<'a> TimelineCheck<'a> {
     pub fn run(
         backup: &'a OpenBackup,
         timeline: &'a Timeline,
-        say: &'a dyn Fn(BackupFinding<'_>),
+        emit: &'a dyn Fn(BackupFinding<'_>),
     ) -> Result<Self, Error> {
-        let mut check = Self { backup, timeline, say, faults: list::show(timeline, say), newest: None };
+        let mut check = Self { backup, timeline, emit, faults: list::show(timeline, emit), newest: None };
         for span in &timeline.spans {
-            check.span(span)?;
+            check.check_span(span)?;
         }
-        for (_, flaw) in choice::setbacks(backup, timeline)? {
-            say(Clock.with(&format!(
-                "{flaw}; these restore points can be selected by --revision, but not by --time"
+        for (_, defect) in choice::clock_regressions(backup, timeline)? {
+            emit(Clock.with(&format!(
+                "{defect}; these restore points can be selected by --revision, but not by --time"
             )));
         }
         Ok(check)
     }
 
-    fn span(&mut self, span: &Span) -> Result<(), Error> {
-        let (archive, mut bases) = (list::reader_of(self.backup, self.timeline, span), Vec::new());
+    fn check_span(&mut self, span: &Span) -> Result<(), Error> {
+        let (archive, mut intact) = (list::reader_for(self.backup, self.timeline, span), Vec::new());
         if archive.key_id() != self.backup.archive.key_id() {
-            let end = described(&span.end);
-            (self.say)(Note.with(&format!(
+            let end = describe_point(&span.end);
+            (self.emit)(Note.with(&format!(
                 "the restore points up to {end} are not encrypted; restore them without the key file"
             )));
         }
-        for base in &span.bases {
-            let Err(error) = while_showing(&base.name(), || archive.check_base(base)) else {
-                bases.push(base);
+        for full_backup in &span.full_backups {
+            let Err(error) = with_spinner(&full_backup.name(), || archive.check_full_backup(full_backup))
+            else {
+                intact.push(full_backup);
                 continue;
             };
-            match self.unless_pruned(base, error)? {
-                Some(flaw) if bases.is_empty() => self.flaw(base, &flaw),
-                Some(flaw) => self.fault(&format!("{flaw}; a restore uses an earlier full backup instead")),
+            match self.unless_pruned(full_backup, error)? {
+                Some(defect) if intact.is_empty() => self.report_defect(full_backup, &defect),
+                Some(defect) => {
+                    self.report_fault(&format!("{defect}; a restore uses an earlier full backup instead"))
+                }
                 None => {}
             }
         }
-        for (place, base) in bases.iter().enumerate() {
-            if let Err(error) = self.log(&archive, base, bases.get(place + 1).copied(), span)
-                && let Some(flaw) = self.unless_pruned(base, error)?
+        for (index, full_backup) in intact.iter().enumerate() {
+            if let Err(error) =
+                self.check_change_log(&archive, full_backup, intact.get(index + 1).copied(), span)
+                && let Some(defect) = self.unless_pruned(full_backup, error)?
             {
-                self.flaw(base, &flaw);
+                self.report_defect(full_backup, &defect);
             }
         }
         Ok(())
     }
 
     /// Checks the segments from a base to the next one, or to the end of the span.
-    fn log(
+    fn check_change_log(
         &mut self,
         archive: &Archive,
-        base: &Base,
-        next: Option<&Base>,
+        full_backup: &FullBackup,
+        next: Option<&FullBackup>,
         span: &Span,
     ) -> Result<(), backup::Error> {
-        let (last, name) =
-            (next.map_or(span.last, |next| next.number), format!("the change log after {}", base.name()));
-        let replay = while_showing(&name, || archive.replay(base, last, Bounds::NONE, &|| ()))?;
-        for number in &replay.bridged {
-            if let Err(error) = archive.segment(base.timeline, *number)
-                && !archive.is_pruned(base)?
+        let (last, name) = (
+            next.map_or(span.last_segment, |next| next.number),
+            format!("the change log after {}", full_backup.name()),
+        );
+        let replay = with_spinner(&name, || archive.replay(full_backup, last, Bounds::NONE, &|| ()))?;
+        for number in &replay.skipped_holes {
+            if let Err(error) = archive.segment(full_backup.timeline, *number)
+                && !archive.is_pruned(full_backup)?
             {
-                self.fault(&format!("{}; it had no entries, so no write is lost", error.into_flaw()?));
+                self.report_fault(&format!(
+                    "{}; it had no entries, so no write is lost",
+                    error.into_defect()?
+                ));
             }
         }
         let (_, replay) = self.newest.insert((archive.clone(), replay));
         replay.broken_by.take().map_or(Ok(()), Err)?;
-        let (Some(next), moment) = (next, described(&replay.moment)) else { return Ok(()) };
-        if while_showing(&moment, || archive.hash_of(replay))? == archive.recorded_hash(next)? {
-            (self.say)(Passed.with(&format!("the change log matches the server's hash for {moment}")));
+        let (Some(next), description) = (next, describe_point(&replay.point)) else { return Ok(()) };
+        if with_spinner(&description, || archive.hash_of(replay))? == archive.recorded_hash(next)? {
+            (self.emit)(Passed.with(&format!("the change log matches the server's hash for {description}")));
         } else {
-            self.fault(&format!("{} and its segments do not match the hash of {}", base.name(), next.name()));
+            self.report_fault(&format!(
+                "{} and its segments do not match the hash of {}",
+                full_backup.name(),
+                next.name()
+            ));
         }
         Ok(())
     }
@@ -150,61 +163,72 @@ impl<'a> TimelineCheck<'a> {
         let Some((archive, replay)) = self.newest.take() else { return Ok(false) };
         // Scheduled jobs may name a `$TMPDIR` that does not exist yet. The next step reports a failure.
         make_directory(&std::env::temp_dir()).unwrap_or_default();
-        let (folder, moment) = (TemporaryFolder::of_tool("verify")?, described(&replay.moment));
-        let raised = replay.moment.revision.saturating_add(1);
-        let restored =
-            scratch::with_state(&folder, (&archive, &replay, raised), |state| Ok(state_hash(state)?));
+        let (directory, description) = (TemporaryDir::for_tool("verify")?, describe_point(&replay.point));
+        let start_revision = replay.point.revision.saturating_add(1);
+        let restored = scratch::with_state(&directory, (&archive, &replay, start_revision), |state| {
+            Ok(state_hash(state)?)
+        });
         let hashes =
-            restored.and_then(|hash| Ok((hash, while_showing(&moment, || archive.hash_of(&replay))?)));
+            restored.and_then(|hash| Ok((hash, with_spinner(&description, || archive.hash_of(&replay))?)));
         let (hash, expected) = match hashes {
             Err(Error::Archive(error)) => {
-                return self.unless_pruned(&replay.base, error)?.map_or(Ok(false), |flaw| Err(flaw.into()));
+                return self
+                    .unless_pruned(&replay.full_backup, error)?
+                    .map_or(Ok(false), |defect| Err(defect.into()));
             }
             hashes => hashes?,
         };
         if hash == expected {
-            (self.say)(Passed.with(&format!(
-                "restored {moment}; keys: {}, hash {}",
+            (self.emit)(Passed.with(&format!(
+                "restored {description}; keys: {}, hash {}",
                 replay.keys(),
                 &hash[..16]
             )));
         } else {
-            self.fault(&format!("the hash of the store restored to {moment} does not match the backup"));
+            self.report_fault(&format!(
+                "the hash of the store restored to {description} does not match the backup"
+            ));
         }
         Ok(true)
     }
 
     /// The flaw of a base or its log, unless that base was pruned since the listing. Any other error ends the check.
-    fn unless_pruned(&mut self, base: &Base, error: backup::Error) -> Result<Option<backup::Error>, Error> {
-        let flaw = error.into_flaw()?;
-        if !self.backup.archive.is_pruned(base)? {
-            return Ok(Some(flaw));
+    fn unless_pruned(
+        &mut self,
+        full_backup: &FullBackup,
+        error: backup::Error,
+    ) -> Result<Option<backup::Error>, Error> {
+        let defect = error.into_defect()?;
+        if !self.backup.archive.is_pruned(full_backup)? {
+            return Ok(Some(defect));
         }
-        (self.say)(Note.with(&format!("{} was pruned during verification", base.name())));
+        (self.emit)(Note.with(&format!("{} was pruned during verification", full_backup.name())));
         self.newest = None;
         Ok(None)
     }
 
     /// Reports a flaw of a base, or of its log.
-    fn flaw(&mut self, base: &Base, flaw: &backup::Error) {
-        let mut text =
-            format!("{flaw}; {}", last_point(self.newest.as_ref().map(|(_, replay)| &replay.moment)));
-        let newest = self.timeline.spans.last().and_then(|span| span.bases.last());
-        if newest.is_some_and(|newest| newest.number == base.number) && !flaw.is_about_keys() {
+    fn report_defect(&mut self, full_backup: &FullBackup, defect: &backup::Error) {
+        let mut text = format!(
+            "{defect}; {}",
+            describe_last_point(self.newest.as_ref().map(|(_, replay)| &replay.point))
+        );
+        let newest = self.timeline.spans.last().and_then(|span| span.full_backups.last());
+        if newest.is_some_and(|newest| newest.number == full_backup.number) && !defect.is_key_mismatch() {
             text += &format!("; {}", list::REMEDY);
         }
-        self.fault(&text);
+        self.report_fault(&text);
     }
 
-    fn fault(&mut self, text: &str) {
-        (self.say)(Fault.with(text));
+    fn report_fault(&mut self, text: &str) {
+        (self.emit)(Fault.with(text));
         self.faults += 1;
     }
 }
 
-fn while_showing<T>(subject: &str, work: impl FnOnce() -> T) -> T {
+fn with_spinner<T>(subject: &str, work: impl FnOnce() -> T) -> T {
     let spinner = terminal::spinner(format!("checking {subject}"));
-    let done = work();
+    let result = work();
     spinner.finish_and_clear();
-    done
+    result
 }

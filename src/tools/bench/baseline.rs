@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 const TOLERANCE_PERCENT: u128 = 10;
 /// Pairs of cases. The second may cost no more than the first, within the tolerance. It reads from a store 100 times as
 /// large, or at an older revision.
-const SAME: [(&str, &str); 2] =
+const EQUAL_COST_PAIRS: [(&str, &str); 2] =
     [("range-page-of-1000", "range-page-of-101000"), ("range-page-of-101000", "range-older-page-of-101000")];
 
 /// The instructions of one operation of a case.
@@ -90,7 +90,7 @@ impl Baseline {
             self.counts.iter().map(|count| (count.case.as_str(), count.instructions)).collect();
         for Count { case, instructions } in now {
             let (line, is_failure) = match before.remove(case.as_str()) {
-                Some(before) => judge(case, before, *instructions),
+                Some(before) => compare_case(case, before, *instructions),
                 None => (
                     format!("{case}: FAILED, {instructions} instructions, but the baseline lacks this case"),
                     true,
@@ -107,9 +107,9 @@ impl Baseline {
         }
         let count_of =
             |case: &str| now.iter().find(|count| count.case == case).map(|count| count.instructions);
-        for (first, second) in SAME {
+        for (first, second) in EQUAL_COST_PAIRS {
             if let (Some(first_count), Some(second_count)) = (count_of(first), count_of(second))
-                && is_above(second_count, first_count)
+                && exceeds_tolerance(second_count, first_count)
             {
                 verdict.lines.push(format!(
                     "{second}: FAILED, {second_count} instructions, but {first} takes {first_count}"
@@ -122,15 +122,15 @@ impl Baseline {
 }
 
 /// Whether a count exceeds the tolerance.
-fn is_above(now: u64, before: u64) -> bool {
+fn exceeds_tolerance(now: u64, before: u64) -> bool {
     u128::from(now) * 100 > u128::from(before) * (100 + TOLERANCE_PERCENT)
 }
 
 /// The line of one case, and whether it fails.
-fn judge(case: &str, before: u64, now: u64) -> (String, bool) {
+fn compare_case(case: &str, before: u64, now: u64) -> (String, bool) {
     let percent = (now as f64 / before as f64 - 1.0) * 100.0;
     let line = format!("{case}: {now} instructions, baseline {before}, {percent:+.1} %");
-    if is_above(now, before) {
+    if exceeds_tolerance(now, before) {
         (format!("{line}: FAILED, above +{TOLERANCE_PERCENT} %"), true)
     } else if u128::from(now) * 100 < u128::from(before) * (100 - TOLERANCE_PERCENT) {
         (format!("{line}: better; renew the baseline to keep the gain"), false)

@@ -47,18 +47,18 @@ pub struct CallSettings {
     pub channel: ChannelOptions,
     /// Only after a login.
     pub token: Option<HeaderValue>,
-    pub call_limit: Option<Duration>,
+    pub call_timeout: Option<Duration>,
 }
 
 /// The messages of a response. Dropping it cancels the call.
-pub struct Answers {
+pub struct ResponseMessages {
     body: RecvStream,
     /// The status of a response without a body.
     status: Option<Status>,
     /// The unread part of the last frame.
     frame: Bytes,
     /// The beginning of a message that spans frames.
-    begun: BytesMut,
+    partial: BytesMut,
     /// The task that sends the requests of a stream.
     requests: Option<JoinSet<()>>,
 }
@@ -76,10 +76,10 @@ impl Client {
     /// # Errors
     /// The status of a failed call.
     pub async fn unary(&mut self, path: &'static str, message: Bytes) -> Result<Bytes, Status> {
-        within(self.shared.settings.call_limit, async {
-            let mut answers = self.send(path, message).await?;
-            let answer = answers.message().await?.ok_or_else(not_one_message)?;
-            answers.message().await?.map_or(Ok(answer), |_| Err(not_one_message()))
+        with_timeout(self.shared.settings.call_timeout, async {
+            let mut responses = self.send(path, message).await?;
+            let response = responses.message().await?.ok_or_else(not_one_message)?;
+            responses.message().await?.map_or(Ok(response), |_| Err(not_one_message()))
         })
         .await
     }
@@ -89,9 +89,9 @@ impl Client {
     /// # Errors
     /// The status of a failed call.
     pub async fn call_and_discard(&mut self, path: &'static str, message: Bytes) -> Result<(), Status> {
-        within(self.shared.settings.call_limit, async {
-            let (mut answers, mut prefix, mut bytes) = (self.send(path, message).await?, Vec::new(), 0);
-            while let Some(frame) = answers.next_frame().await? {
+        with_timeout(self.shared.settings.call_timeout, async {
+            let (mut responses, mut prefix, mut bytes) = (self.send(path, message).await?, Vec::new(), 0);
+            while let Some(frame) = responses.next_frame().await? {
                 prefix.extend(frame.iter().take(PREFIX_BYTES - prefix.len()));
                 bytes += frame.len();
             }
@@ -106,7 +106,7 @@ impl Client {
         &mut self,
         path: &'static str,
         messages: impl Stream<Item = Bytes> + Send + 'static,
-    ) -> Result<Answers, Status> {
+    ) -> Result<ResponseMessages, Status> {
         let (response, mut body) = self.open(path).await?;
         let mut requests = JoinSet::new();
         // The response reports a failure of these writes.
@@ -119,13 +119,13 @@ impl Client {
             end.advance(PREFIX_BYTES);
             drop(body.send_data(end, true));
         });
-        Ok(Answers { requests: Some(requests), ..Answers::of(response).await? })
+        Ok(ResponseMessages { requests: Some(requests), ..ResponseMessages::from_response(response).await? })
     }
 
-    async fn send(&mut self, path: &'static str, message: Bytes) -> Result<Answers, Status> {
+    async fn send(&mut self, path: &'static str, message: Bytes) -> Result<ResponseMessages, Status> {
         let (response, mut body) = self.open(path).await?;
         body.send_data(framed(message), true).map_err(unavailable)?;
-        Answers::of(response).await
+        ResponseMessages::from_response(response).await
     }
 
     async fn open(&mut self, path: &'static str) -> Result<(ResponseFuture, SendStream<Framed>), Status> {
@@ -156,11 +156,11 @@ impl SharedConnection {
     }
 }
 
-impl Answers {
-    async fn of(response: ResponseFuture) -> Result<Self, Status> {
+impl ResponseMessages {
+    async fn from_response(response: ResponseFuture) -> Result<Self, Status> {
         let (head, body) = response.await.map_err(unavailable)?.into_parts();
         let status = Status::from_header_map(&head.headers);
-        Ok(Self { body, status, frame: Bytes::new(), begun: BytesMut::new(), requests: None })
+        Ok(Self { body, status, frame: Bytes::new(), partial: BytesMut::new(), requests: None })
     }
 
     /// The next message, or `None` at the end. A call that is dropped loses nothing.
@@ -169,12 +169,12 @@ impl Answers {
     /// The status of a failed call.
     pub async fn message(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
-            if let Some(framed) = take_message(&mut self.begun, &mut self.frame) {
+            if let Some(framed) = take_message(&mut self.partial, &mut self.frame) {
                 return Ok(Some(framed.slice(PREFIX_BYTES..)));
             }
             match self.next_frame().await? {
                 Some(frame) => self.frame = frame,
-                None if self.begun.is_empty() => return Ok(None),
+                None if self.partial.is_empty() => return Ok(None),
                 None => return Err(not_one_message()),
             }
         }
@@ -222,7 +222,7 @@ async fn is_open(sender: &mut SendRequest<Framed>) -> bool {
     poll_fn(|context| sender.poll_ready(context)).await.is_ok()
 }
 
-async fn within<T>(
+async fn with_timeout<T>(
     limit: Option<Duration>,
     call: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
@@ -238,24 +238,24 @@ fn framed(message: Bytes) -> Framed {
 }
 
 /// The length of an uncompressed message with its prefix, if `beginning` has that prefix.
-fn framed_bytes(beginning: &[u8]) -> Option<usize> {
-    let [0, length @ ..] = *beginning.first_chunk::<PREFIX_BYTES>()? else { return None };
+fn framed_bytes(data: &[u8]) -> Option<usize> {
+    let [0, length @ ..] = *data.first_chunk::<PREFIX_BYTES>()? else { return None };
     Some(PREFIX_BYTES + u32::from_be_bytes(length) as usize)
 }
 
 /// Takes the next message with its prefix. If it is incomplete, all of `frame` is moved to `begun`.
-fn take_message(begun: &mut BytesMut, frame: &mut Bytes) -> Option<Bytes> {
-    if let Some(bytes) = framed_bytes(frame).filter(|bytes| begun.is_empty() && *bytes <= frame.len()) {
+fn take_message(partial: &mut BytesMut, frame: &mut Bytes) -> Option<Bytes> {
+    if let Some(bytes) = framed_bytes(frame).filter(|bytes| partial.is_empty() && *bytes <= frame.len()) {
         return Some(frame.split_to(bytes));
     }
-    let mut fill = |begun: &mut BytesMut, bytes: usize| {
-        begun.extend_from_slice(&frame.split_to(bytes.saturating_sub(begun.len()).min(frame.len())));
+    let mut fill = |partial: &mut BytesMut, bytes: usize| {
+        partial.extend_from_slice(&frame.split_to(bytes.saturating_sub(partial.len()).min(frame.len())));
     };
-    fill(begun, PREFIX_BYTES);
-    let bytes = framed_bytes(begun)?;
-    begun.reserve(bytes - begun.len());
-    fill(begun, bytes);
-    (begun.len() == bytes).then(|| begun.split().freeze())
+    fill(partial, PREFIX_BYTES);
+    let bytes = framed_bytes(partial)?;
+    partial.reserve(bytes - partial.len());
+    fill(partial, bytes);
+    (partial.len() == bytes).then(|| partial.split().freeze())
 }
 
 fn not_one_message() -> Status {
@@ -289,9 +289,9 @@ mod tests {
         ) {
             let mut sent = BytesMut::new();
             messages.iter().for_each(|message| bytes::BufMut::put(&mut sent, framed(message.clone().into())));
-            let (mut begun, mut taken) = (BytesMut::new(), Vec::new());
+            let (mut partial, mut taken) = (BytesMut::new(), Vec::new());
             for mut frame in sent.chunks(frame_bytes).map(Bytes::copy_from_slice) {
-                while let Some(message) = take_message(&mut begun, &mut frame) {
+                while let Some(message) = take_message(&mut partial, &mut frame) {
                     taken.push(message[PREFIX_BYTES..].to_vec());
                 }
                 prop_assert!(frame.is_empty());

@@ -23,20 +23,20 @@ pub enum Error {
 
 /// The servers under load, and the way to reach them.
 #[derive(Clone)]
-pub struct LoadedServers {
+pub struct TargetServers {
     pub endpoints: Vec<String>,
     pub(super) channel: ChannelOptions,
     identity: Arc<ClientIdentity>,
-    call_limit: Option<Duration>,
+    call_timeout: Option<Duration>,
 }
 
-impl LoadedServers {
-    pub(super) async fn of(access: &AccessArguments) -> Result<Self, Error> {
+impl TargetServers {
+    pub(super) async fn from_arguments(access: &AccessArguments) -> Result<Self, Error> {
         Ok(Self {
             endpoints: access.servers().await?,
             channel: access.channel()?,
-            identity: access.identity(terminal::ask_password)?.into(),
-            call_limit: access.command_timeout.filter(|time| !time.is_zero()),
+            identity: access.identity(terminal::prompt_password)?.into(),
+            call_timeout: access.command_timeout.filter(|time| !time.is_zero()),
         })
     }
 
@@ -48,7 +48,7 @@ impl LoadedServers {
     ///
     /// # Errors
     /// When a server cannot be reached, or refuses the login.
-    pub async fn share(&self, connections: usize, count: usize) -> Result<Vec<Client>, Error> {
+    pub async fn connect_shared(&self, connections: usize, count: usize) -> Result<Vec<Client>, Error> {
         Ok(self.connect(connections.max(1)).await?.into_iter().cycle().take(count).collect())
     }
 
@@ -72,8 +72,8 @@ impl LoadedServers {
         let token = token.and_then(|token| token.to_str().ok()?.parse().ok());
         let mut clients = Vec::new();
         for target in targets.into_iter().cycle().take(count) {
-            let (channel, token, call_limit) = (self.channel.clone(), token.clone(), self.call_limit);
-            clients.push(Client::connect(CallSettings { target, channel, token, call_limit }).await?);
+            let (channel, token, call_timeout) = (self.channel.clone(), token.clone(), self.call_timeout);
+            clients.push(Client::connect(CallSettings { target, channel, token, call_timeout }).await?);
         }
         Ok(clients)
     }

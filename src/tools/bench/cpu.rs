@@ -27,7 +27,7 @@ pub struct Usage {
 
 impl UsageCounters {
     /// The sum for several processes. `None` if there are none, or if one cannot be read.
-    pub fn of(pids: &[u32]) -> Option<Self> {
+    pub fn read(pids: &[u32]) -> Option<Self> {
         let mut total = Self::default();
         for pid in pids {
             total.cpu += cpu_of(*pid)?;
@@ -35,7 +35,7 @@ impl UsageCounters {
                 let task = task.ok()?;
                 let id = task.file_name().to_str()?.parse().ok()?;
                 // A thread that ends after the listing is only part of the process's time.
-                if let Some(usage) = Usage::of_thread(&task.path()) {
+                if let Some(usage) = Usage::read_thread(&task.path()) {
                     let name = fs::read_to_string(task.path().join("comm")).unwrap_or_default();
                     total.threads.insert(id, (name.trim_end().to_owned(), usage));
                 }
@@ -74,7 +74,7 @@ impl Usage {
         self.context_switches += more.context_switches;
     }
 
-    fn of_thread(task: &Path) -> Option<Self> {
+    fn read_thread(task: &Path) -> Option<Self> {
         let times = fs::read_to_string(task.join("schedstat")).ok()?;
         let status = fs::read_to_string(task.join("status")).ok()?;
         let switches = status.lines().filter(|line| line.contains("ctxt_switches:"));
@@ -140,10 +140,10 @@ mod tests {
     #[cfg(not(portable))]
     #[test]
     fn usage_of_this_process_is_read() {
-        let reading = UsageCounters::of(&[std::process::id()]).expect("this process is running");
+        let reading = UsageCounters::read(&[std::process::id()]).expect("this process is running");
         assert!(
             !reading.threads.is_empty() && reading.threads.values().any(|(_, usage)| !usage.cpu.is_zero())
         );
-        assert!(UsageCounters::of(&[]).is_none());
+        assert!(UsageCounters::read(&[]).is_none());
     }
 }

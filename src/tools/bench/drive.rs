@@ -16,7 +16,7 @@ use tonic::Status;
 
 use super::cases::{self, RequestGenerator};
 use super::client::Client;
-use super::connections::LoadedServers;
+use super::connections::TargetServers;
 use super::cpu::{self, UsageCounters};
 use super::report::{LoadReport, Tally};
 use super::steering::Steering;
@@ -37,10 +37,10 @@ pub struct LoadRun {
     measuring: AtomicBool,
     stopped: watch::Sender<bool>,
     /// Operations since measuring began.
-    done: AtomicU64,
+    completed: AtomicU64,
     /// With a fixed rate: the start of the run, and the number of the next operation.
-    began: Instant,
-    next: AtomicU64,
+    started_at: Instant,
+    next_operation: AtomicU64,
     /// The next key to fill.
     next_key: AtomicU64,
 }
@@ -52,9 +52,9 @@ impl LoadRun {
             measuring: AtomicBool::new(options.warm_up == 0.0 && !options.steered),
             options,
             stopped: watch::Sender::new(false),
-            done: AtomicU64::new(0),
-            began: Instant::now(),
-            next: AtomicU64::new(0),
+            completed: AtomicU64::new(0),
+            started_at: Instant::now(),
+            next_operation: AtomicU64::new(0),
             next_key: AtomicU64::new(0),
         }
     }
@@ -75,8 +75,8 @@ impl LoadRun {
     /// Counts an operation if it ends while measuring.
     pub fn count(&self, tally: &mut Tally, took: Duration) {
         if self.is_measuring() {
-            tally.done(took);
-            self.done.fetch_add(1, Ordering::Relaxed);
+            tally.record_success(took);
+            self.completed.fetch_add(1, Ordering::Relaxed);
         }
     }
 
@@ -86,7 +86,7 @@ impl LoadRun {
             tally.events += events;
             if self.options.case == Case::WatchFanout {
                 tally.operations += events;
-                self.done.fetch_add(events, Ordering::Relaxed);
+                self.completed.fetch_add(events, Ordering::Relaxed);
             }
         }
     }
@@ -98,8 +98,8 @@ impl LoadRun {
         let Some(rate) = self.options.rate else {
             return Instant::now();
         };
-        let number = self.next.fetch_add(1, Ordering::Relaxed);
-        let due = self.began + Duration::from_secs_f64(number as f64 / rate);
+        let number = self.next_operation.fetch_add(1, Ordering::Relaxed);
+        let due = self.started_at + Duration::from_secs_f64(number as f64 / rate);
         if due < Instant::now() {
             return due;
         }
@@ -121,7 +121,7 @@ impl LoadRun {
 /// When the server cannot be reached, a key cannot be filled, or a watch cannot be created.
 pub(super) async fn drive(
     options: &BenchOptions,
-    servers: &LoadedServers,
+    servers: &TargetServers,
     lag: WatcherLag,
 ) -> Result<LoadReport, Box<dyn std::error::Error>> {
     let fill_options = |options: BenchOptions| BenchOptions {
@@ -151,7 +151,7 @@ pub(super) async fn drive(
 
 async fn run(
     options: BenchOptions,
-    servers: &LoadedServers,
+    servers: &TargetServers,
     lag: WatcherLag,
 ) -> Result<LoadReport, Box<dyn std::error::Error>> {
     let shared = Arc::new(LoadRun::new(options));
@@ -161,11 +161,15 @@ async fn run(
         watching::spawn(&shared, servers.clone(), lag, &mut tasks).await?;
         return measure(&shared, tasks).await;
     }
-    for (number, client) in (0..).zip(servers.share(options.connections, options.clients.max(1)).await?) {
+    for (number, client) in
+        (0..).zip(servers.connect_shared(options.connections, options.clients.max(1)).await?)
+    {
         let (shared, requests) = (shared.clone(), RequestGenerator::new(options, number));
         match options.case {
             Case::Fill => tasks.spawn(fill(shared, client, requests)),
-            Case::WatchLatency => tasks.spawn(watching::time_events(shared, client, (requests, number))),
+            Case::WatchLatency => {
+                tasks.spawn(watching::measure_event_latency(shared, client, (requests, number)))
+            }
             Case::LeaseKeepalive => tasks.spawn(keep_alive(shared, client)),
             _ => tasks.spawn(unary(shared, client, requests)),
         };
@@ -178,15 +182,15 @@ async fn measure(
     mut tasks: JoinSet<Tally>,
 ) -> Result<LoadReport, Box<dyn std::error::Error>> {
     let options = &shared.options;
-    let mut steering = options.steered.then(Steering::by_standard_input);
+    let mut steering = options.steered.then(Steering::from_stdin);
     match &mut steering {
-        Some(steering) => steering.begun().await,
+        Some(steering) => steering.wait_for_start().await,
         None => tokio::time::sleep(Duration::from_secs_f64(options.warm_up)).await,
     }
     let bar = progress(options);
     let tool = [std::process::id()];
-    let before = (UsageCounters::of(&options.pids), UsageCounters::of(&tool));
-    let began = Instant::now();
+    let before = (UsageCounters::read(&options.pids), UsageCounters::read(&tool));
+    let started_at = Instant::now();
     shared.measuring.store(true, Ordering::Relaxed);
     let mut tally = Tally::default();
     let mut polls = tokio::time::interval(POLL_INTERVAL);
@@ -195,19 +199,19 @@ async fn measure(
         while let Some(ended) = tasks.try_join_next() {
             tally.add(&ended?);
         }
-        let done = shared.done.load(Ordering::Relaxed);
-        bar.set_position(if options.total.is_some() { done } else { began.elapsed().as_secs() });
+        let done = shared.completed.load(Ordering::Relaxed);
+        bar.set_position(if options.total.is_some() { done } else { started_at.elapsed().as_secs() });
         let is_over = match &steering {
             Some(steering) => steering.has_ended(),
-            None => began.elapsed().as_secs_f64() >= options.seconds,
+            None => started_at.elapsed().as_secs_f64() >= options.seconds,
         };
         if is_over || options.total.is_some_and(|total| done >= total) || tasks.is_empty() {
             break;
         }
     }
     shared.measuring.store(false, Ordering::Relaxed);
-    let took = began.elapsed();
-    let after = (UsageCounters::of(&options.pids), UsageCounters::of(&tool));
+    let took = started_at.elapsed();
+    let after = (UsageCounters::read(&options.pids), UsageCounters::read(&tool));
     shared.stopped.send_replace(true);
     bar.finish_and_clear();
     let deadline = tokio::time::Instant::now() + STOP_TIMEOUT;
@@ -215,7 +219,8 @@ async fn measure(
         tally.add(&ended?);
     }
     for _ in 0..tasks.len() {
-        tally.failed(&Status::deadline_exceeded("a client got no response, so its results are missing"));
+        tally
+            .record_error(&Status::deadline_exceeded("a client got no response, so its results are missing"));
     }
     let used = |before: Option<UsageCounters>, after: Option<UsageCounters>| Some(after?.since(&before?));
     Ok(LoadReport {
@@ -246,7 +251,7 @@ async fn fill(shared: Arc<LoadRun>, mut client: Client, requests: RequestGenerat
         let due = shared.due().await;
         match client.call_and_discard(cases::PUT, requests.put(number)).await {
             Ok(()) => shared.count(&mut tally, due.elapsed()),
-            Err(status) => tally.failed(&status),
+            Err(status) => tally.record_error(&status),
         }
     }
     tally
@@ -259,7 +264,7 @@ async fn unary(shared: Arc<LoadRun>, mut client: Client, mut requests: RequestGe
         let Some(due) = shared.due_while_running().await else { break };
         match client.call_and_discard(path, message).await {
             Ok(()) => shared.count(&mut tally, due.elapsed()),
-            Err(status) => tally.failed(&status),
+            Err(status) => tally.record_error(&status),
         }
     }
     tally
@@ -268,7 +273,7 @@ async fn unary(shared: Arc<LoadRun>, mut client: Client, mut requests: RequestGe
 async fn keep_alive(shared: Arc<LoadRun>, client: Client) -> Tally {
     let mut tally = Tally::default();
     if let Err(status) = renew(&shared, client, &mut tally).await {
-        tally.failed(&status);
+        tally.record_error(&status);
     }
     tally
 }
@@ -283,13 +288,13 @@ async fn renew(shared: &LoadRun, mut client: Client, tally: &mut Tally) -> Resul
     let ended = || Status::unknown("the stream ended");
     // The first renewal is sent before the call, because etcd sends no headers until it answers one.
     sender.try_send(message.clone()).map_err(|_full| ended())?;
-    let mut answers = client.stream(cases::KEEP_ALIVE, ReceiverStream::new(receiver)).await?;
-    answers.message().await?.ok_or_else(ended)?;
+    let mut responses = client.stream(cases::KEEP_ALIVE, ReceiverStream::new(receiver)).await?;
+    responses.message().await?.ok_or_else(ended)?;
     while let Some(due) = shared.due_while_running().await {
         if sender.send(message.clone()).await.is_err() {
             return Err(ended());
         }
-        answers.message().await?.ok_or_else(ended)?;
+        responses.message().await?.ok_or_else(ended)?;
         shared.count(tally, due.elapsed());
     }
     Ok(())

@@ -23,7 +23,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::cases::RANGE;
-use super::connections::LoadedServers;
+use super::connections::TargetServers;
 use super::{seconds, whole_seconds};
 use crate::tools::help_text::examples;
 use crate::tools::output::OutputArguments;
@@ -35,7 +35,7 @@ use phase::Phase;
 use pods::RunningPods;
 
 /// Samples that wait to be counted. A full queue delays the callers.
-const SAMPLES: usize = 4096;
+const MAX_QUEUED_SAMPLES: usize = 4096;
 /// Puts in flight while the store is filled.
 const FILL_CLIENTS: u64 = 64;
 
@@ -162,7 +162,7 @@ impl KubeReport {
 /// When the server cannot be reached, has foreign keys, or a list or a watch fails.
 pub async fn drive(
     options: &KubeOptions,
-    servers: &LoadedServers,
+    servers: &TargetServers,
 ) -> Result<KubeReport, Box<dyn std::error::Error>> {
     if !options.allow_foreign_keys {
         foreign_keys::refuse(options, servers).await?;
@@ -181,10 +181,10 @@ pub async fn drive(
 /// Creates the objects that exist before the steady phase.
 async fn fill(
     options: &KubeOptions,
-    servers: &LoadedServers,
+    servers: &TargetServers,
     clock: Instant,
 ) -> Result<Phase, Box<dyn std::error::Error>> {
-    let (samples, received) = mpsc::channel(SAMPLES);
+    let (samples, received) = mpsc::channel(MAX_QUEUED_SAMPLES);
     let mut tasks = JoinSet::new();
     let mut clients = servers.connect(FILL_CLIENTS as usize).await?;
     if options.profile.is_some() {
@@ -193,17 +193,17 @@ async fn fill(
             clients.clear();
         }
     }
-    let events_began = Arc::new(OnceLock::new());
+    let events_started = Arc::new(OnceLock::new());
     for (first, client) in (0..).zip(clients) {
         let mut caller = KubeCaller::new(client, samples.clone(), clock);
-        let (options, events_began) = (options.clone(), events_began.clone());
+        let (options, events_started) = (options.clone(), events_started.clone());
         tasks.spawn(async move {
             for number in (first..options.objects).step_by(FILL_CLIENTS as usize) {
                 caller.create("create pod", pods::key(number), options.object_size, 0).await;
             }
             let leases = options.profile.map_or(0, |_| events::leases_in_steady_state(&options));
             for number in (first..leases).step_by(FILL_CLIENTS as usize) {
-                events::fill_lease(&mut caller, &options, number, *events_began.get_or_init(Instant::now))
+                events::fill_lease(&mut caller, &options, number, *events_started.get_or_init(Instant::now))
                     .await;
             }
         });
@@ -216,11 +216,11 @@ async fn fill(
 async fn start(
     name: &'static str,
     options: &KubeOptions,
-    servers: &LoadedServers,
+    servers: &TargetServers,
     clock: Instant,
 ) -> Result<(Phase, Vec<api_server::Informer>), Box<dyn std::error::Error>> {
-    let (samples, received) = mpsc::channel(SAMPLES);
-    let resources = api_server::watched(options.informers);
+    let (samples, received) = mpsc::channel(MAX_QUEUED_SAMPLES);
+    let resources = api_server::watched_resources(options.informers);
     let mut tasks = JoinSet::new();
     for (resource, client) in resources.iter().zip(servers.connect(resources.len()).await?) {
         let caller = KubeCaller::new(client, samples.clone(), clock);
@@ -236,11 +236,11 @@ async fn start(
 /// Runs the cluster. All its tasks end when this returns.
 async fn steady(
     options: &KubeOptions,
-    servers: &LoadedServers,
+    servers: &TargetServers,
     clock: Instant,
     informers: Vec<api_server::Informer>,
 ) -> Result<Phase, Box<dyn std::error::Error>> {
-    let (samples, mut received) = mpsc::channel(SAMPLES);
+    let (samples, mut received) = mpsc::channel(MAX_QUEUED_SAMPLES);
     let mut tasks = JoinSet::new();
     for informer in informers {
         tasks.spawn(informer.run(samples.clone(), clock));

@@ -29,13 +29,13 @@ impl Default for Tally {
 }
 
 impl Tally {
-    pub fn done(&mut self, took: Duration) {
+    pub fn record_success(&mut self, took: Duration) {
         let nanoseconds = u64::try_from(took.as_nanos()).unwrap_or(MAX_NANOSECONDS);
         self.latencies.saturating_record(nanoseconds);
         self.operations += 1;
     }
 
-    pub fn failed(&mut self, status: &tonic::Status) {
+    pub fn record_error(&mut self, status: &tonic::Status) {
         *self.errors.entry(format!("{:?}: {}", status.code(), status.message())).or_default() += 1;
     }
 
@@ -145,10 +145,10 @@ mod tests {
     fn tallies_add_up() {
         let (mut left, mut right) = (Tally::default(), Tally::default());
         for millis in 1..=50 {
-            left.done(Duration::from_millis(millis));
-            right.done(Duration::from_millis(millis + 50));
+            left.record_success(Duration::from_millis(millis));
+            right.record_success(Duration::from_millis(millis + 50));
         }
-        right.failed(&tonic::Status::unavailable("gone"));
+        right.record_error(&tonic::Status::unavailable("gone"));
         left.add(&right);
         let measured = LoadReport {
             case: "put".to_owned(),

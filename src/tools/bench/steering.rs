@@ -7,7 +7,7 @@ use tokio::sync::watch;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
     Waiting,
-    Begun,
+    Started,
     Ended,
 }
 
@@ -16,21 +16,21 @@ pub struct Steering(watch::Receiver<Stage>);
 
 impl Steering {
     /// Reads on a separate thread. The process can end without waiting for it.
-    pub fn by_standard_input() -> Self {
+    pub fn from_stdin() -> Self {
         let (sender, receiver) = watch::channel(Stage::Waiting);
         std::thread::spawn(move || {
             let mut lines = std::io::stdin().lock().lines();
             // An unreadable input also leads to `Ended`.
-            let begun = lines.next();
-            sender.send_replace(if begun.is_some() { Stage::Begun } else { Stage::Ended });
+            let first_line = lines.next();
+            sender.send_replace(if first_line.is_some() { Stage::Started } else { Stage::Ended });
             for _more in lines.map_while(Result::ok) {}
             sender.send_replace(Stage::Ended);
         });
         Self(receiver)
     }
 
-    pub async fn begun(&mut self) {
-        self.0.wait_for(|stage| *stage >= Stage::Begun).await.expect("the last stage is `Ended`");
+    pub async fn wait_for_start(&mut self) {
+        self.0.wait_for(|stage| *stage >= Stage::Started).await.expect("the last stage is `Ended`");
     }
 
     pub fn has_ended(&self) -> bool {

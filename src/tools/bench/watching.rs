@@ -11,8 +11,8 @@ use tonic::Status;
 
 use super::Case;
 use super::cases::{self, RequestGenerator};
-use super::client::{Answers, Client};
-use super::connections::LoadedServers;
+use super::client::{Client, ResponseMessages};
+use super::connections::TargetServers;
 use super::drive::LoadRun;
 use super::report::Tally;
 
@@ -41,7 +41,7 @@ pub(super) struct WatcherLag {
 /// When the server cannot be reached, or a watch cannot be created.
 pub(super) async fn spawn(
     shared: &Arc<LoadRun>,
-    servers: LoadedServers,
+    servers: TargetServers,
     WatcherLag { ahead, read_rate }: WatcherLag,
     tasks: &mut JoinSet<Tally>,
 ) -> Result<(), Box<dyn std::error::Error>> {
@@ -58,7 +58,9 @@ pub(super) async fn spawn(
     if read_rate.is_some() {
         watched.channel.stream_window_bytes = SLOW_WINDOW_BYTES;
     }
-    for (number, client) in watched.share(options.connections, streams).await?.into_iter().enumerate() {
+    for (number, client) in
+        watched.connect_shared(options.connections, streams).await?.into_iter().enumerate()
+    {
         let requests = RequestGenerator::new(options, 0);
         let keys = (number..watchers).step_by(streams).map(|key| if is_fan_out { 0 } else { key as u64 });
         let events = watch(client, keys.map(|key| requests.watch(key)).collect()).await?;
@@ -67,8 +69,9 @@ pub(super) async fn spawn(
     let shared = shared.clone();
     let write = async move {
         let (options, mut tally) = (&shared.options, Tally::default());
-        let clients = servers.share(options.connections, writers).await;
-        let clients = clients.inspect_err(|error| tally.failed(&Status::unavailable(error.to_string())));
+        let clients = servers.connect_shared(options.connections, writers).await;
+        let clients =
+            clients.inspect_err(|error| tally.record_error(&Status::unavailable(error.to_string())));
         let puts = (1..).zip(clients.unwrap_or_default()).map(|(number, client)| {
             let requests = RequestGenerator::new(options, number);
             put_watched(shared.clone(), (client, requests), (window.clone(), events_per_put))
@@ -87,7 +90,7 @@ pub(super) async fn spawn(
 }
 
 /// Opens a stream of watchers, and waits until all of them are created.
-async fn watch(mut client: Client, creates: Vec<Bytes>) -> Result<Answers, Status> {
+async fn watch(mut client: Client, creates: Vec<Bytes>) -> Result<ResponseMessages, Status> {
     let watchers = creates.len();
     // The stream stays open after the last request.
     let messages = tokio_stream::iter(creates).chain(tokio_stream::pending());
@@ -100,7 +103,7 @@ async fn watch(mut client: Client, creates: Vec<Bytes>) -> Result<Answers, Statu
 
 async fn count_events(
     shared: Arc<LoadRun>,
-    mut events: Answers,
+    mut events: ResponseMessages,
     window: Arc<Semaphore>,
     read_rate: Option<u32>,
 ) -> Tally {
@@ -128,7 +131,7 @@ async fn count_events(
             }
             Ok(None) => return tally,
             Err(status) => {
-                tally.failed(&status);
+                tally.record_error(&status);
                 return tally;
             }
         }
@@ -153,16 +156,16 @@ async fn put_watched(
         permits.expect("the semaphore is never closed").forget();
         let (path, message) = requests.next();
         let put = async { (shared.due().await, client.unary(path, message).await) };
-        let (due, answer) = tokio::select! {
+        let (due, response) = tokio::select! {
             biased;
             put = put => put,
             () = &mut stopped => return tally,
         };
-        match answer {
+        match response {
             Ok(_) if shared.options.case == Case::WatchKeys => shared.count(&mut tally, due.elapsed()),
             Ok(_) => {}
             Err(status) => {
-                tally.failed(&status);
+                tally.record_error(&status);
                 window.add_permits(events_per_put as usize);
             }
         }
@@ -170,7 +173,7 @@ async fn put_watched(
 }
 
 /// Watches a key of its own, puts it and waits for the event. One put at a time.
-pub async fn time_events(
+pub async fn measure_event_latency(
     shared: Arc<LoadRun>,
     mut client: Client,
     (requests, key): (RequestGenerator, u64),
@@ -179,20 +182,20 @@ pub async fn time_events(
     let mut events = match watch(client.clone(), vec![requests.watch(key)]).await {
         Ok(events) => events,
         Err(status) => {
-            tally.failed(&status);
+            tally.record_error(&status);
             return tally;
         }
     };
     while let Some(due) = shared.due_while_running().await {
         if let Err(status) = client.unary(cases::PUT, requests.put(key)).await {
-            tally.failed(&status);
+            tally.record_error(&status);
             continue;
         }
         match events.message().await {
             Ok(Some(_)) => shared.count(&mut tally, due.elapsed()),
             Ok(None) => return tally,
             Err(status) => {
-                tally.failed(&status);
+                tally.record_error(&status);
                 return tally;
             }
         }

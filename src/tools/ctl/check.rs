@@ -97,7 +97,7 @@ impl CheckVerb {
             );
             return Err(Exit::new(INVALID_INPUT, text));
         }
-        let check = Check { client: client.with_limit(Some(REQUEST_TIMEOUT)), prefix, flags, writers };
+        let check = Check { client: client.with_timeout(Some(REQUEST_TIMEOUT)), prefix, flags, writers };
         if is_perf { check.perf(rate).await } else { check.datascale(keys).await }
     }
 }
@@ -105,12 +105,12 @@ impl CheckVerb {
 impl Check {
     async fn perf(&self, rate: u32) -> CtlResult {
         let (start, bar) = (Instant::now(), terminal::progress(PERF_TIME.as_secs(), "{pos}/{len} s"));
-        let turns = stream::iter(0..)
-            .then(|turn| tokio::time::sleep_until((start + Duration::from_secs(turn) / rate).into()));
-        let turns = turns
+        let ticks = stream::iter(0..)
+            .then(|tick| tokio::time::sleep_until((start + Duration::from_secs(tick) / rate).into()));
+        let ticks = ticks
             .take_until(tokio::time::sleep(PERF_TIME))
             .inspect(|()| bar.set_position(start.elapsed().as_secs()));
-        let results = self.write(turns, 256, 1024).await?;
+        let results = self.write(ticks, 256, 1024).await?;
         let count = results.seconds.len() as f64;
         let throughput = count / start.elapsed().as_secs_f64();
         drop(bar);
@@ -138,7 +138,7 @@ impl Check {
     }
 
     async fn datascale(&self, keys: u64) -> CtlResult {
-        let before = self.memory("before").await?;
+        let before = self.resident_bytes("before").await?;
         print(format!(
             "Start data scale check for work load [{keys} key-value pairs, 1024 bytes per key-value, {} concurrent clients].\n",
             self.writers
@@ -147,7 +147,7 @@ impl Check {
         let results = self.write(stream::iter(0..keys).map(|_| bar.inc(1)), 512, 512).await?;
         let is_complete = bar.position() == keys;
         drop(bar);
-        let after = self.memory("after").await;
+        let after = self.resident_bytes("after").await;
         self.clean_up().await?;
         if !results.errors.is_empty() {
             return Err(failed(results.error_lines()));
@@ -164,7 +164,7 @@ impl Check {
     /// Puts a random key at each turn. A signal ends the turns, so that the keys are still deleted.
     async fn write(
         &self,
-        turns: impl Stream<Item = ()>,
+        ticks: impl Stream<Item = ()>,
         key_bytes: usize,
         value_bytes: usize,
     ) -> CtlResult<Results> {
@@ -177,7 +177,7 @@ impl Check {
             done.map(|_| start.elapsed().as_secs_f64())
         };
         let mut puts =
-            std::pin::pin!(turns.take_until(input::stop_signal()?).map(put).buffer_unordered(self.writers));
+            std::pin::pin!(ticks.take_until(input::stop_signal()?).map(put).buffer_unordered(self.writers));
         let mut results = Results::default();
         while let Some(done) = puts.next().await {
             match done {
@@ -199,14 +199,14 @@ impl Check {
         }
         for endpoint in self.client.endpoints().iter().filter(|_| self.flags.auto_defrag) {
             print(format!("Defragmenting {}\n", go::quote(endpoint)))?;
-            self.client.only(endpoint)?.call(DefragmentRequest {}).await?;
+            self.client.for_endpoint(endpoint)?.call(DefragmentRequest {}).await?;
             print(format!("Defragmented {}\n", go::quote(endpoint)))?;
         }
         Ok(())
     }
 
     /// In bytes.
-    async fn memory(&self, when: &str) -> CtlResult<f64> {
+    async fn resident_bytes(&self, when: &str) -> CtlResult<f64> {
         let options = &self.client.settings().channel;
         let target = options.target(&self.client.endpoints()[0])?;
         let get = async {

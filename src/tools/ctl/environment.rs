@@ -8,7 +8,7 @@ use super::failure::{CtlResult, Exit, FAILED};
 use crate::tools::terminal;
 
 /// Variables that are no global flags, each with the command that reads it.
-const OTHERS: [(&str, &str); 3] =
+const COMMAND_VARIABLES: [(&str, &str); 3] =
     [("cluster", "endpoint"), ("watch_key", "watch"), ("watch_range_end", "watch")];
 
 /// Lets flags override their variables. The chart's pods set it, because they have no shell to unset one.
@@ -20,8 +20,8 @@ pub(super) fn check(matches: &ArgMatches) -> CtlResult {
     for (variable, _value) in std::env::vars_os() {
         let variable = variable.to_string_lossy();
         let Some(name) = variable.strip_prefix("ETCDCTL_") else { continue };
-        let is_it = |id: &str| id.to_ascii_uppercase() == name;
-        if let Some(flag) = root.get_arguments().find(|flag| is_it(flag.get_id().as_str())) {
+        let is_variable_for = |id: &str| id.to_ascii_uppercase() == name;
+        if let Some(flag) = root.get_arguments().find(|flag| is_variable_for(flag.get_id().as_str())) {
             if !flags_override
                 && matches.value_source(flag.get_id().as_str()) == Some(ValueSource::CommandLine)
             {
@@ -30,7 +30,9 @@ pub(super) fn check(matches: &ArgMatches) -> CtlResult {
                 return Err(Exit::new(FAILED, format!("{text}: unset {variable}, or omit --{flag}")));
             }
         } else if name != "API"
-            && !OTHERS.iter().any(|(id, command)| is_it(id) && matches.subcommand_name() == Some(command))
+            && !COMMAND_VARIABLES
+                .iter()
+                .any(|(id, command)| is_variable_for(id) && matches.subcommand_name() == Some(command))
         {
             // Its value may be a secret.
             terminal::print_error(&format!("Warning: unrecognized environment variable {variable}"));

@@ -51,7 +51,7 @@ impl Exit {
     }
 
     /// For flags from which no client can be made.
-    pub(super) fn of_settings(error: Error) -> Self {
+    pub(super) fn from_settings_error(error: Error) -> Self {
         match error {
             Error::Tls(_) | Error::Token | Error::TwoPasswords | Error::PasswordFile { .. } => {
                 Self::usage(error)
@@ -69,7 +69,7 @@ impl Exit {
         Self { cause: Some(cause.to_owned()), ..self }
     }
 
-    pub(super) fn reworded(self, reword: impl FnOnce(String) -> String) -> Self {
+    pub(super) fn map_text(self, reword: impl FnOnce(String) -> String) -> Self {
         Self { text: reword(self.text), ..self }
     }
 
@@ -94,7 +94,9 @@ impl Exit {
 impl From<Error> for Exit {
     fn from(error: Error) -> Self {
         match error {
-            Error::TooLate(cause) => Self { cause: Some(cause), ..Self::new(FAILED, DEADLINE_EXCEEDED) },
+            Error::DeadlineExceeded(cause) => {
+                Self { cause: Some(cause), ..Self::new(FAILED, DEADLINE_EXCEEDED) }
+            }
             Error::Refused(status) => Self::new(FAILED, status_text(&status)),
             Error::Lost { .. } | Error::Broken(_) => {
                 Self::new(FAILED, status_text(&Status::unavailable(error.to_string())))
@@ -129,5 +131,5 @@ fn status_text(status: &Status) -> String {
 
 /// Exactly `N` arguments, or the error `text`.
 pub(super) fn exactly<const N: usize, T>(words: Vec<T>, text: &str) -> CtlResult<[T; N]> {
-    words.try_into().map_err(|_others| Exit::usage(text))
+    words.try_into().map_err(|_words| Exit::usage(text))
 }

@@ -14,7 +14,7 @@ use crate::tools::{go, terminal};
 pub(super) struct InputLines(mpsc::Receiver<io::Result<Vec<u8>>>);
 
 impl InputLines {
-    pub(super) fn begin() -> CtlResult<Self> {
+    pub(super) fn start() -> CtlResult<Self> {
         let (sender, lines) = mpsc::channel(1);
         let read = move || {
             for number in 1_u64.. {
@@ -22,8 +22,7 @@ impl InputLines {
                 let read = io::stdin().lock().read_until(b'\n', &mut line);
                 // A last line without its end may have been cut off.
                 let is_end = read.is_ok() && line.pop() != Some(b'\n');
-                let line =
-                    read.and_then(|_| if number == 1 { terminal::without_mark(line) } else { Ok(line) });
+                let line = read.and_then(|_| if number == 1 { terminal::strip_bom(line) } else { Ok(line) });
                 if is_end || sender.blocking_send(line).is_err() {
                     break;
                 }
@@ -39,8 +38,8 @@ impl InputLines {
     }
 
     /// Like `next`. `explain` gets the error for the end of the input.
-    pub(super) async fn next_or(&mut self, explain: fn(Exit) -> Exit) -> CtlResult<Vec<u8>> {
-        self.0.recv().await.ok_or_else(|| explain(Exit::new(INVALID_INPUT, "EOF")))?.exit_with(INVALID_INPUT)
+    pub(super) async fn next_or(&mut self, on_eof: fn(Exit) -> Exit) -> CtlResult<Vec<u8>> {
+        self.0.recv().await.ok_or_else(|| on_eof(Exit::new(INVALID_INPUT, "EOF")))?.exit_with(INVALID_INPUT)
     }
 }
 

@@ -50,19 +50,19 @@ pub(super) fn encoded(name: &str, bytes: &[u8]) -> GoJson {
         matches!(found.package_name(), "etcdserverpb" | "mvccpb") && found.name().eq_ignore_ascii_case(name)
     });
     let decoded = DynamicMessage::decode(descriptor.expect("proto/ has each message that is printed"), bytes);
-    decoded.map_or_else(GoJson::Invalid, |decoded| of_message(&decoded))
+    decoded.map_or_else(GoJson::Invalid, |decoded| from_message(&decoded))
 }
 
-fn of_message(message: &DynamicMessage) -> GoJson {
+fn from_message(message: &DynamicMessage) -> GoJson {
     let fields = message.fields().map(|(field, value)| match field.containing_oneof() {
         // Of all responses, only the operations of a transaction have one.
-        Some(_) => ("Response".to_owned(), object([(field.name(), of_value(value))])),
-        None => (field.name().to_owned(), of_value(value)),
+        Some(_) => ("Response".to_owned(), object([(field.name(), from_value(value))])),
+        None => (field.name().to_owned(), from_value(value)),
     });
     GoJson::Object(fields.collect())
 }
 
-fn of_value(value: &Value) -> GoJson {
+fn from_value(value: &Value) -> GoJson {
     match value {
         Value::Bool(value) => plain(*value),
         Value::I32(number) | Value::EnumNumber(number) => plain(*number),
@@ -71,8 +71,8 @@ fn of_value(value: &Value) -> GoJson {
         Value::U64(number) => plain(*number),
         Value::String(text) => plain(text.as_str()),
         Value::Bytes(value) => bytes(value),
-        Value::Message(message) => of_message(message),
-        Value::List(items) => GoJson::List(items.iter().map(of_value).collect()),
+        Value::Message(message) => from_message(message),
+        Value::List(items) => GoJson::List(items.iter().map(from_value).collect()),
         Value::F32(_) | Value::F64(_) | Value::Map(_) => unreachable!("etcd's API has no such field"),
     }
 }

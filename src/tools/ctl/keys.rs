@@ -143,12 +143,12 @@ pub(super) fn is_serializable(consistency: &str) -> CtlResult<bool> {
     }
 }
 
-fn not_both(first: &str, second: &str) -> Exit {
+fn conflicting_flags(first: &str, second: &str) -> Exit {
     Exit::usage(format!("`--{first}` and `--{second}` cannot be set at the same time, choose one"))
 }
 
 impl RangeChoice {
-    pub(super) fn of_key(&self, key: Bytes) -> (Bytes, Bytes) {
+    pub(super) fn key_range(&self, key: Bytes) -> (Bytes, Bytes) {
         match self {
             Self { prefix: true, .. } => prefix_range(key),
             Self { from_key: true, .. } => (if key.is_empty() { ZERO } else { key }, ZERO),
@@ -156,11 +156,11 @@ impl RangeChoice {
         }
     }
 
-    fn of_words(&self, command: &str, words: &[OsString]) -> CtlResult<(Bytes, Bytes)> {
+    fn parse_range(&self, command: &str, words: &[OsString]) -> CtlResult<(Bytes, Bytes)> {
         match words {
             [] => Err(needs_key(command)),
-            _ if self.prefix && self.from_key => Err(not_both("prefix", "from-key")),
-            [key] => Ok(self.of_key(bytes_of(key))),
+            _ if self.prefix && self.from_key => Err(conflicting_flags("prefix", "from-key")),
+            [key] => Ok(self.key_range(bytes_of(key))),
             _ if self.prefix || self.from_key => Err(Exit::usage(
                 "too many arguments, only accept one argument when `--prefix` or `--from-key` is set",
             )),
@@ -175,9 +175,9 @@ fn needs_key(command: &str) -> Exit {
 
 impl GetFlags {
     pub(super) fn request(&self) -> CtlResult<RangeRequest> {
-        let (key, range_end) = self.range.of_words("get", &self.words)?;
+        let (key, range_end) = self.range.parse_range("get", &self.words)?;
         if self.keys_only && self.count_only {
-            return Err(not_both("keys-only", "count-only"));
+            return Err(conflicting_flags("keys-only", "count-only"));
         }
         let serializable = is_serializable(&self.consistency)?;
         let (order, target) = self.sorting()?;
@@ -250,15 +250,15 @@ impl GetFlags {
             }
             Ok(())
         };
-        printer.forms().simple(values).print()
+        printer.output().simple(values).print()
     }
 }
 
 async fn streamed(client: &EtcdClient, request: RangeRequest) -> CtlResult<RangeResponse> {
-    let mut parts = client.open(request, || stream::empty().boxed()).await?;
+    let mut chunks = client.open(request, || stream::empty().boxed()).await?;
     let mut whole = RangeResponse::default();
-    while let Some(part) = client.within_limit(parts.next()).await? {
-        whole.merge(Bytes::from(part.range_response.unwrap_or_default().encode_to_vec()))?;
+    while let Some(chunk) = client.run_with_timeout(chunks.next()).await? {
+        whole.merge(Bytes::from(chunk.range_response.unwrap_or_default().encode_to_vec()))?;
     }
     Ok(whole)
 }
@@ -296,8 +296,8 @@ impl PutFlags {
             );
         }
         let response = context.client().await?.call(request).await?;
-        let forms = context.printer.message(&response).fields(|out| put_fields(out, &response));
-        forms.simple(|out| put_lines(out, &response)).print()
+        let output = context.printer.message(&response).fields(|out| put_fields(out, &response));
+        output.simple(|out| put_lines(out, &response)).print()
     }
 }
 
@@ -307,7 +307,7 @@ impl DelFlags {
         if self.words.len() > 2 {
             return Err(needs_key("del"));
         }
-        let (key, range_end) = self.choice.of_words("del", &self.words)?;
+        let (key, range_end) = self.choice.parse_range("del", &self.words)?;
         if self.words.len() == 2 && !self.range {
             terminal::print_error(&format!(
                 "Warning: the keys from {} up to {} will be deleted in two seconds; --range skips this delay",
@@ -322,8 +322,8 @@ impl DelFlags {
     pub(super) async fn run(self, context: &Context) -> CtlResult {
         let request = self.request().await?;
         let response = context.client().await?.call(request).await?;
-        let forms = context.printer.message(&response).fields(|out| delete_fields(out, &response));
-        forms.simple(|out| delete_lines(out, &response)).print()
+        let output = context.printer.message(&response).fields(|out| delete_fields(out, &response));
+        output.simple(|out| delete_lines(out, &response)).print()
     }
 }
 

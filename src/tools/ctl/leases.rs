@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep_until};
 use super::Context;
 use super::failure::{BAD_CONNECTION, CtlResult, Exit, exactly};
 use super::json::{self, GoJson};
-use super::printer::{Forms, OutputFormat, Printer, print};
+use super::printer::{OutputBuilder, OutputFormat, Printer, print};
 use crate::client_error::ClientError;
 use crate::net::client::{self, EtcdClient};
 use crate::tools::help_text::examples;
@@ -19,7 +19,7 @@ use crate::wire::etcdserverpb::{
 };
 
 /// The pause after a renewal that a server has refused.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Subcommand)]
 pub(super) enum LeaseVerb {
@@ -63,22 +63,22 @@ impl LeaseVerb {
         match self {
             Self::Grant { words } => grant(words, context).await,
             Self::Revoke { words } => {
-                let id = id_of(words, "lease revoke command needs 1 argument")?;
+                let id = id_argument(words, "lease revoke command needs 1 argument")?;
                 let response = context.client().await?.call(LeaseRevokeRequest { id }).await;
                 let response = response.map_err(|error| failed_to("revoke", error))?;
-                let forms = context.printer.message(&response).fields(|out| _ = out.header(response.header));
-                forms.line(format!("lease {} revoked", hex(id))).print()
+                let output = context.printer.message(&response).fields(|out| _ = out.header(response.header));
+                output.line(format!("lease {} revoked", hex(id))).print()
             }
             Self::Timetolive { words, keys } => {
-                let id = id_of(words, "lease timetolive command needs lease ID as argument")?;
+                let id = id_argument(words, "lease timetolive command needs lease ID as argument")?;
                 let response =
-                    context.patient_client().await?.call(LeaseTimeToLiveRequest { id, keys }).await;
+                    context.untimed_client().await?.call(LeaseTimeToLiveRequest { id, keys }).await;
                 print_time_to_live(context.printer, &response.map_err(bad_connection)?, keys)
             }
             Self::List => list(context).await,
             Self::KeepAlive { words, once } => {
-                let id = id_of(words, "lease keep-alive command needs lease ID as argument")?;
-                let (client, printer) = (context.patient_client().await?, context.printer);
+                let id = id_argument(words, "lease keep-alive command needs lease ID as argument")?;
+                let (client, printer) = (context.untimed_client().await?, context.printer);
                 let first = client.call(LeaseKeepAliveRequest { id }).await.map_err(bad_connection)?;
                 if first.ttl > 0 {
                     print_renewal(printer, &first)?;
@@ -107,22 +107,22 @@ pub(super) async fn renew(
     ttl: i64,
     report: impl Fn(&LeaseKeepAliveResponse) -> CtlResult,
 ) -> CtlResult {
-    let time = Duration::from_secs(ttl.clamp(1, u32::MAX.into()).unsigned_abs());
+    let lifetime = Duration::from_secs(ttl.clamp(1, u32::MAX.into()).unsigned_abs());
     // A silent server leaves time for another one.
-    let client = client.with_limit(Some(time / 3));
-    let (mut end, mut next) = (Instant::now() + time, Instant::now() + time / 3);
-    while next < end {
+    let client = client.with_timeout(Some(lifetime / 3));
+    let (mut expiry, mut next) = (Instant::now() + lifetime, Instant::now() + lifetime / 3);
+    while next < expiry {
         sleep_until(next).await;
         let sent = Instant::now();
         match client.call(LeaseKeepAliveRequest { id }).await {
             Ok(renewal) if renewal.ttl <= 0 => break,
             Ok(renewal) => {
                 report(&renewal)?;
-                (end, next) = (Instant::now() + time, sent + time / 3);
+                (expiry, next) = (Instant::now() + lifetime, sent + lifetime / 3);
             }
             Err(error) => {
                 tracing::warn!("cannot renew lease {}: {error}", hex(id));
-                next = Instant::now().max(sent + PAUSE);
+                next = Instant::now().max(sent + RETRY_INTERVAL);
             }
         }
     }
@@ -143,13 +143,13 @@ pub(super) fn parse_id(text: &str) -> Result<i64, String> {
     })
 }
 
-fn id_of(words: Vec<String>, missing: &str) -> CtlResult<i64> {
+fn id_argument(words: Vec<String>, missing: &str) -> CtlResult<i64> {
     let [id] = exactly(words, missing)?;
     parse_id(&id).map_err(|error| Exit::usage(format!("bad lease ID arg ({error}), expecting ID in Hex")))
 }
 
 fn failed_to(verb: &str, error: client::Error) -> Exit {
-    Exit::from(error).reworded(|why| format!("failed to {verb} lease ({why})"))
+    Exit::from(error).map_text(|why| format!("failed to {verb} lease ({why})"))
 }
 
 fn bad_connection(error: client::Error) -> Exit {
@@ -157,13 +157,13 @@ fn bad_connection(error: client::Error) -> Exit {
 }
 
 /// etcdctl puts the fields of the header among the others. Its `protobuf` has only the header.
-fn forms<const N: usize>(
+fn lease_output<const N: usize>(
     printer: Printer,
     header: Option<ResponseHeader>,
     more: [(&str, GoJson); N],
-) -> Forms {
+) -> OutputBuilder {
     let header = header.unwrap_or_default();
-    printer.forms().protobuf(&header).json(|| json::message(&header).with(more))
+    printer.output().protobuf(&header).json(|| json::message(&header).with(more))
 }
 
 async fn grant(words: Vec<String>, context: &Context) -> CtlResult {
@@ -173,28 +173,28 @@ async fn grant(words: Vec<String>, context: &Context) -> CtlResult {
     let response = response.map_err(|error| failed_to("grant", error))?;
     let (header, id, ttl) = (response.header, response.id, response.ttl);
     let more = [("ID", json::plain(id)), ("TTL", json::plain(ttl)), ("Error", json::plain(response.error))];
-    let forms = forms(context.printer, header, more)
+    let output = lease_output(context.printer, header, more)
         .fields(|out| _ = out.header(header).lease("ID", id).plain("TTL", ttl));
-    forms.line(format!("lease {} granted with TTL({ttl}s)", hex(id))).print()
+    output.line(format!("lease {} granted with TTL({ttl}s)", hex(id))).print()
 }
 
 async fn list(context: &Context) -> CtlResult {
     let response =
-        context.patient_client().await?.call(LeaseLeasesRequest {}).await.map_err(bad_connection)?;
+        context.untimed_client().await?.call(LeaseLeasesRequest {}).await.map_err(bad_connection)?;
     let ids = || response.leases.iter().map(|lease| lease.id);
     let leases = GoJson::List(ids().map(|id| json::object([("id", json::plain(id))])).collect());
-    let forms = forms(context.printer, response.header, [("leases", leases)]).fields(|out| {
+    let output = lease_output(context.printer, response.header, [("leases", leases)]).fields(|out| {
         out.header(response.header);
         ids().for_each(|id| _ = out.lease("ID", id));
     });
-    forms.lines(std::iter::once(format!("found {} leases", ids().count())).chain(ids().map(hex))).print()
+    output.lines(std::iter::once(format!("found {} leases", ids().count())).chain(ids().map(hex))).print()
 }
 
 fn print_renewal(printer: Printer, renewal: &LeaseKeepAliveResponse) -> CtlResult {
     let LeaseKeepAliveResponse { header, id, ttl } = *renewal;
-    let forms = forms(printer, header, [("ID", json::plain(id)), ("TTL", json::plain(ttl))]);
-    let forms = forms.fields(|out| _ = out.header(header).lease("ID", id).plain("TTL", ttl));
-    forms.line(format!("lease {} keepalived with TTL({ttl})", hex(id))).print()
+    let output = lease_output(printer, header, [("ID", json::plain(id)), ("TTL", json::plain(ttl))]);
+    let output = output.fields(|out| _ = out.header(header).lease("ID", id).plain("TTL", ttl));
+    output.line(format!("lease {} keepalived with TTL({ttl})", hex(id))).print()
 }
 
 fn print_time_to_live(printer: Printer, response: &LeaseTimeToLiveResponse, with_keys: bool) -> CtlResult {
@@ -205,17 +205,17 @@ fn print_time_to_live(printer: Printer, response: &LeaseTimeToLiveResponse, with
         ("granted-ttl", json::plain(granted_ttl)),
         ("keys", json::list_or_null(keys.iter().map(|key| json::bytes(key)))),
     ];
-    let forms = forms(printer, header, more).fields(|out| {
+    let output = lease_output(printer, header, more).fields(|out| {
         out.header(header).lease("ID", id).plain("TTL", ttl).plain("GrantedTTL", granted_ttl);
         keys.iter().for_each(|key| _ = out.quoted("Key", key));
     });
     if granted_ttl == 0 && ttl == -1 {
-        return forms.line(format!("lease {} already expired", hex(id))).print();
+        return output.line(format!("lease {} already expired", hex(id))).print();
     }
     let mut line =
         format!("lease {} granted with TTL({granted_ttl}s), remaining({ttl}s)", hex(id)).into_bytes();
     if with_keys {
         line.extend([&b", attached keys(["[..], &keys.join(&b' '), b"])"].concat());
     }
-    forms.line(line).print()
+    output.line(line).print()
 }

@@ -65,13 +65,13 @@ impl LockFlags {
             return claim.hold(Bytes::new(), context.printer, "session expired").await;
         }
         let held = async {
-            let (stop, mut expiry) = (input::stop_signal()?, pin!(claim.expiry()));
-            let own = tokio::select! {
-                own = claim.win(Bytes::new()) => own?,
+            let (stop, mut expiry) = (input::stop_signal()?, pin!(claim.renew_until_expired()));
+            let acquired = tokio::select! {
+                acquired = claim.acquire(Bytes::new()) => acquired?,
                 () = stop => return Err(Exit::new(FAILED, "context canceled")),
                 () = &mut expiry => return Err(Exit::new(FAILED, "mutex: session is expired")),
             };
-            let revision = own.header.unwrap_or_default().revision.to_string();
+            let revision = acquired.header.unwrap_or_default().revision.to_string();
             let variables =
                 [("ETCD_LOCK_KEY", OsStr::from_bytes(&claim.key).into()), ("ETCD_LOCK_REV", revision.into())];
             // A signal does not release the lock while the command runs.
@@ -91,10 +91,10 @@ impl ElectFlags {
     pub(super) async fn run(self, context: &Context) -> CtlResult {
         match (&self.words[..], self.listen) {
             ([name], true) => {
-                let client = context.client().await?.with_limit(None);
+                let client = context.client().await?.with_timeout(None);
                 tokio::select! {
                     () = input::stop_signal()? => Ok(()),
-                    lost = observe(&client, queue_of(name), context.printer) => lost,
+                    lost = observe(&client, queue_range(name), context.printer) => lost,
                 }
             }
             ([name, proposal], false) => {
@@ -110,32 +110,41 @@ impl ElectFlags {
 
 impl Claim {
     async fn new(context: &Context, name: &OsStr, ttl: i64) -> CtlResult<Self> {
-        let (client, queue) = (context.patient_client().await?, queue_of(name));
+        let (client, queue) = (context.untimed_client().await?, queue_range(name));
         let lease = client.call(LeaseGrantRequest { ttl, id: 0 }).await?;
         let key = [&queue.0[..], format!("{:x}", lease.id).as_bytes()].concat().into();
-        Ok(Self { client: client.with_limit(None), queue, key, lease: lease.id, ttl: lease.ttl })
+        Ok(Self { client: client.with_timeout(None), queue, key, lease: lease.id, ttl: lease.ttl })
     }
 
     /// Renews the lease, and ends when it is lost.
-    async fn expiry(&self) {
+    async fn renew_until_expired(&self) {
         // Only a report could fail.
         drop(leases::renew(&self.client, self.lease, self.ttl, |_| Ok(())).await);
     }
 
     /// Joins the queue, and waits until all older keys are gone. Returns the own key.
-    async fn win(&self, value: Bytes) -> CtlResult<RangeResponse> {
+    async fn acquire(&self, value: Bytes) -> CtlResult<RangeResponse> {
         let put = PutRequest { key: self.key.clone(), value, lease: self.lease, ..PutRequest::default() };
         let created = self.client.call(put).await?.header.unwrap_or_default().revision;
-        let older =
-            RangeRequest { max_create_revision: created - 1, ..by_age(&self.queue, SortOrder::Descend) };
+        let older = RangeRequest {
+            max_create_revision: created - 1,
+            ..first_key_request(&self.queue, SortOrder::Descend)
+        };
         loop {
             let found = self.client.call(older.clone()).await?;
-            let Some(before) = found.kvs.first() else { break };
+            let Some(predecessor) = found.kvs.first() else { break };
             let next = found.header.unwrap_or_default().revision + 1;
-            ResumingWatch::of_range(&self.client, (before.decode()?.key, Bytes::new()), next).next().await?;
+            ResumingWatch::for_range(&self.client, (predecessor.decode()?.key, Bytes::new()), next)
+                .next()
+                .await?;
         }
-        let own = self.client.call(RangeRequest { key: self.key.clone(), ..RangeRequest::default() }).await?;
-        if own.kvs.is_empty() { Err(Exit::new(FAILED, "mutex: session is expired")) } else { Ok(own) }
+        let acquired =
+            self.client.call(RangeRequest { key: self.key.clone(), ..RangeRequest::default() }).await?;
+        if acquired.kvs.is_empty() {
+            Err(Exit::new(FAILED, "mutex: session is expired"))
+        } else {
+            Ok(acquired)
+        }
     }
 
     /// Wins, prints the key, and keeps it until a signal.
@@ -143,7 +152,7 @@ impl Claim {
         let mut stop = pin!(input::stop_signal()?);
         let held = async {
             tokio::select! {
-                own = self.win(value) => print_range(printer, &own?)?,
+                acquired = self.acquire(value) => print_range(printer, &acquired?)?,
                 () = &mut stop => return Err(Exit::new(FAILED, "context canceled")),
             }
             stop.await;
@@ -151,23 +160,23 @@ impl Claim {
         };
         let held = tokio::select! {
             held = held => held,
-            () = self.expiry() => return Err(Exit::new(FAILED, expired)),
+            () = self.renew_until_expired() => return Err(Exit::new(FAILED, expired)),
         };
         held.and(self.release().await)
     }
 
     async fn release(&self) -> CtlResult {
-        self.client.with_limit(Some(RELEASE_TIMEOUT)).call(LeaseRevokeRequest { id: self.lease }).await?;
+        self.client.with_timeout(Some(RELEASE_TIMEOUT)).call(LeaseRevokeRequest { id: self.lease }).await?;
         Ok(())
     }
 }
 
-fn queue_of(name: &OsStr) -> (Bytes, Bytes) {
+fn queue_range(name: &OsStr) -> (Bytes, Bytes) {
     prefix_range([name.as_bytes(), b"/"].concat().into())
 }
 
 /// The oldest or the newest key.
-fn by_age(queue: &(Bytes, Bytes), order: SortOrder) -> RangeRequest {
+fn first_key_request(queue: &(Bytes, Bytes), order: SortOrder) -> RangeRequest {
     let ((key, range_end), sort_target) = (queue.clone(), SortTarget::Create.into());
     RangeRequest {
         key,
@@ -183,9 +192,9 @@ fn by_age(queue: &(Bytes, Bytes), order: SortOrder) -> RangeRequest {
 async fn observe(client: &EtcdClient, queue: (Bytes, Bytes), printer: Printer) -> CtlResult {
     let mut printed = 0;
     'leaders: loop {
-        let found = client.call(by_age(&queue, SortOrder::Ascend)).await?;
+        let found = client.call(first_key_request(&queue, SortOrder::Ascend)).await?;
         let mut header = found.header.unwrap_or_default();
-        let mut watch = ResumingWatch::of_range(client, queue.clone(), header.revision + 1);
+        let mut watch = ResumingWatch::for_range(client, queue.clone(), header.revision + 1);
         let (mut leader, first) = (None, found.kvs.first().map(|pair| pair.decode()).transpose()?);
         let mut changes = Some(first.into_iter().map(|pair| (EventType::Put, pair)).collect::<Vec<_>>());
         while let Some(changed) = changes {

@@ -22,7 +22,7 @@ use crate::wire::etcdserverpb::{
     RangeRequest, StatusRequest, StatusResponse,
 };
 
-const STATUS_HEADS: [&str; 16] = [
+const STATUS_COLUMNS: [&str; 16] = [
     "ENDPOINT",
     "ID",
     "VERSION",
@@ -117,19 +117,19 @@ struct Health {
 impl EndpointChoice {
     /// A client for each endpoint. None has connected yet.
     async fn clients(&self, context: &Context) -> CtlResult<Vec<Endpoint>> {
-        let client = context.idle_client().await?;
+        let client = context.unconnected_client().await?;
         let mut endpoints = client.endpoints();
         if self.cluster {
             let client = logged_in(client.clone()).await.map_err(|exit| exit.with_code(FAILED))?;
             let list = client.call(MemberListRequest { linearizable: true }).await.map_err(|error| {
                 let text = "failed to fetch endpoints from etcd cluster member list";
-                Exit::from(error).reworded(|why| format!("{text}: {why}"))
+                Exit::from(error).map_text(|why| format!("{text}: {why}"))
             })?;
             endpoints = list.members.into_iter().flat_map(|member| member.client_ur_ls).collect();
         }
         Ok(endpoints
             .iter()
-            .map(|endpoint| (endpoint.clone(), client.only(endpoint).map_err(Exit::from)))
+            .map(|endpoint| (endpoint.clone(), client.for_endpoint(endpoint).map_err(Exit::from)))
             .collect())
     }
 }
@@ -139,7 +139,7 @@ async fn log_in((endpoint, client): Endpoint) -> Endpoint {
 }
 
 /// A failed login is a failure of its endpoint. It ends the command only if no endpoint is left.
-async fn log_in_at_all(endpoints: Vec<Endpoint>) -> CtlResult<Vec<Endpoint>> {
+async fn log_in_to_all(endpoints: Vec<Endpoint>) -> CtlResult<Vec<Endpoint>> {
     let mut endpoints = join_all(endpoints.into_iter().map(log_in)).await;
     if !endpoints.is_empty() && endpoints.iter().all(|(_, client)| client.is_err()) {
         endpoints.remove(0).1?;
@@ -154,15 +154,16 @@ impl EndpointFlags {
         match self.verb {
             EndpointVerb::Health => print_health(printer, &join_all(clients.into_iter().map(health)).await),
             EndpointVerb::Status => {
-                let (found, failed) = ask_all(clients, StatusRequest {}, "status").await?;
+                let (found, failed) = call_all(clients, StatusRequest {}, "status").await?;
                 let rows: Vec<_> = found.iter().map(status_row).collect();
-                let forms = printer.forms().json(|| by_endpoint("Status", &found)).rows(&STATUS_HEADS, &rows);
+                let output =
+                    printer.output().json(|| by_endpoint("Status", &found)).rows(&STATUS_COLUMNS, &rows);
                 let printed =
-                    forms.fields(|out| found.iter().for_each(|one| status_fields(out, one))).print();
+                    output.fields(|out| found.iter().for_each(|one| status_fields(out, one))).print();
                 failed.map_or(printed, |_| Err(Exit::quiet(FAILED)))
             }
             EndpointVerb::Hashkv { rev } => {
-                let (found, failed) = ask_all(clients, HashKvRequest { revision: rev }, "hash").await?;
+                let (found, failed) = call_all(clients, HashKvRequest { revision: rev }, "hash").await?;
                 let printed = print_hashes(printer, &found);
                 failed.map_or(printed, |why| Err(Exit::new(FAILED, why)))
             }
@@ -171,17 +172,17 @@ impl EndpointFlags {
 }
 
 /// Returns the responses, and the last failure.
-async fn ask_all<C: UnaryCall + Copy>(
+async fn call_all<C: UnaryCall + Copy>(
     clients: Vec<Endpoint>,
     request: C,
     subject: &str,
 ) -> CtlResult<(Vec<(String, C::Response)>, Option<String>)> {
-    let ask = async |(endpoint, client): Endpoint| {
+    let call_one = async |(endpoint, client): Endpoint| {
         (endpoint, async { Ok::<_, Exit>(client?.call(request).await?) }.await)
     };
     let (mut found, mut failed) = (Vec::new(), None);
-    for answer in join_all(log_in_at_all(clients).await?.into_iter().map(ask)).await {
-        match answer {
+    for result in join_all(log_in_to_all(clients).await?.into_iter().map(call_one)).await {
+        match result {
             (endpoint, Ok(response)) => found.push((endpoint, response)),
             (endpoint, Err(exit)) => {
                 let why = failed.insert(exit.into_text());
@@ -230,7 +231,7 @@ fn print_health(printer: Printer, all: &[Health]) -> CtlResult {
         vec![one.endpoint.clone(), one.error.is_empty().to_string(), one.took.clone(), one.error.clone()]
     };
     let rows: Vec<_> = all.iter().map(row).collect();
-    let forms = printer.forms().rows(&["ENDPOINT", "HEALTH", "TOOK", "ERROR"], &rows).json(|| {
+    let output = printer.output().rows(&["ENDPOINT", "HEALTH", "TOOK", "ERROR"], &rows).json(|| {
         json::list_or_null(all.iter().map(|Health { endpoint, took, error }| {
             let object = json::object([
                 ("endpoint", json::plain(endpoint.as_str())),
@@ -240,7 +241,7 @@ fn print_health(printer: Printer, all: &[Health]) -> CtlResult {
             object.with((!error.is_empty()).then(|| ("error", json::plain(error.as_str()))))
         }))
     });
-    let forms = forms.fields(|out| {
+    let output = output.fields(|out| {
         for Health { endpoint, took, error } in all {
             out.quoted("Endpoint", endpoint).plain("Health", error.is_empty());
             out.plain("Took", took).plain("Error", error).raw("");
@@ -249,7 +250,7 @@ fn print_health(printer: Printer, all: &[Health]) -> CtlResult {
     let line = |one: &&Health| {
         format!("{} is healthy: successfully committed proposal: took = {}", one.endpoint, one.took)
     };
-    let printed = forms.lines(healthy.iter().map(line)).print();
+    let printed = output.lines(healthy.iter().map(line)).print();
     for Health { endpoint, error, .. } in unhealthy.iter().filter(|_| printer.format == OutputFormat::Simple)
     {
         terminal::print_error(&format!("{endpoint} is unhealthy: failed to commit proposal: {error}"));
@@ -302,18 +303,18 @@ fn print_hashes(printer: Printer, found: &[(String, HashKvResponse)]) -> CtlResu
         vec![endpoint.clone(), found.hash.to_string(), found.hash_revision.to_string()]
     };
     let rows: Vec<_> = found.iter().map(row).collect();
-    let forms = printer.forms().json(|| by_endpoint("HashKV", found)).fields(|out| {
+    let output = printer.output().json(|| by_endpoint("HashKV", found)).fields(|out| {
         for (endpoint, found) in found {
             out.header(found.header).quoted("Endpoint", endpoint).plain("Hash", found.hash);
             out.plain("HashRevision", found.hash_revision).raw("");
         }
     });
-    forms.rows(&["ENDPOINT", "HASH", "HASH REVISION"], &rows).print()
+    output.rows(&["ENDPOINT", "HASH", "HASH REVISION"], &rows).print()
 }
 
 pub(super) async fn defragment(choice: &EndpointChoice, context: &Context) -> CtlResult {
     let mut result = Ok(());
-    for (endpoint, client) in log_in_at_all(choice.clients(context).await?).await? {
+    for (endpoint, client) in log_in_to_all(choice.clients(context).await?).await? {
         let (start, spinner) = (Instant::now(), terminal::spinner(format!("defragmenting {endpoint}")));
         let done = async { Ok::<_, Exit>(client?.call(DefragmentRequest {}).await?) }.await;
         drop(spinner);
@@ -346,11 +347,11 @@ impl AlarmVerb {
             }
         }
         let alarms = || response.alarms.iter().map(|alarm| (alarm.member_id, alarm.alarm().as_str_name()));
-        let forms = context.printer.message(&response).fields(|out| {
+        let output = context.printer.message(&response).fields(|out| {
             out.header(response.header);
             alarms().for_each(|(id, name)| _ = out.id("MemberID", id).plain("AlarmType", name).raw(""));
         });
-        forms.lines(alarms().map(|(id, name)| format!("memberID:{id} alarm:{name}"))).print()
+        output.lines(alarms().map(|(id, name)| format!("memberID:{id} alarm:{name}"))).print()
     }
 }
 
@@ -358,7 +359,8 @@ impl SnapshotVerb {
     pub(super) async fn run(self, context: &Context) -> CtlResult {
         let Self::Save { words } = self else { unreachable!("etcdutl has the other commands") };
         let [file] = exactly(words, "snapshot save expects one argument <filename>")?;
-        let client = context.idle_client().await?.with_limit(context.connection.access.command_timeout);
+        let client =
+            context.unconnected_client().await?.with_timeout(context.connection.access.command_timeout);
         if let endpoints @ [_, _, ..] = &client.endpoints()[..] {
             let text = "snapshot must be requested to one selected node, not multiple";
             return Err(Exit::new(INTERRUPTED, format!("{text} [{}]", endpoints.join(" "))));

@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use super::failure::{CtlResult, Exit, FAILED, exactly};
-use super::printer::{Forms, Printer};
+use super::printer::{OutputBuilder, Printer};
 use super::{Context, json, keys};
 use crate::config::{Url, UrlError};
 use crate::net::client::{Error, NamedMessage};
@@ -94,42 +94,49 @@ impl MemberVerb {
         match self {
             Self::Add { words, peer_urls, learner } => add(&words, peer_urls, learner, context).await,
             Self::Remove { words } => {
-                let id = id_of(words)?;
+                let id = id_argument(words)?;
                 let response = context.client().await?.call(MemberRemoveRequest { id }).await?;
-                forms(printer, &response).line(changed(id, "removed from", response.header)).print()
+                member_output(printer, &response)
+                    .line(change_line(id, "removed from", response.header))
+                    .print()
             }
             Self::Update { words, peer_urls } => {
-                let request = MemberUpdateRequest { id: id_of(words)?, peer_ur_ls: urls_of(peer_urls)? };
+                let request =
+                    MemberUpdateRequest { id: id_argument(words)?, peer_ur_ls: parse_peer_urls(peer_urls)? };
                 let response = context.client().await?.call(request.clone()).await?;
-                forms(printer, &response).line(changed(request.id, "updated in", response.header)).print()
+                member_output(printer, &response)
+                    .line(change_line(request.id, "updated in", response.header))
+                    .print()
             }
             Self::Promote { words } => {
-                let id = id_of(words)?;
+                let id = id_argument(words)?;
                 let response = context.client().await?.call(MemberPromoteRequest { id }).await?;
-                forms(printer, &response).line(changed(id, "promoted in", response.header)).print()
+                member_output(printer, &response)
+                    .line(change_line(id, "promoted in", response.header))
+                    .print()
             }
             Self::List { consistency } => list(&consistency, context).await,
         }
     }
 }
 
-fn forms(printer: Printer, response: &impl NamedMessage) -> Forms {
-    let forms = printer.message(response);
-    if printer.hex { forms.json(|| json::message(response).with_hex_ids()) } else { forms }
+fn member_output(printer: Printer, response: &impl NamedMessage) -> OutputBuilder {
+    let member_output = printer.message(response);
+    if printer.hex { member_output.json(|| json::message(response).with_hex_ids()) } else { member_output }
 }
 
-fn changed(id: u64, how: &str, header: Option<ResponseHeader>) -> String {
+fn change_line(id: u64, how: &str, header: Option<ResponseHeader>) -> String {
     format!("Member {id:16x} {how} cluster {:16x}", header.unwrap_or_default().cluster_id)
 }
 
-fn id_of(words: Vec<String>) -> CtlResult<u64> {
+fn id_argument(words: Vec<String>) -> CtlResult<u64> {
     let [id] = exactly(words, "member ID is not provided")?;
     go::parse_uint(&id, 16)
         .map_err(|error| Exit::usage(format!("bad member ID arg ({error}), expecting ID in Hex")))
 }
 
 /// Refuses the URLs that etcdctl refuses. The server judges the others.
-fn urls_of(flag: Option<String>) -> CtlResult<Vec<String>> {
+fn parse_peer_urls(flag: Option<String>) -> CtlResult<Vec<String>> {
     let urls =
         flag.filter(|urls| !urls.is_empty()).ok_or_else(|| Exit::usage("member peer urls not provided"))?;
     for url in urls.split(',').map(str::trim) {
@@ -159,7 +166,7 @@ async fn add(words: &[String], peer_urls: Option<String>, is_learner: bool, cont
             return Err(Exit::usage(format!("too many arguments{hints}")));
         }
     };
-    let urls = urls_of(peer_urls)?;
+    let urls = parse_peer_urls(peer_urls)?;
     let response =
         context.client().await?.call(MemberAddRequest { peer_ur_ls: urls.clone(), is_learner }).await?;
     let new = response.member.clone().unwrap_or_default();
@@ -169,14 +176,14 @@ async fn add(words: &[String], peer_urls: Option<String>, is_learner: bool, cont
         cluster.extend(member.peer_ur_ls.iter().map(|url| format!("{name}={url}")));
     }
     let lines = [
-        changed(new.id, if new.is_learner { "added as learner to" } else { "added to" }, response.header),
+        change_line(new.id, if new.is_learner { "added as learner to" } else { "added to" }, response.header),
         String::new(),
         format!("ETCD_NAME={}", go::quote(name)),
         format!("ETCD_INITIAL_CLUSTER={}", go::quote(cluster.join(","))),
         format!("ETCD_INITIAL_ADVERTISE_PEER_URLS={}", go::quote(urls.join(","))),
         "ETCD_INITIAL_CLUSTER_STATE=\"existing\"".to_owned(),
     ];
-    forms(context.printer, &response).lines(lines).print()
+    member_output(context.printer, &response).lines(lines).print()
 }
 
 async fn list(consistency: &str, context: &Context) -> CtlResult {
@@ -192,7 +199,7 @@ async fn list(consistency: &str, context: &Context) -> CtlResult {
             member.is_learner.to_string(),
         ]
     };
-    let forms = forms(context.printer, &response).fields(|out| {
+    let output = member_output(context.printer, &response).fields(|out| {
         out.header(response.header);
         for member in &response.members {
             out.id("ID", member.id).quoted("Name", &member.name);
@@ -201,8 +208,8 @@ async fn list(consistency: &str, context: &Context) -> CtlResult {
             out.plain("IsLearner", member.is_learner).raw("");
         }
     });
-    let heads = ["ID", "STATUS", "NAME", "PEER ADDRS", "CLIENT ADDRS", "IS LEARNER"];
-    forms.rows(&heads, &response.members.iter().map(row).collect::<Vec<_>>()).print()
+    let columns = ["ID", "STATUS", "NAME", "PEER ADDRS", "CLIENT ADDRS", "IS LEARNER"];
+    output.rows(&columns, &response.members.iter().map(row).collect::<Vec<_>>()).print()
 }
 
 impl MoveLeaderFlags {
@@ -211,14 +218,14 @@ impl MoveLeaderFlags {
         let target_id = go::parse_uint(&target, 16).map_err(Exit::usage)?;
         let client = context.client().await?;
         let endpoints = client.endpoints();
-        let ask = async |endpoint: &String| {
-            let member = client.only(endpoint)?;
+        let fetch_status = async |endpoint: &String| {
+            let member = client.for_endpoint(endpoint)?;
             Ok::<_, Error>((member.call(StatusRequest {}).await?, member))
         };
-        let mut answers: FuturesUnordered<_> = endpoints.iter().map(ask).collect();
+        let mut statuses: FuturesUnordered<_> = endpoints.iter().map(fetch_status).collect();
         let mut failure = Exit::usage(format!("no leader endpoint given at [{}]", endpoints.join(" ")));
-        while let Some(answer) = answers.next().await {
-            match answer {
+        while let Some(result) = statuses.next().await {
+            match result {
                 Ok((status, leader)) if status.header.unwrap_or_default().member_id == status.leader => {
                     let response = leader.call(MoveLeaderRequest { target_id }).await?;
                     let line = format!("Leadership transferred from {:x} to {target_id:x}", status.leader);

@@ -89,8 +89,8 @@ impl MirrorFlags {
             (None, true) => Bytes::new(),
             (None, false) => prefix.clone(),
         };
-        let destination = self.destination(endpoint, context).await?.with_limit(None);
-        let source = context.client().await?.with_limit(None);
+        let destination = self.destination(endpoint, context).await?.with_timeout(None);
+        let source = context.client().await?.with_timeout(None);
         let max_operations = if self.max_txn_ops == 0 { usize::MAX } else { self.max_txn_ops };
         let mirror = Mirror { source, destination, prefix, new_prefix, max_operations, copied: Cell::new(0) };
         let copy = async {
@@ -114,8 +114,8 @@ impl MirrorFlags {
         (flags.endpoints, flags.insecure_transport) = (vec![endpoint], self.dest_insecure_transport);
         (flags.discovery_srv, flags.auth_jwt_token, flags.password_file) = (None, None, None);
         let client =
-            connection.client(|prompt| terminal::ask_password(&format!("Destination {prompt}"))).await;
-        logged_in(client.map_err(Exit::of_settings)?).await
+            connection.client(|prompt| terminal::prompt_password(&format!("Destination {prompt}"))).await;
+        logged_in(client.map_err(Exit::from_settings_error)?).await
     }
 }
 
@@ -153,7 +153,7 @@ impl Mirror {
 
     /// The changes of a revision stay one transaction, unless they are too many.
     async fn copy_changes(&self, first: i64) -> CtlResult {
-        let mut watch = ResumingWatch::of_range(&self.source, prefix_range(self.prefix.clone()), first);
+        let mut watch = ResumingWatch::for_range(&self.source, prefix_range(self.prefix.clone()), first);
         let operation = |(kind, pair): &(EventType, KeyValue)| RequestOp {
             request: Some(match kind {
                 EventType::Put => Request::RequestPut(self.put(pair)),

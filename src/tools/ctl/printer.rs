@@ -35,9 +35,9 @@ pub(super) struct Printer {
 
 /// The forms of one result. A later form replaces an earlier one of the same format.
 #[must_use]
-pub(super) struct Forms {
+pub(super) struct OutputBuilder {
     printer: Printer,
-    chosen: Option<CtlResult<Vec<u8>>>,
+    rendered: Option<CtlResult<Vec<u8>>>,
 }
 
 /// The format `simple` of keys and values, which may have any bytes.
@@ -53,27 +53,31 @@ impl Printer {
         Ok(Self { format, hex, name })
     }
 
-    pub(super) fn forms(self) -> Forms {
-        Forms { printer: self, chosen: None }
+    pub(super) fn output(self) -> OutputBuilder {
+        OutputBuilder { printer: self, rendered: None }
     }
 
     /// Begins with the forms `json` and `protobuf` of a response.
-    pub(super) fn message(self, response: &impl NamedMessage) -> Forms {
-        self.forms().json(|| json::message(response)).protobuf(response)
+    pub(super) fn message(self, response: &impl NamedMessage) -> OutputBuilder {
+        self.output().json(|| json::message(response)).protobuf(response)
     }
 }
 
-impl Forms {
-    fn offer(mut self, format: OutputFormat, make: impl FnOnce() -> CtlResult<Vec<u8>>) -> Self {
+impl OutputBuilder {
+    fn render_if_selected(
+        mut self,
+        format: OutputFormat,
+        render: impl FnOnce() -> CtlResult<Vec<u8>>,
+    ) -> Self {
         if self.printer.format == format {
-            self.chosen = Some(make());
+            self.rendered = Some(render());
         }
         self
     }
 
     /// The format `simple`, as one line.
     pub(super) fn line(self, line: impl Into<Vec<u8>>) -> Self {
-        self.offer(OutputFormat::Simple, || Ok([line.into(), vec![b'\n']].concat()))
+        self.render_if_selected(OutputFormat::Simple, || Ok([line.into(), vec![b'\n']].concat()))
     }
 
     pub(super) fn lines(self, lines: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Self {
@@ -85,35 +89,35 @@ impl Forms {
 
     pub(super) fn simple(self, write: impl FnOnce(&mut SimpleLines) -> CtlResult) -> Self {
         let mut lines = SimpleLines { bytes: Vec::new(), hex: self.printer.hex };
-        self.offer(OutputFormat::Simple, || write(&mut lines).map(|()| lines.bytes))
+        self.render_if_selected(OutputFormat::Simple, || write(&mut lines).map(|()| lines.bytes))
     }
 
     pub(super) fn fields(self, write: impl FnOnce(&mut FieldLines)) -> Self {
         let mut lines = FieldLines::new(self.printer.hex);
-        self.offer(OutputFormat::Fields, || {
+        self.render_if_selected(OutputFormat::Fields, || {
             write(&mut lines);
             lines.finish()
         })
     }
 
-    pub(super) fn json(self, make: impl FnOnce() -> json::GoJson) -> Self {
-        self.offer(OutputFormat::Json, || Ok(make().into_line()?.into_bytes()))
+    pub(super) fn json(self, render: impl FnOnce() -> json::GoJson) -> Self {
+        self.render_if_selected(OutputFormat::Json, || Ok(render().into_line()?.into_bytes()))
     }
 
     pub(super) fn protobuf(self, message: &impl prost::Message) -> Self {
-        self.offer(OutputFormat::Protobuf, || Ok(message.encode_to_vec()))
+        self.render_if_selected(OutputFormat::Protobuf, || Ok(message.encode_to_vec()))
     }
 
     /// The format `table`, and `simple` with commas between the cells.
-    pub(super) fn rows(self, heads: &[&str], rows: &[Vec<String>]) -> Self {
-        let forms = self.lines(rows.iter().map(|row| row.join(", ")));
-        forms.offer(OutputFormat::Table, || Ok(table::render(heads, rows).into_bytes()))
+    pub(super) fn rows(self, columns: &[&str], rows: &[Vec<String>]) -> Self {
+        let output = self.lines(rows.iter().map(|row| row.join(", ")));
+        output.render_if_selected(OutputFormat::Table, || Ok(table::render(columns, rows).into_bytes()))
     }
 
     pub(super) fn print(self) -> CtlResult {
         let unsupported =
             || Exit::new(BAD_FEATURE, format!("{} not supported as output format", self.printer.name));
-        print(self.chosen.ok_or_else(unsupported)??)
+        print(self.rendered.ok_or_else(unsupported)??)
     }
 }
 

@@ -71,25 +71,25 @@ impl RoleVerb {
         match self {
             Self::Add { words } => {
                 let request = pb::AuthRoleAddRequest { name: name_of("add", words)? };
-                let response = context.patient_client().await?.call(request.clone()).await?;
+                let response = context.untimed_client().await?.call(request.clone()).await?;
                 confirm(printer, &response, response.header, format!("Role {} created", request.name))
             }
             Self::Delete { words } => {
                 let request = pb::AuthRoleDeleteRequest { role: name_of("delete", words)? };
-                let response = context.patient_client().await?.call(request.clone()).await?;
+                let response = context.untimed_client().await?.call(request.clone()).await?;
                 confirm(printer, &response, response.header, format!("Role {} deleted", request.role))
             }
             Self::Get { words } => {
                 let role = name_of("get", words)?;
-                show(&context.patient_client().await?, printer, role).await
+                show(&context.untimed_client().await?, printer, role).await
             }
             Self::List { words } => {
                 let [] = exactly(words, "role list command requires no arguments")?;
-                let response = context.patient_client().await?.call(pb::AuthRoleListRequest {}).await?;
+                let response = context.untimed_client().await?.call(pb::AuthRoleListRequest {}).await?;
                 let quoted: String =
                     response.roles.iter().map(|role| format!(" {}", go::quote(role))).collect();
-                let forms = printer.message(&response).lines(&response.roles);
-                forms
+                let output = printer.message(&response).lines(&response.roles);
+                output
                     .fields(|out| _ = out.header(response.header).raw(&format!("\"Roles\" :{quoted}")))
                     .print()
             }
@@ -105,17 +105,17 @@ async fn grant(words: &[OsString], range: &RangeChoice, context: &Context) -> Ct
             "role grant command requires role name, permission type, and key [endkey] as its argument",
         ));
     };
-    let (name, kind) = (text_of(role)?, text_of(kind)?);
+    let (name, kind) = (utf8_argument(role)?, utf8_argument(kind)?);
     let perm_type = Type::from_str_name(&kind.to_uppercase());
     let perm_type = perm_type.ok_or_else(|| Exit::usage(format!("invalid permission type: {kind}")))?.into();
-    let (key, range_end) = range_of(range, key, more.first())?;
+    let (key, range_end) = permission_range(range, key, more.first())?;
     if key.ends_with(b"*") {
         terminal::hint("* is not a wildcard here; to grant access to a prefix, omit the * and use --prefix");
     }
     let line = format!("Role {name} updated");
     let request =
         pb::AuthRoleGrantPermissionRequest { name, perm: Some(Permission { perm_type, key, range_end }) };
-    let response = context.patient_client().await?.call(request).await?;
+    let response = context.untimed_client().await?.call(request).await?;
     confirm(context.printer, &response, response.header, line)
 }
 
@@ -125,26 +125,30 @@ async fn revoke(words: &[OsString], range: &RangeChoice, context: &Context) -> C
             "role revoke-permission command requires role name and key [endkey] as its argument",
         ));
     };
-    let (role, (key, range_end)) = (text_of(role)?, range_of(range, given, more.first())?);
+    let (role, (key, range_end)) = (utf8_argument(role)?, permission_range(range, given, more.first())?);
     let subject: &[u8] = if range_end.is_empty() { b"Permission of key " } else { b"Permission of range " };
     let keys = interval(given.as_encoded_bytes(), &range_end);
     let line = [subject, &keys, b" is revoked from role ", role.as_bytes()].concat();
     let request = pb::AuthRoleRevokePermissionRequest { role, key, range_end };
-    let response = context.patient_client().await?.call(request).await?;
+    let response = context.untimed_client().await?.call(request).await?;
     confirm(context.printer, &response, response.header, line)
 }
 
-fn text_of(word: &OsString) -> CtlResult<String> {
+fn utf8_argument(word: &OsString) -> CtlResult<String> {
     let invalid = || Exit::usage(format!("{} is not UTF-8", go::quote(word.as_encoded_bytes())));
     word.to_str().map(str::to_owned).ok_or_else(invalid)
 }
 
-fn range_of(choice: &RangeChoice, key: &OsString, end: Option<&OsString>) -> CtlResult<(Bytes, Bytes)> {
+fn permission_range(
+    choice: &RangeChoice,
+    key: &OsString,
+    end: Option<&OsString>,
+) -> CtlResult<(Bytes, Bytes)> {
     // As in etcdctl, an empty key has no end, so it grants nothing more than the flags say.
     match (end.filter(|_| !key.is_empty()), choice.prefix, choice.from_key) {
         (None, true, true) => Err(Exit::usage("--from-key and --prefix flags are mutually exclusive")),
         (None, false, false) if key.is_empty() => Ok((ZERO, Bytes::new())),
-        (None, ..) => Ok(choice.of_key(bytes_of(key))),
+        (None, ..) => Ok(choice.key_range(bytes_of(key))),
         (Some(_), true, _) => Err(Exit::usage("unexpected endkey argument with --prefix flag")),
         (Some(_), _, true) => Err(Exit::usage("unexpected endkey argument with --from-key flag")),
         (Some(end), ..) => Ok((bytes_of(key), bytes_of(end))),
@@ -169,16 +173,16 @@ pub(super) async fn show(client: &EtcdClient, printer: Printer, role: String) ->
         }
         for Permission { key, range_end, .. } in response.perm.iter().filter(|one| one.perm_type() != other) {
             let is_prefix = !key.is_empty() && prefix_range(key.clone()).1 == range_end;
-            let note = if is_prefix { [&b" (prefix "[..], key, b")"].concat() } else { Vec::new() };
-            lines.push([vec![b'\t'], interval(key, range_end), note].concat());
+            let suffix = if is_prefix { [&b" (prefix "[..], key, b")"].concat() } else { Vec::new() };
+            lines.push([vec![b'\t'], interval(key, range_end), suffix].concat());
         }
     }
-    let forms = printer.message(&response).fields(|out| {
+    let output = printer.message(&response).fields(|out| {
         out.header(response.header);
         for one in &response.perm {
             out.plain("PermType", format!(" {}", one.perm_type().as_str_name()));
             out.quoted("Key", &one.key).quoted("RangeEnd", &one.range_end);
         }
     });
-    forms.lines(lines).print()
+    output.lines(lines).print()
 }

@@ -9,7 +9,7 @@ use super::input::{self, InputLines};
 use super::keys::{self, DelFlags, GetFlags, PutFlags};
 use super::printer::{SimpleLines, print};
 use crate::tools::go;
-use crate::tools::pflag::DividedLine;
+use crate::tools::pflag::SplitCommandLine;
 use crate::wire::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::wire::etcdserverpb::request_op::Request;
 use crate::wire::etcdserverpb::response_op::Response;
@@ -30,7 +30,7 @@ Examples:
   etcdctl txn --interactive
   etcdctl txn < transaction.txt"#;
 
-const CUT_OFF: &str = "nothing was sent, because the input is incomplete. Each of its three parts \
+const INCOMPLETE_INPUT: &str = "nothing was sent, because the input is incomplete. Each of its three parts \
                        (comparisons, success operations, failure operations) must end with an empty line";
 
 #[derive(Args)]
@@ -52,8 +52,8 @@ enum Operation {
 impl TxnFlags {
     pub(super) async fn run(self, context: &Context) -> CtlResult {
         let [] = exactly(self.words, "txn command does not accept argument")?;
-        let client = context.patient_client().await?;
-        let (mut lines, mut request) = (InputLines::begin()?, TxnRequest::default());
+        let client = context.untimed_client().await?;
+        let (mut lines, mut request) = (InputLines::start()?, TxnRequest::default());
         let prompt = |text: &str| if self.interactive { print(text) } else { Ok(()) };
         prompt("compares:\n")?;
         while let Some(line) = next_of_part(&mut lines).await? {
@@ -66,13 +66,13 @@ impl TxnFlags {
             }
         }
         let response = client.call(request).await?;
-        let forms = context.printer.message(&response).fields(|out| fields(out, &response));
-        forms.simple(|out| simple(out, &response)).print()
+        let output = context.printer.message(&response).fields(|out| fields(out, &response));
+        output.simple(|out| simple(out, &response)).print()
     }
 }
 
 async fn next_of_part(lines: &mut InputLines) -> CtlResult<Option<Vec<u8>>> {
-    let line = lines.next_or(|end| end.with_cause(CUT_OFF)).await?;
+    let line = lines.next_or(|end| end.with_cause(INCOMPLETE_INPUT)).await?;
     Ok(Some(input::trim(&line).to_vec()).filter(|line| !line.is_empty()))
 }
 
@@ -121,7 +121,7 @@ async fn operation(line: &[u8]) -> CtlResult<Request> {
     if words.len() < 2 {
         return Err(invalid("txn compare request"));
     }
-    let mut divided = DividedLine::new(Operation::command(), words);
+    let mut divided = SplitCommandLine::new(Operation::command(), words);
     let parsed = divided.matches().and_then(|matches| Operation::from_arg_matches(&matches));
     Ok(match parsed.ok().filter(|_| divided.unknown.is_none()).ok_or_else(|| invalid("txn request"))? {
         Operation::Get(flags) => Request::RequestRange(flags.request()?),

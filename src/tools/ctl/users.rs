@@ -152,31 +152,31 @@ impl UserVerb {
                         (name, password.to_owned())
                     }
                     (None, None) => {
-                        (word.as_str(), if interactive { ask_twice(&word)? } else { read_word()? })
+                        (word.as_str(), if interactive { ask_twice(&word)? } else { read_password()? })
                     }
                 };
                 let options = Some(UserAddOptions { no_password });
                 let request =
                     pb::AuthUserAddRequest { name: name.to_owned(), password, options, ..Default::default() };
-                let response = context.patient_client().await?.call(request).await?;
+                let response = context.untimed_client().await?.call(request).await?;
                 confirm(printer, &response, response.header, format!("User {name} created"))
             }
             Self::Delete { words } => {
                 let request = pb::AuthUserDeleteRequest { name: name_of("delete", words)? };
-                let response = context.patient_client().await?.call(request.clone()).await?;
+                let response = context.untimed_client().await?.call(request.clone()).await?;
                 confirm(printer, &response, response.header, format!("User {} deleted", request.name))
             }
             Self::Get { words, detail } => get(name_of("get", words)?, detail, context).await,
             Self::List { words } => {
                 let [] = exactly(words, "user list command requires no arguments")?;
-                let response = context.patient_client().await?.call(pb::AuthUserListRequest {}).await?;
+                let response = context.untimed_client().await?.call(pb::AuthUserListRequest {}).await?;
                 printer.message(&response).lines(&response.users).print()
             }
             Self::Passwd { words, interactive } => {
                 let name = name_of("passwd", words)?;
-                let password = if interactive { ask_twice(&name)? } else { read_word()? };
+                let password = if interactive { ask_twice(&name)? } else { read_password()? };
                 let request = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
-                let response = context.patient_client().await?.call(request).await?;
+                let response = context.untimed_client().await?.call(request).await?;
                 confirm(printer, &response, response.header, "Password updated")
             }
             Self::GrantRole { words } => {
@@ -184,7 +184,7 @@ impl UserVerb {
                     exactly(words, "user grant command requires user name and role name as its argument")?;
                 let line = format!("Role {role} is granted to user {user}");
                 let response =
-                    context.patient_client().await?.call(pb::AuthUserGrantRoleRequest { user, role }).await?;
+                    context.untimed_client().await?.call(pb::AuthUserGrantRoleRequest { user, role }).await?;
                 confirm(printer, &response, response.header, line)
             }
             Self::RevokeRole { words } => {
@@ -192,7 +192,7 @@ impl UserVerb {
                     exactly(words, "user revoke-role requires user name and role name as its argument")?;
                 let line = format!("Role {role} is revoked from user {name}");
                 let response = context
-                    .patient_client()
+                    .untimed_client()
                     .await?
                     .call(pb::AuthUserRevokeRoleRequest { name, role })
                     .await?;
@@ -218,7 +218,7 @@ fn name_of(verb: &str, words: Vec<String>) -> CtlResult<String> {
 }
 
 async fn get(name: String, detail: bool, context: &Context) -> CtlResult {
-    let client = context.patient_client().await?;
+    let client = context.untimed_client().await?;
     let response = client.call(pb::AuthUserGetRequest { name: name.clone() }).await?;
     if !detail {
         let roles: String = response.roles.iter().map(|role| format!(" {role}")).collect();
@@ -233,7 +233,7 @@ async fn get(name: String, detail: bool, context: &Context) -> CtlResult {
 }
 
 /// The first word of the first line, as in etcdctl.
-fn read_word() -> CtlResult<String> {
+fn read_password() -> CtlResult<String> {
     let line = terminal::read_line().exit_with(FAILED)?;
     let mut words = line.split_whitespace();
     let missing =
@@ -247,7 +247,7 @@ fn read_word() -> CtlResult<String> {
 
 fn ask_twice(name: &str) -> CtlResult<String> {
     let ask = |prompt: String| {
-        terminal::ask_password(&prompt)
+        terminal::prompt_password(&prompt)
             .map_err(|error| Exit::usage(format!("failed to ask password: {error}")))
     };
     let password = ask(format!("Password of {name}: "))?;

@@ -15,7 +15,7 @@ use super::keys::{bytes_of, prefix_range};
 use super::printer::{Printer, print};
 use super::watcher::{ResumingWatch, change};
 use crate::client_error::ClientError;
-use crate::tools::pflag::DividedLine;
+use crate::tools::pflag::SplitCommandLine;
 use crate::tools::{go, terminal};
 use crate::wire::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use crate::wire::{EncodedEvent, Event, EventType};
@@ -50,23 +50,23 @@ pub(super) struct WatchFlags {
 
 impl WatchFlags {
     pub(super) async fn run(self, context: &Context) -> CtlResult {
-        let from_variables = range_of_variables()?;
+        let env_range = range_from_env()?;
         if self.interactive {
-            return interact(context, &from_variables).await;
+            return interact(context, &env_range).await;
         }
         check_separator(&std::env::args_os().collect::<Vec<_>>(), &self)?;
-        let request = self.request(&from_variables)?;
+        let request = self.request(&env_range)?;
         let mut watch = ResumingWatch::new(&context.client().await?, request, Arc::default());
         let created = watch.create().await;
         follow(created.map(|()| watch), context.printer, self.command).await?;
         Err(Exit::new(INTERRUPTED, "watch is canceled by the server"))
     }
 
-    fn request(&self, from_variables: &[OsString]) -> CtlResult<WatchCreateRequest> {
-        if !from_variables.is_empty() && !self.words.is_empty() {
+    fn request(&self, env_range: &[OsString]) -> CtlResult<WatchCreateRequest> {
+        if !env_range.is_empty() && !self.words.is_empty() {
             return Err(Exit::usage(format!("{BAD_COUNT} (found conflicting environment key)")));
         }
-        let (key, range_end) = match &[from_variables, &self.words].concat()[..] {
+        let (key, range_end) = match &[env_range, &self.words].concat()[..] {
             [] => return Err(Exit::usage(BAD_COUNT)),
             [_, _] if self.prefix => {
                 return Err(Exit::usage("`range_end` and `--prefix` are mutually exclusive"));
@@ -87,7 +87,7 @@ impl WatchFlags {
     }
 }
 
-fn range_of_variables() -> CtlResult<Vec<OsString>> {
+fn range_from_env() -> CtlResult<Vec<OsString>> {
     let read = |name| std::env::var_os(name).filter(|value| !value.is_empty());
     match (read("ETCDCTL_WATCH_KEY"), read("ETCDCTL_WATCH_RANGE_END")) {
         (None, Some(end)) => {
@@ -105,8 +105,8 @@ fn check_separator(words: &[OsString], flags: &WatchFlags) -> CtlResult {
     Ok(())
 }
 
-async fn interact(context: &Context, from_variables: &[OsString]) -> CtlResult {
-    let (client, mut lines) = (context.client().await?, InputLines::begin()?);
+async fn interact(context: &Context, env_range: &[OsString]) -> CtlResult {
+    let (client, mut lines) = (context.client().await?, InputLines::start()?);
     let (progress, mut watches) = (Arc::new(tokio::sync::watch::Sender::new(())), FuturesUnordered::new());
     loop {
         let line = tokio::select! {
@@ -117,21 +117,21 @@ async fn interact(context: &Context, from_variables: &[OsString]) -> CtlResult {
             }
         };
         let line =
-            line.map_err(|exit| exit.reworded(|why| format!("error reading watch request line: {why}")))?;
+            line.map_err(|exit| exit.map_text(|why| format!("error reading watch request line: {why}")))?;
         let invalid = |why: &str| {
             terminal::print_error(&format!("Invalid command {} ({why})", String::from_utf8_lossy(&line)))
         };
         match &input::words(&line)?[..] {
             [verb, ..] if verb == "progress" => progress.send_replace(()),
-            [verb] if verb == "watch" && from_variables.is_empty() => {
+            [verb] if verb == "watch" && env_range.is_empty() => {
                 _ = invalid("command type or key is not provided")
             }
             [verb, words @ ..] if verb == "watch" => {
-                let mut divided = DividedLine::new(WatchFlags::command(), words.to_vec());
+                let mut divided = SplitCommandLine::new(WatchFlags::command(), words.to_vec());
                 let flags = divided.matches().and_then(|matches| WatchFlags::from_arg_matches(&matches));
                 let flags = flags.map_err(|error| Exit::usage(divided.describe(&error)))?;
                 check_separator(words, &flags)?;
-                match flags.request(from_variables) {
+                match flags.request(env_range) {
                     Ok(request) => {
                         let mut watch = ResumingWatch::new(&client, request, progress.clone());
                         // A later line may ask for its progress.
@@ -180,7 +180,7 @@ async fn follow(watch: CtlResult<ResumingWatch>, printer: Printer, command: Vec<
 }
 
 fn show(printer: Printer, response: &WatchResponse, events: &[Event]) -> CtlResult {
-    let forms = printer.forms().protobuf(&WatchResponse { watch_id: 0, ..response.clone() }).json(|| {
+    let output = printer.output().protobuf(&WatchResponse { watch_id: 0, ..response.clone() }).json(|| {
         let events = response.events.iter().map(|event| json::encoded("Event", event.as_bytes()));
         json::object([
             ("Header", json::message(&response.header.unwrap_or_default())),
@@ -191,19 +191,19 @@ fn show(printer: Printer, response: &WatchResponse, events: &[Event]) -> CtlResu
             ("CancelReason", json::plain(response.cancel_reason.as_str())),
         ])
     });
-    let forms = forms.fields(|out| {
+    let output = output.fields(|out| {
         out.header(response.header);
         for event in events {
             out.plain("Type", type_name(event.r#type())).pairs("Prev", &event.prev_kv).pairs("", &event.kv);
         }
     });
-    let forms = forms.simple(|out| {
+    let output = output.simple(|out| {
         events.iter().try_for_each(|event| {
             out.line(type_name(event.r#type()));
             out.pairs(event.prev_kv.iter().chain(&event.kv))
         })
     });
-    forms.print()
+    output.print()
 }
 
 fn type_name(kind: EventType) -> &'static str {
@@ -230,12 +230,12 @@ async fn run_for_event(command: &[OsString], revision: i64, event: &Event) -> Ct
 
 /// Runs a user's command without input. A failure has the exit code of the command.
 pub(super) async fn execute(words: &[OsString], variables: &[(&str, OsString)]) -> CtlResult {
-    let [program, args @ ..] = words else { return Ok(()) };
-    let mut command = Command::new(program);
+    let [executable, args @ ..] = words else { return Ok(()) };
+    let mut command = Command::new(executable);
     command.args(args).envs(variables.iter().cloned()).stdin(Stdio::null());
     let status = tokio::task::spawn_blocking(move || command.status()).await.exit_with(FAILED)?;
     let status: ExitStatus = status.map_err(|error| {
-        Exit::new(FAILED, format!("exec: {}: {error}", go::quote(program.as_encoded_bytes())))
+        Exit::new(FAILED, format!("exec: {}: {error}", go::quote(executable.as_encoded_bytes())))
     })?;
     match status.code() {
         Some(0) => Ok(()),

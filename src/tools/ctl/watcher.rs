@@ -13,7 +13,7 @@ use crate::wire::etcdserverpb::watch_request::RequestUnion;
 use crate::wire::etcdserverpb::{WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse};
 use crate::wire::{Event, EventType, KeyValue};
 
-const PAUSE: Duration = Duration::from_millis(100);
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
 pub(super) struct ResumingWatch {
     client: EtcdClient,
@@ -30,10 +30,10 @@ impl ResumingWatch {
         request: WatchCreateRequest,
         progress: Arc<watch::Sender<()>>,
     ) -> Self {
-        Self { client: client.with_limit(None), request, responses: None, progress }
+        Self { client: client.with_timeout(None), request, responses: None, progress }
     }
 
-    pub(super) fn of_range(
+    pub(super) fn for_range(
         client: &EtcdClient,
         (key, range_end): (Bytes, Bytes),
         start_revision: i64,
@@ -46,9 +46,9 @@ impl ResumingWatch {
     pub(super) async fn create(&mut self) -> CtlResult {
         let request = |union| WatchRequest { request_union: Some(union) };
         let progress_requests = || {
-            let next = move |mut asked: watch::Receiver<()>| async move {
-                asked.changed().await.ok()?;
-                Some((request(RequestUnion::ProgressRequest(WatchProgressRequest {})), asked))
+            let next = move |mut receiver: watch::Receiver<()>| async move {
+                receiver.changed().await.ok()?;
+                Some((request(RequestUnion::ProgressRequest(WatchProgressRequest {})), receiver))
             };
             stream::unfold(self.progress.subscribe(), next).boxed()
         };
@@ -63,7 +63,7 @@ impl ResumingWatch {
                     self.request.start_revision = first.header.unwrap_or_default().revision + 1;
                 }
                 self.responses = Some(responses);
-            } else if client::is_old_token(&first.cancel_reason) && std::mem::take(&mut may_log_in) {
+            } else if client::is_stale_token(&first.cancel_reason) && std::mem::take(&mut may_log_in) {
                 self.client.drop_token();
             } else {
                 return Err(Exit::new(FAILED, first.cancel_reason));
@@ -88,8 +88,8 @@ impl ResumingWatch {
                 Err(error) if !error.is_temporary() => return Err(error.into()),
                 _ => {
                     self.responses = None;
-                    self.client.move_on();
-                    tokio::time::sleep(PAUSE).await;
+                    self.client.switch_endpoint();
+                    tokio::time::sleep(RECONNECT_DELAY).await;
                 }
             }
         }

@@ -182,7 +182,7 @@ pub(super) struct DirectoryArguments {
 }
 
 /// The value of a flag, or else that of its variable. An empty one counts as not set.
-pub(super) fn flag_or(flag: &Option<String>, variable: &str) -> Option<String> {
+pub(super) fn flag_or_env(flag: &Option<String>, variable: &str) -> Option<String> {
     flag.clone().into_iter().chain(std::env::var(variable).ok()).find(|value| !value.is_empty())
 }
 

@@ -15,15 +15,15 @@ use serde_json::Value;
 use tokio::time::timeout;
 use tonic::body::Body;
 
-use super::arguments::{V2Arguments, flag_or};
-use super::output::{KeyAnswer, V2Failure};
+use super::arguments::{V2Arguments, flag_or_env};
+use super::output::{KeyResponse, V2Failure};
 use crate::net::client::NotReady;
 use crate::net::tls::TlsArguments;
-use crate::net::{HttpConnection, Target, Tls, collect_answer};
+use crate::net::{HttpConnection, Target, Tls, collect_response};
 use crate::tools::terminal;
 
 const DEFAULT_ENDPOINTS: &str = "http://127.0.0.1:2379,http://127.0.0.1:4001";
-const MAX_ANSWER_BYTES: usize = 2 << 30;
+const MAX_RESPONSE_BYTES: usize = 2 << 30;
 /// A proxy may answer with a page of its own.
 const MAX_VERSION_BYTES: usize = 1 << 20;
 
@@ -86,14 +86,14 @@ impl KeyCall {
 }
 
 impl V2Endpoints {
-    pub fn of(arguments: &V2Arguments) -> Result<Self, V2Failure> {
-        if flag_or(&arguments.discovery_srv, "ETCDCTL_DISCOVERY_SRV").is_some() {
+    pub fn from_arguments(arguments: &V2Arguments) -> Result<Self, V2Failure> {
+        if flag_or_env(&arguments.discovery_srv, "ETCDCTL_DISCOVERY_SRV").is_some() {
             return Err(V2Failure::plain("the v2 commands do not support --discovery-srv; use --endpoints"));
         }
-        let urls = flag_or(&arguments.endpoints, "ETCDCTL_ENDPOINTS")
-            .or_else(|| flag_or(&arguments.endpoint, "ETCDCTL_ENDPOINT"))
-            .or_else(|| flag_or(&arguments.peers, "ETCDCTL_PEERS"));
-        let file = |flag, variable| flag_or(flag, variable).map(PathBuf::from);
+        let urls = flag_or_env(&arguments.endpoints, "ETCDCTL_ENDPOINTS")
+            .or_else(|| flag_or_env(&arguments.endpoint, "ETCDCTL_ENDPOINT"))
+            .or_else(|| flag_or_env(&arguments.peers, "ETCDCTL_PEERS"));
+        let file = |flag, variable| flag_or_env(flag, variable).map(PathBuf::from);
         let files = TlsArguments {
             cacert: file(&arguments.ca_file, "ETCDCTL_CA_FILE"),
             cert: file(&arguments.cert_file, "ETCDCTL_CERT_FILE"),
@@ -103,10 +103,11 @@ impl V2Endpoints {
         if files.cert.is_some() != files.key.is_some() {
             return Err(V2Failure::plain("--cert-file and --key-file must be set together"));
         }
-        let user = flag_or(&arguments.username, "ETCDCTL_USERNAME").map(|user| match user.contains(':') {
-            true => Ok(user),
-            false => terminal::ask_password("Password: ").map(|password| format!("{user}:{password}")),
-        });
+        let user =
+            flag_or_env(&arguments.username, "ETCDCTL_USERNAME").map(|user| match user.contains(':') {
+                true => Ok(user),
+                false => terminal::prompt_password("Password: ").map(|password| format!("{user}:{password}")),
+            });
         let user = user.transpose().map_err(V2Failure::plain)?;
         Ok(Self {
             urls: urls.as_deref().unwrap_or(DEFAULT_ENDPOINTS).split(',').map(str::to_owned).collect(),
@@ -121,11 +122,11 @@ impl V2Endpoints {
     /// Replaces the endpoints by those that the members advertise. They stay if the server does not tell.
     pub async fn sync(&mut self) -> Result<(), V2Failure> {
         let call = KeyCall { method: Method::GET, path: "/v2/members".to_owned(), form: String::new() };
-        let answer = timeout(self.total_timeout, self.send(&call, self.timeout)).await;
-        let answer = answer
+        let response = timeout(self.total_timeout, self.send(&call, self.timeout)).await;
+        let response = response
             .unwrap_or(Err(V2Failure::Deadline))
             .map_err(|failure| V2Failure::Sync(Box::new(failure)))?;
-        let list: Value = serde_json::from_slice(answer.body()).unwrap_or_default();
+        let list: Value = serde_json::from_slice(response.body()).unwrap_or_default();
         let urls = list["members"]
             .as_array()
             .into_iter()
@@ -138,18 +139,18 @@ impl V2Endpoints {
         Ok(())
     }
 
-    pub async fn call(&self, call: &KeyCall) -> Result<KeyAnswer, V2Failure> {
-        let answer = timeout(self.total_timeout, self.send(call, self.timeout)).await;
-        KeyAnswer::of(&answer.unwrap_or(Err(V2Failure::Deadline))?)
+    pub async fn call(&self, call: &KeyCall) -> Result<KeyResponse, V2Failure> {
+        let response = timeout(self.total_timeout, self.send(call, self.timeout)).await;
+        KeyResponse::parse(&response.unwrap_or(Err(V2Failure::Deadline))?)
     }
 
     /// `None` if the server has ended the wait without an event.
-    pub async fn wait(&self, call: &KeyCall) -> Result<Option<KeyAnswer>, V2Failure> {
-        let answer = self.send(call, Duration::MAX).await?;
-        if answer.status().is_success() && answer.body().is_empty() {
+    pub async fn wait(&self, call: &KeyCall) -> Result<Option<KeyResponse>, V2Failure> {
+        let response = self.send(call, Duration::MAX).await?;
+        if response.status().is_success() && response.body().is_empty() {
             Ok(None)
         } else {
-            KeyAnswer::of(&answer).map(Some)
+            KeyResponse::parse(&response).map(Some)
         }
     }
 
@@ -159,10 +160,10 @@ impl V2Endpoints {
         for url in &self.urls {
             let mut is_sent = false;
             match self.send_to(url, call, limit, &mut is_sent).await {
-                Ok(answer) if answer.status().is_server_error() && is_read => {
-                    errors.push(format!("{url}: {}", String::from_utf8_lossy(answer.body()).trim_end()));
+                Ok(response) if response.status().is_server_error() && is_read => {
+                    errors.push(format!("{url}: {}", String::from_utf8_lossy(response.body()).trim_end()));
                 }
-                Ok(answer) => return Ok(answer),
+                Ok(response) => return Ok(response),
                 Err(error) if is_sent && !is_read => {
                     errors.push(format!("{url}: {error}; the write may have happened"));
                     break;
@@ -193,11 +194,11 @@ impl V2Endpoints {
             request = request.header(AUTHORIZATION, authorization);
         }
         let request = request.body(Body::new(Full::from(body.to_owned()))).map_err(io::Error::other)?;
-        let target = Target::of_endpoint(url, false).ok_or_else(|| io::Error::other("invalid URL"))?;
+        let target = Target::from_endpoint(url, false).ok_or_else(|| io::Error::other("invalid URL"))?;
         let mut connection = timeout(self.timeout, self.connect(&target, call)).await??;
         *is_sent = true;
-        let answer = timeout(limit, connection.send(request)).await?;
-        collect_answer(self.explained(answer, &target).await?, MAX_ANSWER_BYTES).await
+        let response = timeout(limit, connection.send(request)).await?;
+        collect_response(self.explain_error(response, &target).await?, MAX_RESPONSE_BYTES).await
     }
 
     /// A member that does not serve closes the connection without an answer, and a write could then not be repeated.
@@ -207,7 +208,7 @@ impl V2Endpoints {
         if call.method == Method::GET {
             return Ok(connection);
         }
-        self.explained(connection.get("/version", MAX_VERSION_BYTES).await, target).await?;
+        self.explain_error(connection.get("/version", MAX_VERSION_BYTES).await, target).await?;
         match connection.is_reusable().await {
             true => Ok(connection),
             false => HttpConnection::open(target, &self.tls).await,
@@ -215,9 +216,9 @@ impl V2Endpoints {
     }
 
     /// Replaces the error of a closed connection by the server's own reason, if it gives one.
-    async fn explained<T>(&self, answer: io::Result<T>, target: &Target) -> io::Result<T> {
-        let Err(error) = answer else { return answer };
-        let reason = NotReady::ask(target, &self.tls).await;
+    async fn explain_error<T>(&self, result: io::Result<T>, target: &Target) -> io::Result<T> {
+        let Err(error) = result else { return result };
+        let reason = NotReady::query(target, &self.tls).await;
         Err(reason.map_or(error, |reason| io::Error::other(format!("it {reason}"))))
     }
 }

@@ -15,7 +15,7 @@ const BAD_ARGUMENTS: u8 = 128;
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct KeyAnswer {
+pub(super) struct KeyResponse {
     action: String,
     pub node: PrintedNode,
     prev_node: Option<PrintedNode>,
@@ -41,7 +41,7 @@ pub(super) struct PrintedNode {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct KeyRefusal {
+pub(super) struct KeyError {
     error_code: u16,
     message: String,
     #[serde(default)]
@@ -54,7 +54,7 @@ pub(super) enum V2Failure {
     Plain(String),
     /// The name of a missing argument.
     Missing(&'static str),
-    Refused(KeyRefusal),
+    Refused(KeyError),
     /// The status of an answer that is not of the v2 API.
     NotV2(StatusCode),
     /// The error of each endpoint.
@@ -64,8 +64,8 @@ pub(super) enum V2Failure {
     Sync(Box<V2Failure>),
 }
 
-impl KeyAnswer {
-    pub fn of(response: &Response<Bytes>) -> Result<Self, V2Failure> {
+impl KeyResponse {
+    pub fn parse(response: &Response<Bytes>) -> Result<Self, V2Failure> {
         let not_v2 = |_| V2Failure::NotV2(response.status());
         if !response.status().is_success() {
             return Err(serde_json::from_slice(response.body()).map_or_else(not_v2, V2Failure::Refused));
@@ -134,7 +134,7 @@ impl V2Failure {
         match self {
             Self::Plain(text) => text.clone(),
             Self::Missing(name) => format!("{name} required"),
-            Self::Refused(KeyRefusal { error_code, message, cause, index }) => {
+            Self::Refused(KeyError { error_code, message, cause, index }) => {
                 format!("{error_code}: {message} ({cause}) [{index}]")
             }
             Self::NotV2(status) => format!(

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use super::cluster_checks::split;
-use super::examination::{Examination, Server, name_of};
+use super::cluster_state::{ClusterState, Server, name_of};
 use super::report::{Finding, Report, joined};
 use super::sample::Failure;
 use crate::client_error::ClientError;
@@ -17,35 +17,35 @@ const CHECK_MEMBER: &str = "Check its disk, CPU and connection to the leader.";
 const RECOVERY: &str = "docs/quorum-loss.md";
 
 /// The findings that concern the member list, or several members.
-pub(super) fn check_cluster(examination: &Examination, report: &mut Report) {
-    let Examination { servers, members, .. } = examination;
+pub(super) fn check_cluster(cluster: &ClusterState, report: &mut Report) {
+    let ClusterState { servers, members, .. } = cluster;
     if members.is_empty() && servers.iter().any(|server| server.state().is_some()) {
         let text = "No endpoint returned the member list, so other members may exist.";
         report.add("unreachable", Finding::skipped(text, "List all members in --endpoints."), None);
     }
-    for member in members.values().filter(|member| examination.server_of(member.id).is_none()) {
-        if let Some((check, finding)) = absent(member, examination) {
+    for member in members.values().filter(|member| cluster.server_of(member.id).is_none()) {
+        if let Some((check, finding)) = missing_member_finding(member, cluster) {
             report.add(check, finding, Some(name_of(member)));
         }
     }
     // The sides of a split have no links, and their voters do not add up.
-    if split(examination).is_some() {
+    if split(cluster).is_some() {
         return;
     }
-    if examination.voters().count() == 2 && examination.serving_voters() == 2 {
+    if cluster.voters().count() == 2 && cluster.serving_voters() == 2 {
         let text = "The cluster has two voters, so it loses quorum if either one fails.";
         report.add("quorum", Finding::warning(text, "Add a third voter: see docs/cluster.md."), None);
     }
-    if let Some(finding) = no_room_for_learner(examination) {
+    if let Some(finding) = learner_limit_finding(cluster) {
         report.add("quorum", finding, None);
     }
-    broken_links(examination, report);
+    check_peer_links(cluster, report);
 }
 
 pub(super) fn unreachable(
     server: &Server,
-    examination: &Examination,
-    found: &mut Vec<Finding>,
+    cluster: &ClusterState,
+    findings: &mut Vec<Finding>,
 ) -> Option<()> {
     let (text, remedy) = match &server.last.state {
         Ok(_) => return Some(()),
@@ -53,29 +53,30 @@ pub(super) fn unreachable(
         Err(Failure::Call(cause))
             if server.is_standby() && cause == ClientError::NotSupportedForLearner.text() =>
         {
-            found.push(Finding::skipped("A standby does not accept logins.", "Add a voter to --endpoints."));
+            findings
+                .push(Finding::skipped("A standby does not accept logins.", "Add a voter to --endpoints."));
             return Some(());
         }
         // The check `standby` reports the cause, such as authentication, with which a standby cannot check a token.
         Err(Failure::Call(_)) if server.unmet_requirement().is_some() => return None,
-        Err(_) if waits_for_leader(server, examination) || is_out_of_reach(server, examination) => {
+        Err(_) if waits_for_leader(server, cluster) || is_out_of_reach(server, cluster) => {
             return None;
         }
         Err(Failure::Connection(cause)) => {
             let has_cause = |other: &&Server| {
                 matches!(&other.last.state, Err(Failure::Connection(same)) if same == cause)
-                    && !is_out_of_reach(other, examination)
+                    && !is_out_of_reach(other, cluster)
             };
-            let urls = joined(examination.servers.iter().filter(has_cause).map(|other| &other.url));
+            let urls = joined(cluster.servers.iter().filter(has_cause).map(|other| &other.url));
             (format!("{urls}: {cause}."), connection_remedy(cause).to_owned())
         }
         Err(Failure::Silent) => (
             "The member accepts connections, but the request timed out. Either it is hung, or it runs etcd, \
              which starts serving clients only after it has reached a quorum."
                 .to_owned(),
-            silence_remedy(server, examination),
+            timeout_remedy(server, cluster),
         ),
-        Err(Failure::NotServing(reason)) if examination.has_quorum() => {
+        Err(Failure::NotServing(reason)) if cluster.has_quorum() => {
             (format!("The member {reason}"), "See docs/troubleshooting.md.".to_owned())
         }
         Err(Failure::NotServing(reason)) => (
@@ -87,13 +88,13 @@ pub(super) fn unreachable(
         }
         Err(Failure::Call(cause)) => (
             format!("The member accepts connections, but the status request failed: {cause}."),
-            match examination.has_quorum() {
+            match cluster.has_quorum() {
                 true => format!("Review its logs, and {CHECK_PEERS}."),
                 false => format!("Authentication requires a voter with quorum. {}", quorum_remedy()),
             },
         ),
     };
-    found.push(Finding::problem(text, remedy));
+    findings.push(Finding::problem(text, remedy));
     Some(())
 }
 
@@ -111,8 +112,8 @@ fn connection_remedy(cause: &str) -> &'static str {
     }
 }
 
-fn silence_remedy(server: &Server, examination: &Examination) -> String {
-    let steps = match examination.has_quorum() {
+fn timeout_remedy(server: &Server, cluster: &ClusterState) -> String {
+    let steps = match cluster.has_quorum() {
         true => format!("Other members are serving, so review its logs and {CHECK_PEERS}."),
         false => quorum_remedy(),
     };
@@ -133,10 +134,10 @@ fn quorum_remedy() -> String {
 
 /// Whether a member gives no status only because it has no leader. Without a member list, the metrics of a silent
 /// endpoint cannot be told from those of another member.
-fn waits_for_leader(server: &Server, examination: &Examination) -> bool {
+fn waits_for_leader(server: &Server, cluster: &ClusterState) -> bool {
     match server.last.state {
-        Err(Failure::Silent) if examination.members.is_empty() => {
-            examination.servers.iter().any(Server::lacks_leader)
+        Err(Failure::Silent) if cluster.members.is_empty() => {
+            cluster.servers.iter().any(Server::lacks_leader)
         }
         Err(Failure::Silent | Failure::Call(_)) => server.lacks_leader(),
         _ => false,
@@ -145,36 +146,35 @@ fn waits_for_leader(server: &Server, examination: &Examination) -> bool {
 
 /// Whether the way from here is at fault, as behind a tunnel. A read has then proved that more voters serve than the
 /// doctor has reached, and those that it has reached are connected to this one.
-pub(super) fn is_out_of_reach(server: &Server, examination: &Examination) -> bool {
+pub(super) fn is_out_of_reach(server: &Server, cluster: &ClusterState) -> bool {
     let is_down = |server: &Server| matches!(server.last.state, Err(Failure::Connection(_)));
-    let is_reached =
-        |voter: &&pb::Member| examination.server_of(voter.id).is_some_and(|server| !is_down(server));
-    let is_linked = |member: &pb::Member| examination.serving().all(|other| !lacks_link(other, member.id));
+    let is_reached = |voter: &&pb::Member| cluster.server_of(voter.id).is_some_and(|server| !is_down(server));
+    let is_linked = |member: &pb::Member| cluster.serving().all(|other| !lacks_link(other, member.id));
     is_down(server)
         && !server.is_endpoint
         // An expired certificate keeps all clients out, wherever they are.
         && !matches!(&server.last.state, Err(Failure::Connection(cause)) if cause.contains("has expired"))
-        && examination.has_quorum()
-        && examination.voters().filter(is_reached).count() < examination.quorum()
+        && cluster.has_quorum()
+        && cluster.voters().filter(is_reached).count() < cluster.quorum()
         && server.member.as_ref().is_some_and(is_linked)
 }
 
-pub(super) fn quorum(server: &Server, examination: &Examination, found: &mut Vec<Finding>) -> Option<()> {
+pub(super) fn quorum(server: &Server, cluster: &ClusterState, findings: &mut Vec<Finding>) -> Option<()> {
     let mut text = match server.state().map(|state| (&state.status, &state.read)) {
         Some((_, Ok(()))) => return Some(()),
         _ if server.is_standby() => return Some(()),
         _ if matches!(server.last.state, Err(Failure::NotServing(_))) => return None,
-        _ if server.lacks_leader() || waits_for_leader(server, examination) => {
+        _ if server.lacks_leader() || waits_for_leader(server, cluster) => {
             "The member has no leader.".to_owned()
         }
-        Some((status, _)) if status.is_learner || goal_of_laggard(server, examination).is_some() => {
+        Some((status, _)) if status.is_learner || catch_up_index(server, cluster).is_some() => {
             return Some(());
         }
         Some((_, Err(cause))) => format!("A linearizable read failed: {cause}."),
         None => return None,
     };
-    let unstarted: Vec<_> = examination.voters().filter(|voter| voter.client_ur_ls.is_empty()).collect();
-    let remedy = if examination.has_quorum() {
+    let unstarted: Vec<_> = cluster.voters().filter(|voter| voter.client_ur_ls.is_empty()).collect();
+    let remedy = if cluster.has_quorum() {
         format!("Other members are serving, so {CHECK_PEERS}.")
     } else if unstarted.is_empty() {
         quorum_remedy()
@@ -189,24 +189,24 @@ pub(super) fn quorum(server: &Server, examination: &Examination, found: &mut Vec
     if let Some(reason) = &server.last.not_ready {
         text += &format!(" The member {reason}");
     }
-    found.push(Finding::problem(text, remedy));
+    findings.push(Finding::problem(text, remedy));
     Some(())
 }
 
-pub(super) fn lag(server: &Server, examination: &Examination, found: &mut Vec<Finding>) -> Option<()> {
+pub(super) fn lag(server: &Server, cluster: &ClusterState, findings: &mut Vec<Finding>) -> Option<()> {
     let status = &server.state()?.status;
     for cause in status.errors.iter().filter_map(|error| error.strip_prefix("decklog: ")) {
-        found.push(Finding::problem(format!("The member reports that {cause}."), CHECK_MEMBER));
+        findings.push(Finding::problem(format!("The member reports that {cause}."), CHECK_MEMBER));
     }
-    if let Some(goal) =
-        goal_of_laggard(server, examination).filter(|_| found.is_empty() && server.standby_health().is_none())
+    if let Some(target) =
+        catch_up_index(server, cluster).filter(|_| findings.is_empty() && server.standby_health().is_none())
     {
         let text = format!(
-            "The applied index is {}, but another member was already at {goal} when this run started.",
+            "The applied index is {}, but another member was already at {target} when this run started.",
             status.raft_applied_index
         );
         // A voter has clients, whose reads fail.
-        found.push(if status.is_learner {
+        findings.push(if status.is_learner {
             Finding::warning(text, CHECK_MEMBER)
         } else {
             Finding::problem(text, CHECK_MEMBER)
@@ -216,21 +216,21 @@ pub(super) fn lag(server: &Server, examination: &Examination, found: &mut Vec<Fi
 }
 
 /// The entry that a member should have reached, if it is behind although it has a leader.
-fn goal_of_laggard(server: &Server, examination: &Examination) -> Option<u64> {
+fn catch_up_index(server: &Server, cluster: &ClusterState) -> Option<u64> {
     // A linearizable read proves that the member has caught up.
     let state = server.state().filter(|state| state.read.is_err() && !server.lacks_leader())?;
-    let earlier = examination.servers.iter().filter_map(|other| other.first.state.as_ref().ok());
+    let earlier = cluster.servers.iter().filter_map(|other| other.first.state.as_ref().ok());
     let same_cluster = earlier.filter(|other| other.header().cluster_id == state.header().cluster_id);
-    let goal = same_cluster.map(|other| other.status.raft_applied_index).max()?;
-    (state.status.raft_applied_index < goal && (state.status.is_learner || examination.has_quorum()))
-        .then_some(goal)
+    let target = same_cluster.map(|other| other.status.raft_applied_index).max()?;
+    (state.status.raft_applied_index < target && (state.status.is_learner || cluster.has_quorum()))
+        .then_some(target)
 }
 
 /// The finding for a member to which no URL has led.
-fn absent(member: &pb::Member, examination: &Examination) -> Option<(&'static str, Finding)> {
+fn missing_member_finding(member: &pb::Member, cluster: &ClusterState) -> Option<(&'static str, Finding)> {
     if member.is_standby() {
         let finding =
-            match examination.has_quorum() && examination.serving().all(|it| lacks_link(it, member.id)) {
+            match cluster.has_quorum() && cluster.serving().all(|server| lacks_link(server, member.id)) {
                 true => Finding::warning(
                     "No voter is connected to the standby.",
                     format!("Start it, or {CHECK_PEERS}."),
@@ -251,7 +251,7 @@ fn absent(member: &pb::Member, examination: &Examination) -> Option<(&'static st
     }
     // Without a quorum, a removal fails, and the finding of the survivors names a voter that has never started.
     let mut voters =
-        examination.servers.iter().filter_map(Server::state).filter(|state| !state.status.is_learner);
+        cluster.servers.iter().filter_map(Server::state).filter(|state| !state.status.is_learner);
     if voters.all(|state| state.read.is_err()) {
         return None;
     }
@@ -267,18 +267,19 @@ fn absent(member: &pb::Member, examination: &Examination) -> Option<(&'static st
 
 /// A voter that has lost its data returns as a learner, so it needs a free place under `--max-learners`. With fewer than
 /// three voters, that loss ends the quorum anyway. A learner that is down or lags has a finding of its own.
-fn no_room_for_learner(examination: &Examination) -> Option<Finding> {
+fn learner_limit_finding(cluster: &ClusterState) -> Option<Finding> {
     // Any voter may lead, and apply its own limit. etcd and older releases do not report theirs.
-    let limits: Option<Vec<_>> = examination.serving().map(|it| it.metric("decklog_max_learners")).collect();
+    let limits: Option<Vec<_>> =
+        cluster.serving().map(|voter| voter.metric("decklog_max_learners")).collect();
     let limit = limits?.into_iter().reduce(f64::min)?;
     let is_in_sync = |server: &Server| {
-        server.state().is_some() && !server.lacks_leader() && goal_of_laggard(server, examination).is_none()
+        server.state().is_some() && !server.lacks_leader() && catch_up_index(server, cluster).is_none()
     };
-    let takes_place = |member: &&pb::Member| match member.is_standby() {
-        true => examination.serving().filter_map(Server::state).any(|state| state.is_mixed),
-        false => member.is_learner && examination.server_of(member.id).is_some_and(is_in_sync),
+    let counts_towards_limit = |member: &&pb::Member| match member.is_standby() {
+        true => cluster.serving().filter_map(Server::state).any(|state| state.is_mixed),
+        false => member.is_learner && cluster.server_of(member.id).is_some_and(is_in_sync),
     };
-    let learners: Vec<_> = examination.members.values().filter(takes_place).collect();
+    let learners: Vec<_> = cluster.members.values().filter(counts_towards_limit).collect();
     let text = format!(
         "The cluster has as many learners as --max-learners allows: {}. A voter that loses its data cannot \
          rejoin.",
@@ -293,13 +294,12 @@ fn no_room_for_learner(examination: &Examination) -> Option<Finding> {
             first.id
         ),
     };
-    (examination.voters().count() >= 3 && learners.len() as f64 >= limit)
-        .then(|| Finding::warning(text, remedy))
+    (cluster.voters().count() >= 3 && learners.len() as f64 >= limit).then(|| Finding::warning(text, remedy))
 }
 
 /// Followers serve without a link to each other, but cannot elect one of them when the leader fails.
-fn broken_links(examination: &Examination, report: &mut Report) {
-    let serving = || examination.serving().filter_map(|server| Some((server, server.member.as_ref()?)));
+fn check_peer_links(cluster: &ClusterState, report: &mut Report) {
+    let serving = || cluster.serving().filter_map(|server| Some((server, server.member.as_ref()?)));
     let mut pairs = BTreeSet::new();
     for ((server, one), (_, other)) in serving().flat_map(|one| serving().map(move |other| (one, other))) {
         if one.id != other.id && lacks_link(server, other.id) {

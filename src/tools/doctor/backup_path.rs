@@ -1,6 +1,6 @@
 //! Reports a backup directory whose path includes shell syntax. Such a backup works, but may share the data's volume.
 
-use super::examination::Server;
+use super::cluster_state::Server;
 use super::report::Finding;
 
 /// Earlier releases lack the metric, and get no finding.

@@ -2,49 +2,50 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::examination::{Examination, Server, StaleRead, name_of, unix_seconds};
+use super::cluster_state::{ClusterState, Server, StaleRead, name_of, unix_seconds};
 use super::member_checks::expiry;
 use super::report::{Finding, Report, joined};
-use super::sample::{Failure, State};
+use super::sample::{Failure, MemberState};
 use super::{availability, space};
 
 pub(super) const SPLIT_REMEDY: &str = "If these endpoints should belong to one cluster, pause its clients \
                                        and save a snapshot of each side. You must then choose which side to \
                                        keep: see docs/split-brain.md.";
 
-pub(super) fn check(examination: &Examination, report: &mut Report) {
-    match split(examination) {
+pub(super) fn check(cluster: &ClusterState, report: &mut Report) {
+    match split(cluster) {
         Some(finding) => report.add("split", finding, None),
-        None => data(examination, report),
+        None => check_hashes(cluster, report),
     }
-    availability::check_cluster(examination, report);
-    space::compare_quotas(examination, report);
-    reluctant_leader(examination, report);
-    let programs = programs(examination);
-    if programs.len() > 1 {
-        let text = format!("The members run different versions: {}.", groups(&programs));
+    availability::check_cluster(cluster, report);
+    space::compare_quotas(cluster, report);
+    check_avoid_leading(cluster, report);
+    let names_by_version = names_by_version(cluster);
+    if names_by_version.len() > 1 {
+        let text = format!("The members run different versions: {}.", format_groups(&names_by_version));
         report.add("version", Finding::warning(text, "Complete the upgrade or migration."), None);
     }
-    let own_end = examination.own_certificate_end.map(unix_seconds);
-    if let Some(finding) = own_end.and_then(|end| expiry("Your certificate in --cert", end, examination)) {
+    let client_expiry = cluster.client_certificate_expiry.map(unix_seconds);
+    if let Some(finding) =
+        client_expiry.and_then(|expires_at| expiry("Your certificate in --cert", expires_at, cluster))
+    {
         report.add("certificate", finding, None);
     }
 }
 
-pub(super) fn summary(examination: &Examination) -> String {
-    let Examination { servers, members, .. } = examination;
+pub(super) fn summary(cluster: &ClusterState) -> String {
+    let ClusterState { servers, members, .. } = cluster;
     if members.is_empty() {
         return "No endpoint returned the member list. To check all members, list them in --endpoints."
             .to_owned();
     }
-    if split(examination).is_some() {
+    if split(cluster).is_some() {
         return "The endpoints do not form a single cluster.".to_owned();
     }
     let serving = || servers.iter().filter_map(Server::serving);
     let newest = serving().max_by_key(|state| state.status.raft_term);
     let leader = newest.and_then(|state| members.get(&state.status.leader));
-    let (seen, voters, quorum) =
-        (examination.serving_voters(), examination.voters().count(), examination.quorum());
+    let (seen, voters, quorum) = (cluster.serving_voters(), cluster.voters().count(), cluster.quorum());
     // If some members could not be asked, a count would make a healthy cluster seem to lack its quorum.
     let count = match seen {
         1.. if seen < quorum => {
@@ -56,21 +57,21 @@ pub(super) fn summary(examination: &Examination) -> String {
         _ => format!(" Voters seen serving: {seen} of {voters} (quorum is {quorum})."),
     };
     let size = members.values().filter(|member| !member.is_standby()).count();
-    let is_reluctant = leader.and_then(|leader| examination.server_of(leader.id)).is_some_and(avoids_leading);
-    let flag = if is_reluctant { ", which has --avoid-leading" } else { "" };
+    let leader_has_flag = leader.and_then(|leader| cluster.server_of(leader.id)).is_some_and(avoids_leading);
+    let flag = if leader_has_flag { ", which has --avoid-leading" } else { "" };
     format!(
         "{size} {} running {}; {}{flag}.{count}",
         if size == 1 { "member" } else { "members" },
-        joined(programs(examination).keys()),
+        joined(names_by_version(cluster).keys()),
         leader.map_or("no leader found".to_owned(), |leader| format!("the leader is {}", name_of(leader))),
     )
 }
 
 /// The name of each in JSON, and its sentence. These are no findings, because a young cluster has had no compaction,
 /// and snapshots are a backup, too.
-pub(super) fn unused_protections(examination: &Examination) -> Vec<(&'static str, &'static str)> {
+pub(super) fn unused_protections(cluster: &ClusterState) -> Vec<(&'static str, &'static str)> {
     let is_unused = |metric| {
-        let values = examination.servers.iter().filter_map(|server| server.metric(metric));
+        let values = cluster.servers.iter().filter_map(|server| server.metric(metric));
         values.reduce(f64::max).is_some_and(|most| most <= 0.0)
     };
     let all = [
@@ -80,27 +81,27 @@ pub(super) fn unused_protections(examination: &Examination) -> Vec<(&'static str
     all.into_iter().filter(|(metric, _)| is_unused(*metric)).map(|(_, words)| words).collect()
 }
 
-pub(super) fn split(examination: &Examination) -> Option<Finding> {
-    let servers = &examination.servers;
+pub(super) fn split(cluster: &ClusterState) -> Option<Finding> {
+    let servers = &cluster.servers;
     let mut pairs = servers.iter().flat_map(|one| servers.iter().map(move |other| (one, other)));
     let (evidence, one, other) =
-        pairs.find_map(|(one, other)| Some((contradiction(one, other, examination)?, one, other)))?;
+        pairs.find_map(|(one, other)| Some((split_evidence(one, other, cluster)?, one, other)))?;
     let mut text = format!("{} and {} {evidence}.", one.url, other.url);
-    let by_hash = names_by_hash(examination);
+    let by_hash = names_by_hash(cluster);
     if by_hash.len() > 1 {
-        text += &format!(" They report {}.", groups(&by_hash));
+        text += &format!(" They report {}.", format_groups(&by_hash));
     }
-    let share_a_log =
-        one.state().map(view) == other.state().map(view) && one.last.member_id() != other.last.member_id();
+    let share_raft_log = one.state().map(raft_view) == other.state().map(raft_view)
+        && one.last.member_id() != other.last.member_id();
     let remedy = "If these endpoints should belong to one cluster, a member has missing or extra writes, \
                   possibly because it was restored from a different snapshot. Save a snapshot of each \
                   member, then replace the inconsistent one: see docs/lost-member.md.";
-    Some(Finding::problem(text, if share_a_log { remedy } else { SPLIT_REMEDY }))
+    Some(Finding::problem(text, if share_raft_log { remedy } else { SPLIT_REMEDY }))
 }
 
 /// Clusters that were founded with equal flags have equal ids. So this also looks for answers that one cluster cannot
 /// give, whatever writes, elections and changes of members happen during the run.
-fn contradiction(one: &Server, other: &Server, examination: &Examination) -> Option<String> {
+fn split_evidence(one: &Server, other: &Server, cluster: &ClusterState) -> Option<String> {
     let ids = [one.state()?, other.state()?].map(|state| state.header().cluster_id);
     if ids[0] != ids[1] {
         return Some(format!("belong to different clusters, {:x} and {:x}", ids[0], ids[1]));
@@ -109,7 +110,7 @@ fn contradiction(one: &Server, other: &Server, examination: &Examination) -> Opt
     if one.standby_health().is_some_and(|health| health.has_diverged) {
         return None;
     }
-    let (seen, read) = match &examination.stale_read {
+    let (seen, read) = match &cluster.stale_read {
         Some(StaleRead { ahead, behind }) if (&ahead.0, &behind.0) == (&one.url, &other.url) => {
             (ahead.1, behind.1)
         }
@@ -121,11 +122,11 @@ fn contradiction(one: &Server, other: &Server, examination: &Examination) -> Opt
              second returned revision {read}"
         ));
     }
-    let lasting_view = |server: &Server| {
+    let stable_view = |server: &Server| {
         let first = server.first.state.as_ref().ok().filter(|state| state.read.is_ok())?;
-        Some(view(server.serving()?)).filter(|last| *last == view(first))
+        Some(raft_view(server.serving()?)).filter(|last| *last == raft_view(first))
     };
-    (lasting_view(one)? != lasting_view(other)?)
+    (stable_view(one)? != stable_view(other)?)
         .then(|| "are both serving, but disagree on the leader, term or membership".to_owned())
 }
 
@@ -134,12 +135,13 @@ fn avoids_leading(server: &Server) -> bool {
 }
 
 /// Such a leader hands over only to a voter that runs Decklog without the flag.
-fn reluctant_leader(examination: &Examination, report: &mut Report) -> Option<()> {
+fn check_avoid_leading(cluster: &ClusterState, report: &mut Report) -> Option<()> {
     let is_leader =
         |server: &&Server| server.state().map(|state| state.status.leader) == server.last.member_id();
-    let leader = examination.serving().filter(is_leader).find(|server| avoids_leading(server))?;
-    let other =
-        examination.serving().find(|it| it.metrics().is_some() && !it.is_etcd() && !avoids_leading(it))?;
+    let leader = cluster.serving().filter(is_leader).find(|server| avoids_leading(server))?;
+    let other = cluster
+        .serving()
+        .find(|voter| voter.metrics().is_some() && !voter.is_etcd() && !avoids_leading(voter))?;
     let remedy = format!(
         "Leadership transfers automatically once another voter is healthy and in sync. To transfer it now, \
          run `etcdctl move-leader {:x}` with the leader among the endpoints.",
@@ -150,12 +152,12 @@ fn reluctant_leader(examination: &Examination, report: &mut Report) -> Option<()
     Some(())
 }
 
-fn view(state: &State) -> (u64, u64, BTreeSet<u64>) {
+fn raft_view(state: &MemberState) -> (u64, u64, BTreeSet<u64>) {
     (state.status.leader, state.status.raft_term, state.members.iter().map(|member| member.id).collect())
 }
 
-fn data(examination: &Examination, report: &mut Report) {
-    let hashes = match &examination.hashes {
+fn check_hashes(cluster: &ClusterState, report: &mut Report) {
+    let hashes = match &cluster.hashes {
         None => return,
         Some(Ok(hashes)) => hashes,
         Some(Err(cause)) => {
@@ -168,44 +170,43 @@ fn data(examination: &Examination, report: &mut Report) {
         }
     };
     let is_voter = |server: &&Server| server.member.as_ref().is_some_and(|member| !member.is_learner);
-    for server in
-        examination.servers.iter().filter(is_voter).filter(|server| !hashes.contains_key(&server.url))
-    {
+    for server in cluster.servers.iter().filter(is_voter).filter(|server| !hashes.contains_key(&server.url)) {
         report.add("data", Finding::skipped("The member did not serve a read.", ""), Some(server.name()));
     }
-    let by_hash = names_by_hash(examination);
+    let by_hash = names_by_hash(cluster);
     if by_hash.len() > 1 {
-        let text = format!("The voters have different data at the same revision: {}.", groups(&by_hash));
+        let text =
+            format!("The voters have different data at the same revision: {}.", format_groups(&by_hash));
         let remedy = "Save a snapshot of each voter, then see \"Compare the data\" in docs/cluster.md.";
         report.add("data", Finding::problem(text, remedy), None);
     }
 }
 
-fn names_by_hash(examination: &Examination) -> BTreeMap<String, BTreeSet<String>> {
-    let hashes = examination.hashes.as_ref().and_then(|hashes| hashes.as_ref().ok());
-    names_by(examination, |server| Some(format!("hash {}", hashes?.get(&server.url)?.value)))
+fn names_by_hash(cluster: &ClusterState) -> BTreeMap<String, BTreeSet<String>> {
+    let hashes = cluster.hashes.as_ref().and_then(|hashes| hashes.as_ref().ok());
+    names_by(cluster, |server| Some(format!("hash {}", hashes?.get(&server.url)?.value)))
 }
 
 /// A standby beside etcd is left out, because it is no sign of an unfinished move.
-fn programs(examination: &Examination) -> BTreeMap<String, BTreeSet<String>> {
-    let has_etcd = examination.servers.iter().any(Server::is_etcd);
-    names_by(examination, |server| {
-        let (name, version) = server.program().filter(|_| !(has_etcd && server.is_standby()))?;
+fn names_by_version(cluster: &ClusterState) -> BTreeMap<String, BTreeSet<String>> {
+    let has_etcd = cluster.servers.iter().any(Server::is_etcd);
+    names_by(cluster, |server| {
+        let (name, version) = server.name_and_version().filter(|_| !(has_etcd && server.is_standby()))?;
         Some(format!("{name} {version}"))
     })
 }
 
 fn names_by(
-    examination: &Examination,
+    cluster: &ClusterState,
     key: impl Fn(&Server) -> Option<String>,
 ) -> BTreeMap<String, BTreeSet<String>> {
     let mut names: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
-    for (key, name) in examination.servers.iter().filter_map(|server| Some((key(server)?, server.name()))) {
+    for (key, name) in cluster.servers.iter().filter_map(|server| Some((key(server)?, server.name()))) {
         names.entry(key).or_default().insert(name);
     }
     names
 }
 
-fn groups(names: &BTreeMap<String, BTreeSet<String>>) -> String {
+fn format_groups(names: &BTreeMap<String, BTreeSet<String>>) -> String {
     joined(names.iter().map(|(key, names)| format!("{key} ({})", joined(names))))
 }

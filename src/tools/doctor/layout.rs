@@ -20,7 +20,7 @@ pub(super) struct Layout {
 impl Layout {
     pub const PLAIN: Self = Self { columns: MAX_COLUMNS, has_colour: false };
 
-    pub fn of_stdout() -> Self {
+    pub fn for_stdout() -> Self {
         if !io::stdout().is_terminal() {
             return Self::PLAIN;
         }
@@ -45,13 +45,15 @@ impl Layout {
     /// Breaks the text between words. A command in backticks stays on one line, so that it can be copied. If it is too
     /// long for that, its lines end with the shell's backslash.
     pub fn wrapped(self, indent: usize, text: &str) -> String {
-        let room = self.columns.saturating_sub(indent);
+        let available = self.columns.saturating_sub(indent);
         let text = printable(text);
         let mut lines: Vec<String> = Vec::new();
         for word in words(&text, '`') {
             match lines.last_mut() {
-                Some(line) if width(line) + width(word) < room => *line += &format!(" {word}"),
-                _ if width(word) > room && word.starts_with('`') => lines.extend(continued(word, room)),
+                Some(line) if width(line) + width(word) < available => *line += &format!(" {word}"),
+                _ if width(word) > available && word.starts_with('`') => {
+                    lines.extend(split_command(word, available))
+                }
                 _ => lines.push(word.to_owned()),
             }
         }
@@ -59,12 +61,14 @@ impl Layout {
     }
 }
 
-fn continued(command: &str, room: usize) -> Vec<String> {
+fn split_command(command: &str, available: usize) -> Vec<String> {
     const NEXT_LINE: &str = " \\";
     let mut lines: Vec<String> = Vec::new();
     for word in words(command, '\'') {
         match lines.last_mut() {
-            Some(line) if width(line) + width(word) + NEXT_LINE.len() < room => *line += &format!(" {word}"),
+            Some(line) if width(line) + width(word) + NEXT_LINE.len() < available => {
+                *line += &format!(" {word}")
+            }
             Some(line) => {
                 *line += NEXT_LINE;
                 lines.push(word.to_owned());
@@ -78,10 +82,10 @@ fn continued(command: &str, room: usize) -> Vec<String> {
 /// Splits at the spaces that are not between two quotes.
 fn words(text: &str, quote: char) -> impl Iterator<Item = &str> {
     let (mut is_quoted, mut is_escaped) = (false, false);
-    let is_break = move |letter: char| {
-        is_quoted ^= letter == quote && !is_escaped;
-        is_escaped = letter == '\\' && !is_quoted;
-        letter == ' ' && !is_quoted
+    let is_break = move |character: char| {
+        is_quoted ^= character == quote && !is_escaped;
+        is_escaped = character == '\\' && !is_quoted;
+        character == ' ' && !is_quoted
     };
     text.split(is_break).filter(|word| !word.is_empty())
 }

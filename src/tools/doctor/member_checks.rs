@@ -4,7 +4,7 @@
 
 use super::availability::{is_out_of_reach, lag, quorum, unreachable};
 use super::cluster_checks::{self, SPLIT_REMEDY};
-use super::examination::{Examination, Server, is_exposed, unix_seconds};
+use super::cluster_state::{ClusterState, Server, is_exposed, unix_seconds};
 use super::report::{Finding, Report};
 use super::sample::Failure;
 use super::space::{alarm, history, space};
@@ -12,7 +12,7 @@ use super::standby;
 use crate::base::version::minor_and_patch;
 use crate::tools::scrape::Scrape;
 
-type Check = fn(&Server, &Examination, &mut Vec<Finding>) -> Option<()>;
+type Check = fn(&Server, &ClusterState, &mut Vec<Finding>) -> Option<()>;
 
 /// Scripts rely on these names.
 const CHECKS: [(&str, Check); 15] = [
@@ -34,7 +34,7 @@ const CHECKS: [(&str, Check); 15] = [
 ];
 
 /// At a sick member, these checks would all report one cause. `sickness` reports it once.
-const SYMPTOMS_OF_SICKNESS: [&str; 4] = ["unreachable", "quorum", "lag", "disk"];
+const UNHEALTHY_SYMPTOMS: [&str; 4] = ["unreachable", "quorum", "lag", "disk"];
 
 const DAY_SECONDS: f64 = 86_400.0;
 const CERTIFICATE_DAYS: f64 = 14.0;
@@ -43,28 +43,28 @@ const MIN_FLUSHES: f64 = 100.0;
 /// The alert waits ten minutes before it fires. Here, this count keeps one hiccup from being a finding.
 const MIN_SLOW_FLUSHES: f64 = 10.0;
 
-pub(super) fn check(server: &Server, examination: &Examination, report: &mut Report) {
-    let mut sickness = sickness(server);
+pub(super) fn check(server: &Server, cluster: &ClusterState, report: &mut Report) {
+    let mut unhealthy_finding = unhealthy_finding(server);
     for (name, check) in CHECKS {
-        let mut found = Vec::new();
-        if let Some((_, finding)) = sickness.take_if(|(check, _)| *check == name) {
-            found.push(finding);
-        } else if server.last.is_sick() && SYMPTOMS_OF_SICKNESS.contains(&name)
-            || check(server, examination, &mut found).is_none()
+        let mut findings = Vec::new();
+        if let Some((_, finding)) = unhealthy_finding.take_if(|(check, _)| *check == name) {
+            findings.push(finding);
+        } else if server.last.is_unhealthy() && UNHEALTHY_SYMPTOMS.contains(&name)
+            || check(server, cluster, &mut findings).is_none()
         {
-            found.push(why_skipped(server, examination));
+            findings.push(skipped_finding(server, cluster));
         }
-        for finding in found {
+        for finding in findings {
             report.add(name, finding, Some(server.name()));
         }
     }
 }
 
 /// `end` is the earliest end in the chain of the certificate, in seconds since 1970.
-pub(super) fn expiry(certificate: &str, end: f64, examination: &Examination) -> Option<Finding> {
+pub(super) fn expiry(certificate: &str, expires_at: f64, cluster: &ClusterState) -> Option<Finding> {
     const REMEDY: &str =
         "Renew the certificate. If its own expiry is later, renew the intermediate or root CA.";
-    let days = (end - unix_seconds(examination.now)) / DAY_SECONDS;
+    let days = (expires_at - unix_seconds(cluster.now)) / DAY_SECONDS;
     if days < 0.0 {
         return Some(Finding::problem(format!("{certificate} has expired."), REMEDY));
     }
@@ -72,10 +72,10 @@ pub(super) fn expiry(certificate: &str, end: f64, examination: &Examination) -> 
         .then(|| Finding::warning(format!("{certificate} expires in {days:.1} days."), REMEDY))
 }
 
-fn why_skipped(server: &Server, examination: &Examination) -> Finding {
+fn skipped_finding(server: &Server, cluster: &ClusterState) -> Finding {
     match &server.last.state {
         Err(Failure::NotAllowed(reason)) => Finding::skipped(format!("{reason}."), ""),
-        Err(_) if is_out_of_reach(server, examination) => Finding::skipped(
+        Err(_) if is_out_of_reach(server, cluster) => Finding::skipped(
             "The client URL is unreachable from this host, but a successful read shows that more members \
              are serving than could be reached.",
             "Add a reachable address to --endpoints, or run this command on a member's host.",
@@ -92,9 +92,9 @@ fn why_skipped(server: &Server, examination: &Examination) -> Finding {
 }
 
 /// The finding for a sick member, after the name of its check.
-fn sickness(server: &Server) -> Option<(&'static str, Finding)> {
+fn unhealthy_finding(server: &Server) -> Option<(&'static str, Finding)> {
     let text = match &server.last.state {
-        _ if !server.last.is_sick() => return None,
+        _ if !server.last.is_unhealthy() => return None,
         Err(Failure::NotServing(reason)) => format!("The member is unhealthy. It {reason}"),
         _ => "The member is unhealthy and is not serving clients. Its logs show the cause.".to_owned(),
     };
@@ -109,62 +109,62 @@ fn sickness(server: &Server) -> Option<(&'static str, Finding)> {
 }
 
 /// Decklog also sees a rival that is not among the endpoints. `cluster_checks` compares those that are.
-fn split(server: &Server, examination: &Examination, found: &mut Vec<Finding>) -> Option<()> {
+fn split(server: &Server, cluster: &ClusterState, findings: &mut Vec<Finding>) -> Option<()> {
     if !server.is_etcd()
         && server.last.metrics.as_ref()?.sum("decklog_split_brain")? > 0.0
-        && cluster_checks::split(examination).is_none()
+        && cluster_checks::split(cluster).is_none()
     {
         let text = "The member reports a split brain. Its \"split brain\" log line summarizes the addresses \
                     and data of both sides.";
-        found.push(Finding::problem(text, SPLIT_REMEDY));
+        findings.push(Finding::problem(text, SPLIT_REMEDY));
     }
     server.first.state.as_ref().ok().and(server.state()).map(drop)
 }
 
-fn disk(server: &Server, _: &Examination, found: &mut Vec<Finding>) -> Option<()> {
+fn disk(server: &Server, _: &ClusterState, findings: &mut Vec<Finding>) -> Option<()> {
     let (metrics, remedy) =
         (server.metrics()?, "Check the disk for faults and competing I/O. Members require SSDs.");
     if metrics.sum("decklog_unsafe_no_fsync") > Some(0.0) {
         let text =
             "WAL fsync is disabled, so a power failure can lose acknowledged writes or corrupt the data.";
-        found.push(Finding::warning(
+        findings.push(Finding::warning(
             text,
             "Unless this is a test member, restart it without --unsafe-no-fsync.",
         ));
     }
     if metrics.sum("decklog_disk_full") > Some(0.0) {
-        found.push(Finding::problem("The disk is full.", "Expand the volume: see docs/full-disk.md."));
+        findings.push(Finding::problem("The disk is full.", "Expand the volume: see docs/full-disk.md."));
     } else if let Some(fault) = metrics.series("decklog_unfit_to_lead").find(|series| series.value > 0.0) {
         let text = format!("The {} disk is {}.", fault.label("disk")?, fault.label("cause")?);
-        found.push(Finding::warning(text, remedy));
+        findings.push(Finding::warning(text, remedy));
     }
-    let (all, slow) = flushes(metrics)?;
-    let (all, slow, period) = match server.first.metrics.as_ref().and_then(flushes) {
+    let (all, slow) = flush_counts(metrics)?;
+    let (all, slow, period) = match server.first.metrics.as_ref().and_then(flush_counts) {
         Some(first) if all - first.0 >= MIN_FLUSHES => (all - first.0, slow - first.1, "During this run"),
         _ => (all, slow, "Since startup"),
     };
     if slow >= MIN_SLOW_FLUSHES && slow > all / 100.0 {
-        found
+        findings
             .push(Finding::warning(format!("{period}, {slow} of {all} WAL fsyncs took over 16 ms."), remedy));
     }
     Some(())
 }
 
 /// All flushes of the log, and the slow ones. The histogram has no bound at the alert's 10 ms, so this takes the next.
-fn flushes(metrics: &Scrape) -> Option<(f64, f64)> {
+fn flush_counts(metrics: &Scrape) -> Option<(f64, f64)> {
     let all = metrics.sum("etcd_disk_wal_fsync_duration_seconds_count")?;
     let mut buckets = metrics.series("etcd_disk_wal_fsync_duration_seconds_bucket");
     Some((all, all - buckets.find(|bucket| bucket.label("le") == Some("0.016"))?.value))
 }
 
-fn uptime_minutes(server: &Server, examination: &Examination) -> Option<f64> {
-    Some((unix_seconds(examination.now) - server.metric("process_start_time_seconds")?) / 60.0)
+fn uptime_minutes(server: &Server, cluster: &ClusterState) -> Option<f64> {
+    Some((unix_seconds(cluster.now) - server.metric("process_start_time_seconds")?) / 60.0)
 }
 
-fn elections(server: &Server, examination: &Examination, found: &mut Vec<Finding>) -> Option<()> {
+fn elections(server: &Server, cluster: &ClusterState, findings: &mut Vec<Finding>) -> Option<()> {
     const CHANGES: &str = "etcd_server_leader_changes_seen_total";
     // The counter includes the first leader after the start.
-    let (all, minutes) = (server.metric(CHANGES)? - 1.0, uptime_minutes(server, examination)?);
+    let (all, minutes) = (server.metric(CHANGES)? - 1.0, uptime_minutes(server, cluster)?);
     let text = match server.increase(CHANGES)? {
         recent if recent > 1.0 => format!("The leader changed {recent} times during this run."),
         _ if all > 3.0 * (minutes / 15.0).max(1.0) => {
@@ -177,11 +177,11 @@ fn elections(server: &Server, examination: &Examination, found: &mut Vec<Finding
     };
     let remedy = "Unless you restarted members, check their disks, CPU and network. High-latency links need \
                   a longer --election-timeout.";
-    found.push(Finding::warning(text, remedy));
+    findings.push(Finding::warning(text, remedy));
     Some(())
 }
 
-fn certificate(server: &Server, examination: &Examination, found: &mut Vec<Finding>) -> Option<()> {
+fn certificate(server: &Server, cluster: &ClusterState, findings: &mut Vec<Finding>) -> Option<()> {
     let reported = || {
         server
             .metrics()
@@ -189,28 +189,30 @@ fn certificate(server: &Server, examination: &Examination, found: &mut Vec<Findi
             .flat_map(|all| all.series("decklog_certificate_not_after_timestamp_seconds"))
     };
     for series in reported() {
-        found.extend(expiry(
+        findings.extend(expiry(
             &format!("The certificate in {}", series.label("certificate")?),
             series.value,
-            examination,
+            cluster,
         ));
     }
-    let presented = server.last.certificate_end.or(server.first.certificate_end).map(unix_seconds);
-    if let Some(end) = presented.filter(|end| reported().all(|series| series.value != *end)) {
-        found.extend(expiry("The server certificate for clients", end, examination));
+    let presented = server.last.certificate_expiry.or(server.first.certificate_expiry).map(unix_seconds);
+    if let Some(expires_at) =
+        presented.filter(|expires_at| reported().all(|series| series.value != *expires_at))
+    {
+        findings.extend(expiry("The server certificate for clients", expires_at, cluster));
     }
     (server.is_etcd() || server.metrics().is_some()).then_some(())
 }
 
-fn version(server: &Server, _: &Examination, found: &mut Vec<Finding>) -> Option<()> {
-    let ("etcd", version) = server.program()? else { return Some(()) };
+fn version(server: &Server, _: &ClusterState, findings: &mut Vec<Finding>) -> Option<()> {
+    let ("etcd", version) = server.name_and_version()? else { return Some(()) };
     let remedy = "Upgrade to the latest etcd 3.5 patch release, then rerun this command with --hash.";
     match minor_and_patch(version) {
         Some((5, 0..=2)) => {
-            found.push(Finding::problem(format!("etcd {version} can lose data in a crash."), remedy))
+            findings.push(Finding::problem(format!("etcd {version} can lose data in a crash."), remedy))
         }
         Some((..5, _)) => {
-            found.push(Finding::warning(
+            findings.push(Finding::warning(
                 format!("etcd {version} is too old for this report to be reliable."),
                 remedy,
             ));
@@ -220,58 +222,57 @@ fn version(server: &Server, _: &Examination, found: &mut Vec<Finding>) -> Option
     Some(())
 }
 
-fn security(server: &Server, _: &Examination, found: &mut Vec<Finding>) -> Option<()> {
+fn security(server: &Server, _: &ClusterState, findings: &mut Vec<Finding>) -> Option<()> {
     let member = server.member.as_ref()?;
     let is_plain = |url: &String| url.starts_with("http://") && is_exposed(url);
     if member.peer_ur_ls.iter().any(is_plain) {
         let text = "The peer URL does not use TLS, so anyone who can reach it can impersonate a member.";
-        found.push(Finding::warning(
+        findings.push(Finding::warning(
             text,
             "Enable peer mTLS with https URLs and --peer-trusted-ca-file: see docs/tls.md.",
         ));
     }
     if member.client_ur_ls.iter().any(is_plain) || member.is_standby() && is_plain(&server.url) {
         let text = "The client URL does not use TLS, so values and passwords are sent in plaintext.";
-        found.push(Finding::warning(text, "Use https with --cert-file: see docs/tls.md."));
+        findings.push(Finding::warning(text, "Use https with --cert-file: see docs/tls.md."));
     }
-    if server.is_open? {
+    if server.allows_anonymous? {
         let text = "The member accepts clients with neither a certificate nor a login.";
-        found.push(Finding::warning(text, "Enable authentication or --client-cert-auth: see docs/users.md."));
+        findings
+            .push(Finding::warning(text, "Enable authentication or --client-cert-auth: see docs/users.md."));
     }
     Some(())
 }
 
-fn backup(server: &Server, examination: &Examination, found: &mut Vec<Finding>) -> Option<()> {
+fn backup(server: &Server, cluster: &ClusterState, findings: &mut Vec<Finding>) -> Option<()> {
     const GAPS: &str = "decklog_backup_gaps_total";
     if server.is_etcd() || server.metric("decklog_backup_enabled")? == 0.0 {
         return Some(());
     }
-    found.extend(super::backup_path::finding(server));
+    findings.extend(super::backup_path::finding(server));
     let remedy =
         "The member's logs show the cause. Check the backup target, then run `decklog backup verify`.";
     // A member that cannot reach the target does not learn that another one has saved its writes.
     let saves =
-        examination.servers.iter().filter_map(|any| any.metric("decklog_backup_last_save_timestamp_seconds"));
-    let is_saving = unix_seconds(examination.now) - saves.fold(0.0, f64::max) < 120.0;
+        cluster.servers.iter().filter_map(|any| any.metric("decklog_backup_last_save_timestamp_seconds"));
+    let is_saving = unix_seconds(cluster.now) - saves.fold(0.0, f64::max) < 120.0;
     let unsaved = server.metric("decklog_backup_unsaved_seconds")?;
     if unsaved > 60.0 && !is_saving {
-        found.push(Finding::warning(
+        findings.push(Finding::warning(
             format!("Writes from the last {:.0} min are not backed up.", unsaved / 60.0),
             remedy,
         ));
     }
     if server.increase("decklog_backup_failures_total")? > 0.0 {
-        found.push(Finding::warning("A backup read or write failed during this run.", remedy));
+        findings.push(Finding::warning("A backup read or write failed during this run.", remedy));
     }
-    if server.increase(GAPS)? > 0.0
-        || server.metric(GAPS)? > 0.0 && uptime_minutes(server, examination)? < 60.0
-    {
-        found.push(Finding::warning("Some restore points from the last hour are missing.", remedy));
+    if server.increase(GAPS)? > 0.0 || server.metric(GAPS)? > 0.0 && uptime_minutes(server, cluster)? < 60.0 {
+        findings.push(Finding::warning("Some restore points from the last hour are missing.", remedy));
     }
     Some(())
 }
 
-fn memory(server: &Server, _: &Examination, found: &mut Vec<Finding>) -> Option<()> {
+fn memory(server: &Server, _: &ClusterState, findings: &mut Vec<Finding>) -> Option<()> {
     if server.is_etcd() {
         return Some(());
     }
@@ -280,9 +281,9 @@ fn memory(server: &Server, _: &Examination, found: &mut Vec<Finding>) -> Option<
     let remedy = "Find the client with `decklog top`. For memory requirements, see docs/sizing.md.";
     let seconds = server.last.taken.duration_since(server.first.taken).as_secs_f64();
     if server.increase("decklog_memory_refusals_total")? > 0.0 {
-        found.push(Finding::warning("The member is rejecting requests under memory pressure.", remedy));
+        findings.push(Finding::warning("The member is rejecting requests under memory pressure.", remedy));
     } else if server.increase("decklog_memory_wait_seconds_sum")? > seconds {
-        found.push(Finding::warning("Requests are delayed by memory pressure.", remedy));
+        findings.push(Finding::warning("Requests are delayed by memory pressure.", remedy));
     }
     Some(())
 }

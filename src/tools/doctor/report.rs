@@ -6,14 +6,14 @@ use std::path::Path;
 use clap::builder::styling::{AnsiColor, Style};
 use serde_json::{Value, json};
 
-use super::examination::Examination;
+use super::cluster_state::ClusterState;
 use super::layout::Layout;
 use super::{cluster_checks, member_checks, standby};
 
 /// After the level.
 const HEADING_COLUMN: usize = 9;
 /// Where the packages install the manual.
-const MANUAL: &str = "/usr/share/doc/decklog/docs/";
+const MANUAL_DIR: &str = "/usr/share/doc/decklog/docs/";
 
 pub(super) struct Report {
     summary: String,
@@ -81,15 +81,15 @@ impl Level {
 }
 
 impl Report {
-    pub fn of(examination: &Examination) -> Self {
+    pub fn from_state(cluster: &ClusterState) -> Self {
         let mut report = Self {
-            summary: cluster_checks::summary(examination) + &standby::summary(examination),
-            unused_protections: cluster_checks::unused_protections(examination),
+            summary: cluster_checks::summary(cluster) + &standby::summary(cluster),
+            unused_protections: cluster_checks::unused_protections(cluster),
             findings: Vec::new(),
         };
-        cluster_checks::check(examination, &mut report);
-        for server in &examination.servers {
-            member_checks::check(server, examination, &mut report);
+        cluster_checks::check(cluster, &mut report);
+        for server in &cluster.servers {
+            member_checks::check(server, cluster, &mut report);
         }
         report.findings.sort_by_key(|(finding, subject)| (finding.level, subject.members.clone()));
         report
@@ -109,7 +109,8 @@ impl Report {
         // A member without a status has a problem that says why. Its skipped checks are only a remark there.
         let (folded, shown): (Vec<_>, Vec<_>) =
             self.findings.iter().partition(|(finding, _)| *finding == Finding::without_status());
-        let mut unexamined: BTreeSet<_> = folded.iter().flat_map(|(_, subject)| &subject.members).collect();
+        let mut without_status: BTreeSet<_> =
+            folded.iter().flat_map(|(_, subject)| &subject.members).collect();
         // One cause often skips many checks.
         for group in shown.chunk_by(|one, other| one.0 == other.0 && one.1.members == other.1.members) {
             let (finding, Subject { members, .. }) = group[0];
@@ -121,8 +122,8 @@ impl Report {
             text += &format!("\n{level}  {}", layout.wrapped(HEADING_COLUMN, &heading).trim_start());
             let indent = layout.indent_below(HEADING_COLUMN);
             text += &(layout.wrapped(indent, &finding.text)
-                + &layout.wrapped(indent, &with_manual(&finding.remedy)));
-            if members.iter().filter(|member| unexamined.remove(member)).count() > 0 {
+                + &layout.wrapped(indent, &with_manual_path(&finding.remedy)));
+            if members.iter().filter(|member| without_status.remove(member)).count() > 0 {
                 let remark = layout.wrapped(indent, "Status unavailable; further checks were skipped.");
                 text += &(layout.styled(Style::new().dimmed(), remark.trim_end()) + "\n");
             }
@@ -143,9 +144,9 @@ impl Report {
 }
 
 /// Remedies name the pages as they are in the sources and in a release's archive.
-fn with_manual(remedy: &str) -> String {
-    match Path::new(MANUAL).is_dir() {
-        true => remedy.replace(" docs/", &format!(" {MANUAL}")),
+fn with_manual_path(remedy: &str) -> String {
+    match Path::new(MANUAL_DIR).is_dir() {
+        true => remedy.replace(" docs/", &format!(" {MANUAL_DIR}")),
         false => remedy.to_owned(),
     }
 }

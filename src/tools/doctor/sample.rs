@@ -9,35 +9,35 @@ use std::time::{Duration, SystemTime};
 use tokio::time::{Instant, timeout_at};
 use tonic::Code;
 
-use crate::net::client::{ChannelOptions, Error, EtcdClient, MemberAnswer, NotReady};
+use crate::net::client::{ChannelOptions, Error, EtcdClient, MemberResponse, NotReady};
 use crate::net::{HttpConnection, Target};
 use crate::tools::scrape::Scrape;
 use crate::wire::console::{PrefixQuotasRequest, PrefixQuotasResponse};
 use crate::wire::etcdserverpb as pb;
 
 /// A run has three rounds of samples and one pause, which together must stay below 30 seconds.
-const SAMPLE_LIMIT: Duration = Duration::from_secs(7);
+const SAMPLE_TIMEOUT: Duration = Duration::from_secs(7);
 /// The part of it that is left to tell a silent server from a host that cannot be reached.
-const PORT_LIMIT: Duration = Duration::from_secs(1);
+const PORT_CHECK_TIME: Duration = Duration::from_secs(1);
 const MAX_PAGE_BYTES: usize = 16 << 20;
 /// The most that a member lists.
 const MAX_QUOTAS: i64 = 1000;
-const TOO_LATE: &str = "the request timed out";
+const TIMED_OUT: &str = "the request timed out";
 
 #[derive(Clone)]
 pub(super) struct Sample {
     pub taken: Instant,
-    pub state: Result<State, Failure>,
+    pub state: Result<MemberState, Failure>,
     pub metrics: Option<Scrape>,
     /// What `/readyz` says, if the metrics show no leader or a standby.
     pub not_ready: Option<NotReady>,
     /// The end of the certificate that the server has presented.
-    pub certificate_end: Option<SystemTime>,
+    pub certificate_expiry: Option<SystemTime>,
 }
 
 /// The answers by gRPC.
 #[derive(Clone)]
-pub(super) struct State {
+pub(super) struct MemberState {
     pub status: pb::StatusResponse,
     /// `None` for etcd.
     pub decklog_version: Option<String>,
@@ -78,11 +78,11 @@ pub(super) struct Probe {
 impl Probe {
     pub async fn sample(&self, options: &ChannelOptions) -> Sample {
         let taken = Instant::now();
-        let deadline = taken + SAMPLE_LIMIT;
-        let (mut state, (metrics, not_ready), certificate_end) = tokio::join!(
+        let deadline = taken + SAMPLE_TIMEOUT;
+        let (mut state, (metrics, not_ready), certificate_expiry) = tokio::join!(
             self.state(options, deadline),
-            self.pages(options, deadline),
-            timeout_at(deadline, self.certificate_end(options)),
+            self.fetch_http_pages(options, deadline),
+            timeout_at(deadline, self.certificate_expiry(options)),
         );
         // The system accepts connections even for a frozen process, so only a missing page reveals one that is not called.
         if matches!(state, Err(Failure::NotAllowed(_)))
@@ -90,11 +90,11 @@ impl Probe {
         {
             state = Err(Failure::Silent);
         }
-        let (metrics, certificate_end) = (metrics.ok().flatten(), certificate_end.ok().flatten());
-        let mut sample = Sample { taken, state, metrics, not_ready, certificate_end };
+        let (metrics, certificate_expiry) = (metrics.ok().flatten(), certificate_expiry.ok().flatten());
+        let mut sample = Sample { taken, state, metrics, not_ready, certificate_expiry };
         if sample.may_not_serve()
             && let Ok(Some(reason)) =
-                timeout_at(deadline, NotReady::ask_without_limit(&self.target, options.tls())).await
+                timeout_at(deadline, NotReady::query_without_timeout(&self.target, options.tls())).await
         {
             sample.state = Err(Failure::NotServing(reason));
         }
@@ -104,7 +104,7 @@ impl Probe {
         sample
     }
 
-    async fn state(&self, options: &ChannelOptions, deadline: Instant) -> Result<State, Failure> {
+    async fn state(&self, options: &ChannelOptions, deadline: Instant) -> Result<MemberState, Failure> {
         // A connection of its own tells a server that is down from one that cannot finish a login.
         let connect = async {
             match &self.client {
@@ -112,13 +112,13 @@ impl Probe {
                 Err(_) => options.stream(&self.target).await.map(drop),
             }
         };
-        if let Err(error) = before(deadline - PORT_LIMIT, connect).await {
+        if let Err(error) = with_deadline(deadline - PORT_CHECK_TIME, connect).await {
             let is_silent = error.kind() == ErrorKind::TimedOut
-                && before(deadline, options.stream(&self.target.clone().without_tls())).await.is_ok();
+                && with_deadline(deadline, options.stream(&self.target.clone().without_tls())).await.is_ok();
             return Err(if is_silent { Failure::Silent } else { Failure::Connection(error.to_string()) });
         }
         let client = self.client.as_ref().map_err(|reason| Failure::NotAllowed(reason.clone()))?;
-        ask(client, deadline).await.map_err(|error| match error {
+        query_state(client, deadline).await.map_err(|error| match error {
             Error::Refused(status) => match status.code() {
                 Code::PermissionDenied => Failure::NotAllowed(
                     "The member returns its status only to root; use --user root".to_owned(),
@@ -134,19 +134,20 @@ impl Probe {
     }
 
     /// The metrics, and the words of a standby or a member without a leader. Neither needs a login, which would fail there.
-    async fn pages(
+    async fn fetch_http_pages(
         &self,
         options: &ChannelOptions,
         deadline: Instant,
     ) -> (io::Result<Option<Scrape>>, Option<NotReady>) {
-        let metrics = before(deadline, self.get(options, "/metrics")).await.map(|text| Scrape::parse(&text));
+        let metrics =
+            with_deadline(deadline, self.get(options, "/metrics")).await.map(|text| Scrape::parse(&text));
         let may_explain = |metrics: &Scrape| {
             metrics.sum("etcd_server_has_leader") == Some(0.0) || metrics.sum("decklog_standby") > Some(0.0)
         };
         if !matches!(&metrics, Ok(Some(metrics)) if may_explain(metrics)) {
             return (metrics, None);
         }
-        (metrics, timeout_at(deadline, NotReady::ask(&self.target, options.tls())).await.ok().flatten())
+        (metrics, timeout_at(deadline, NotReady::query(&self.target, options.tls())).await.ok().flatten())
     }
 
     async fn get(&self, options: &ChannelOptions, path: &str) -> io::Result<String> {
@@ -154,15 +155,15 @@ impl Probe {
         Ok(String::from_utf8_lossy(connection.get(path, MAX_PAGE_BYTES).await?.body()).into_owned())
     }
 
-    async fn certificate_end(&self, options: &ChannelOptions) -> Option<SystemTime> {
+    async fn certificate_expiry(&self, options: &ChannelOptions) -> Option<SystemTime> {
         let stream = options.stream(self.target.is_secure().then_some(&self.target)?).await.ok()?;
-        Some(options.tls().end_of(stream.chain()?)?.time)
+        Some(options.tls().chain_expiry(stream.chain()?)?.time)
     }
 }
 
 impl Sample {
     /// Whether it has given no state, and its metrics show that it is sick.
-    pub fn is_sick(&self) -> bool {
+    pub fn is_unhealthy(&self) -> bool {
         let refuses = self.metrics.as_ref().and_then(|metrics| metrics.sum("decklog_refuses_clients"));
         self.state.is_err() && refuses > Some(0.0)
     }
@@ -170,7 +171,7 @@ impl Sample {
     /// A member that starts has metrics without an id.
     fn may_not_serve(&self) -> bool {
         matches!(self.state, Err(Failure::Connection(_) | Failure::Silent))
-            || self.is_sick()
+            || self.is_unhealthy()
             || (self.metrics.is_some() && self.member_id().is_none())
     }
 
@@ -182,18 +183,19 @@ impl Sample {
     }
 }
 
-impl State {
+impl MemberState {
     pub fn header(&self) -> pb::ResponseHeader {
         self.status.header.unwrap_or_default()
     }
 }
 
-async fn ask(client: &EtcdClient, deadline: Instant) -> Result<State, Error> {
-    let limited = || client.with_limit(Some(deadline.saturating_duration_since(Instant::now())));
-    let MemberAnswer { status, decklog, .. } = limited().within_limit(MemberAnswer::of(limited())).await?;
-    let is_mixed = decklog.as_ref().is_some_and(|answer| !answer.mixed.is_empty());
-    let decklog_version = decklog.map(|answer| answer.decklog_version);
-    let mut state = State {
+async fn query_state(client: &EtcdClient, deadline: Instant) -> Result<MemberState, Error> {
+    let limited = || client.with_timeout(Some(deadline.saturating_duration_since(Instant::now())));
+    let MemberResponse { status, decklog, .. } =
+        limited().run_with_timeout(MemberResponse::fetch(limited())).await?;
+    let is_mixed = decklog.as_ref().is_some_and(|response| !response.mixed.is_empty());
+    let decklog_version = decklog.map(|response| response.decklog_version);
+    let mut state = MemberState {
         status,
         decklog_version,
         is_mixed,
@@ -206,7 +208,7 @@ async fn ask(client: &EtcdClient, deadline: Instant) -> Result<State, Error> {
     }
     let list = limited().call(pb::MemberListRequest::default()).await;
     state.members = list.map(|list| list.members).unwrap_or_default();
-    let read = limited().within_limit(read(&limited())).await;
+    let read = limited().run_with_timeout(read(&limited())).await;
     state.read = read.map(|read| (state.members, state.status) = read).map_err(cause);
     if state.decklog_version.is_some() && state.read.is_ok() {
         state.quotas = match limited()
@@ -228,11 +230,11 @@ pub(super) async fn read(client: &EtcdClient) -> Result<(Vec<pb::Member>, pb::St
 }
 
 fn cause(error: Error) -> String {
-    if matches!(error, Error::TooLate(_)) { TOO_LATE.to_owned() } else { error.to_string() }
+    if matches!(error, Error::DeadlineExceeded(_)) { TIMED_OUT.to_owned() } else { error.to_string() }
 }
 
-async fn before<T>(deadline: Instant, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+async fn with_deadline<T>(deadline: Instant, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     timeout_at(deadline, work)
         .await
-        .unwrap_or_else(|_elapsed| Err(io::Error::new(ErrorKind::TimedOut, TOO_LATE)))
+        .unwrap_or_else(|_elapsed| Err(io::Error::new(ErrorKind::TimedOut, TIMED_OUT)))
 }

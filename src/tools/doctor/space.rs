@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use super::examination::{Examination, Server};
+use super::cluster_state::{ClusterState, Server};
 use super::report::{Finding, Report, joined};
 use super::sample::Sample;
 use crate::base::prefix;
@@ -47,15 +47,15 @@ impl StoreBytes {
         Some(Self { counted, used, quota, is_quota_assumed: known.is_none() })
     }
 
-    fn share(&self) -> f64 {
+    fn fraction(&self) -> f64 {
         self.counted / self.quota
     }
 }
 
 /// The server that is nearest to its quota, if that is near enough for a finding.
 pub(super) fn fullest(servers: &[Server]) -> Option<&Server> {
-    let shares = servers.iter().filter_map(|server| Some((server, StoreBytes::of(server)?.share())));
-    let full = shares.filter(|(_, share)| *share > NEARLY_FULL);
+    let fractions = servers.iter().filter_map(|server| Some((server, StoreBytes::of(server)?.fraction())));
+    let full = fractions.filter(|(_, fraction)| *fraction > NEARLY_FULL);
     full.max_by(|one, other| one.1.total_cmp(&other.1)).map(|(server, _)| server)
 }
 
@@ -67,11 +67,11 @@ fn has_no_space(server: &Server) -> bool {
     alarms(server).is_some_and(|mut kinds| kinds.any(|kind| kind == "NOSPACE"))
 }
 
-pub(super) fn alarm(server: &Server, examination: &Examination, found: &mut Vec<Finding>) -> Option<()> {
+pub(super) fn alarm(server: &Server, cluster: &ClusterState, findings: &mut Vec<Finding>) -> Option<()> {
     const DISARM: &str = "`etcdctl alarm disarm`";
     for kind in alarms(server)? {
         let text = format!("The {kind} alarm is active, so writes fail.");
-        found.push(match (kind, diagnosis(examination)) {
+        findings.push(match (kind, diagnosis(cluster)) {
             ("NOSPACE", Some((_, cause, remedy))) => {
                 Finding::problem(format!("{text} {cause}"), format!("{remedy} Finally, run {DISARM}."))
             }
@@ -87,40 +87,40 @@ pub(super) fn alarm(server: &Server, examination: &Examination, found: &mut Vec<
     Some(())
 }
 
-pub(super) fn space(server: &Server, examination: &Examination, found: &mut Vec<Finding>) -> Option<()> {
-    found.extend(full_prefixes(server, examination));
-    full_store("space", server, examination, found)?;
+pub(super) fn space(server: &Server, cluster: &ClusterState, findings: &mut Vec<Finding>) -> Option<()> {
+    findings.extend(full_prefixes(server, cluster));
+    full_store("space", server, cluster, findings)?;
     (server.is_etcd() || server.state()?.read.is_err() || quotas(&server.last).is_some()).then_some(())
 }
 
-pub(super) fn history(server: &Server, examination: &Examination, found: &mut Vec<Finding>) -> Option<()> {
-    full_store("history", server, examination, found)
+pub(super) fn history(server: &Server, cluster: &ClusterState, findings: &mut Vec<Finding>) -> Option<()> {
+    full_store("history", server, cluster, findings)
 }
 
 fn full_store(
     check: &str,
     server: &Server,
-    examination: &Examination,
-    found: &mut Vec<Finding>,
+    cluster: &ClusterState,
+    findings: &mut Vec<Finding>,
 ) -> Option<()> {
-    let has_alarm = examination.servers.iter().any(has_no_space);
-    if StoreBytes::of(server)?.share() > NEARLY_FULL
+    let has_alarm = cluster.servers.iter().any(has_no_space);
+    if StoreBytes::of(server)?.fraction() > NEARLY_FULL
         && !has_alarm
-        && let Some((_, text, remedy)) = diagnosis(examination).filter(|(name, ..)| *name == check)
+        && let Some((_, text, remedy)) = diagnosis(cluster).filter(|(name, ..)| *name == check)
     {
-        found.push(Finding::warning(text, remedy));
+        findings.push(Finding::warning(text, remedy));
     }
     Some(())
 }
 
 /// The check, the text and the remedy for a store that is nearly full.
-fn diagnosis(examination: &Examination) -> Option<(&'static str, String, String)> {
-    let server = fullest(&examination.servers)?;
+fn diagnosis(cluster: &ClusterState) -> Option<(&'static str, String, String)> {
+    let server = fullest(&cluster.servers)?;
     let bytes = StoreBytes::of(server)?;
     let quota = size(bytes.quota as u64);
     let full = match bytes.is_quota_assumed {
         true => format!("The store size is {quota}"),
-        false => format!("The store is at {:.0}% of its {quota} quota", 100.0 * bytes.share()),
+        false => format!("The store is at {:.0}% of its {quota} quota", 100.0 * bytes.fraction()),
     };
     let revision = server.state().map_or("REVISION".to_owned(), |state| state.header().revision.to_string());
     let then = if server.is_etcd() { format!(", and then {DEFRAG}") } else { String::new() };
@@ -144,14 +144,15 @@ fn diagnosis(examination: &Examination) -> Option<(&'static str, String, String)
     let Some((live, history)) =
         usage.filter(|(live, history)| *live as f64 + *history as f64 > bytes.used / 2.0)
     else {
-        let look = match &server.du_by_snapshot {
+        let commands = match &server.du_by_snapshot {
             [save, open] if server.is_etcd() => {
                 format!("`{save}` and `{open}`, then remove the snapshot file, which contains all your data")
             }
             _ => "`decklog du` as root".to_owned(),
         };
-        let remedy =
-            format!("For a breakdown, run {look}. If LIVE is large, {RAISE}. If HISTORY is large, {compact}");
+        let remedy = format!(
+            "For a breakdown, run {commands}. If LIVE is large, {RAISE}. If HISTORY is large, {compact}"
+        );
         return Some(("space", format!("{full}, including both live keys and history."), remedy));
     };
     let text = format!("{full}: {} of live keys and {} of history.", size(live), size(history));
@@ -180,21 +181,21 @@ fn amount(counts_keys: bool, amount: u64) -> String {
     if counts_keys { format!("{amount} keys") } else { size(amount) }
 }
 
-fn full_prefixes(server: &Server, examination: &Examination) -> Option<Finding> {
+fn full_prefixes(server: &Server, cluster: &ClusterState) -> Option<Finding> {
     const REMEDY: &str = "Find the client with `decklog top` and stop it. Then free up space or raise \
                           --prefix-quota on all members: see docs/prefix-quotas.md.";
     // The members are asked at different moments, and must still share one finding.
-    let mut most: BTreeMap<Rule, u64> = BTreeMap::new();
-    for quota in examination.servers.iter().filter_map(|any| quotas(&any.last)).flatten() {
-        most.entry(rule(quota)).and_modify(|used| *used = quota.used.max(*used)).or_insert(quota.used);
+    let mut max_used: BTreeMap<Rule, u64> = BTreeMap::new();
+    for quota in cluster.servers.iter().filter_map(|any| quotas(&any.last)).flatten() {
+        max_used.entry(rule(quota)).and_modify(|used| *used = quota.used.max(*used)).or_insert(quota.used);
     }
-    let shares =
-        quotas(&server.last)?.iter().map(|quota| (most[&rule(quota)] as f64 / quota.limit as f64, quota));
-    let mut full: Vec<_> = shares.filter(|(share, _)| *share >= NEARLY_FULL).collect();
+    let fractions =
+        quotas(&server.last)?.iter().map(|quota| (max_used[&rule(quota)] as f64 / quota.limit as f64, quota));
+    let mut full: Vec<_> = fractions.filter(|(fraction, _)| *fraction >= NEARLY_FULL).collect();
     full.sort_by(|one, other| other.0.total_cmp(&one.0).then(rule(one.1).cmp(&rule(other.1))));
-    let sentences = full.iter().take(MAX_NAMED_PREFIXES).map(|(share, quota)| {
-        let (name, limit) = (prefix::text(&quota.prefix), amount(quota.counts_keys, quota.limit));
-        format!("The prefix \"{name}\" is at {:.0}% of its quota of {limit}.", 100.0 * share)
+    let sentences = full.iter().take(MAX_NAMED_PREFIXES).map(|(fraction, quota)| {
+        let (name, limit) = (prefix::printable(&quota.prefix), amount(quota.counts_keys, quota.limit));
+        format!("The prefix \"{name}\" is at {:.0}% of its quota of {limit}.", 100.0 * fraction)
     });
     let mut text = sentences.collect::<Vec<_>>().join(" ");
     if full.len() > MAX_NAMED_PREFIXES {
@@ -208,26 +209,26 @@ fn full_prefixes(server: &Server, examination: &Examination) -> Option<Finding> 
 }
 
 /// Each member checks only its own clients, so a quota holds only if all have it.
-pub(super) fn compare_quotas(examination: &Examination, report: &mut Report) {
+pub(super) fn compare_quotas(cluster: &ClusterState, report: &mut Report) {
     // Under a star, prefixes come and go. So a difference counts only if both samples have it.
     let has = |server: &Server, wanted: Rule| {
         [&server.first, &server.last].map(|sample| {
-            let answer = sample.state.as_ref().ok()?.quotas.as_ref()?;
-            Some(answer.quotas.iter().any(|quota| rule(quota) == wanted))
-                .filter(|has| *has || answer.more == 0)
+            let response = sample.state.as_ref().ok()?.quotas.as_ref()?;
+            Some(response.quotas.iter().any(|quota| rule(quota) == wanted))
+                .filter(|has| *has || response.more == 0)
         })
     };
-    let names = |wanted: Rule, answer: bool| {
-        let servers = examination.servers.iter().filter(|server| has(server, wanted) == [Some(answer); 2]);
+    let names = |wanted: Rule, response: bool| {
+        let servers = cluster.servers.iter().filter(|server| has(server, wanted) == [Some(response); 2]);
         servers.map(Server::name).collect::<Vec<_>>()
     };
-    let mut rules = examination.servers.iter().filter_map(|server| quotas(&server.last)).flatten().map(rule);
+    let mut rules = cluster.servers.iter().filter_map(|server| quotas(&server.last)).flatten().map(rule);
     let difference = rules.find(|rule| !names(*rule, false).is_empty() && !names(*rule, true).is_empty());
     if let Some(rule @ (name, counts_keys, limit)) = difference {
         let text = format!(
             "The members have different prefix quotas. For example, \"{}\" is limited to {} on {}, but not \
              on {}.",
-            prefix::text(name),
+            prefix::printable(name),
             amount(counts_keys, limit),
             joined(names(rule, true)),
             joined(names(rule, false)),

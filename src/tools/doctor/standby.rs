@@ -1,7 +1,7 @@
 //! The check `standby`, and the summary of each standby. A standby advertises no client URL, so it is examined only if
 //! the user names it. Its lag replaces the checks `quorum` and `lag`, because no client or commit waits for it.
 
-use super::examination::{Examination, Server, name_of};
+use super::cluster_state::{ClusterState, Server, name_of};
 use super::report::Finding;
 use super::sample::Failure;
 use crate::tools::standby::DIVERGED_REMEDY;
@@ -10,22 +10,22 @@ use crate::tools::standby::DIVERGED_REMEDY;
 const MAX_LAG_SECONDS: f64 = 30.0;
 
 /// One sentence for each standby, each after a space.
-pub(super) fn summary(examination: &Examination) -> String {
-    let examined = examination.servers.iter().filter(|server| server.is_standby()).map(|server| {
+pub(super) fn summary(cluster: &ClusterState) -> String {
+    let sampled = cluster.servers.iter().filter(|server| server.is_standby()).map(|server| {
         let lag = server.standby_health().map(|it| format!(", with a lag of {:.3} s", it.lag_seconds));
         let hash = server.standby_hash.map(|hash| {
             let verdict =
-                if differs(server, examination) == Some(false) { " matches the voters'" } else { "" };
+                if hash_differs(server, cluster) == Some(false) { " matches the voters'" } else { "" };
             format!(" Its hash at revision {}{verdict}: {}.", hash.revision, hash.value)
         });
         format!(" {} is a standby{}.{}", server.name(), lag.unwrap_or_default(), hash.unwrap_or_default())
     });
-    let others =
-        examination.members.values().filter(|it| it.is_standby() && examination.server_of(it.id).is_none());
-    examined.chain(others.map(|member| format!(" {} is a standby.", name_of(member)))).collect()
+    let unsampled =
+        cluster.members.values().filter(|it| it.is_standby() && cluster.server_of(it.id).is_none());
+    sampled.chain(unsampled.map(|member| format!(" {} is a standby.", name_of(member)))).collect()
 }
 
-pub(super) fn check(server: &Server, examination: &Examination, found: &mut Vec<Finding>) -> Option<()> {
+pub(super) fn check(server: &Server, cluster: &ClusterState, findings: &mut Vec<Finding>) -> Option<()> {
     if !server.is_standby() {
         return Some(());
     }
@@ -33,7 +33,7 @@ pub(super) fn check(server: &Server, examination: &Examination, found: &mut Vec<
         // The check `unreachable` quotes the reason of a member that does not serve.
         if !matches!(server.last.state, Err(Failure::NotServing(_))) {
             let text = format!("The standby cannot back up the cluster completely: {reason}.");
-            found.push(Finding::problem(text, "See \"Requirements\" in docs/standby-etcd.md."));
+            findings.push(Finding::problem(text, "See \"Requirements\" in docs/standby-etcd.md."));
         }
         return Some(());
     }
@@ -41,18 +41,18 @@ pub(super) fn check(server: &Server, examination: &Examination, found: &mut Vec<
     if health.is_some_and(|health| health.has_diverged) {
         let text =
             "The standby has diverged from the voters, so it rejects reads and has stopped its backup.";
-        found.push(Finding::problem(text, DIVERGED_REMEDY));
-    } else if differs(server, examination) == Some(true) {
-        found.push(Finding::problem("The standby's hash differs from the voters'.", DIVERGED_REMEDY));
-    } else if examination.hashes.is_some() && server.standby_hash.is_none() {
+        findings.push(Finding::problem(text, DIVERGED_REMEDY));
+    } else if hash_differs(server, cluster) == Some(true) {
+        findings.push(Finding::problem("The standby's hash differs from the voters'.", DIVERGED_REMEDY));
+    } else if cluster.hashes.is_some() && server.standby_hash.is_none() {
         let text = "The standby did not return a hash for the voters' revision.";
-        found.push(Finding::skipped(text, "Retry once it has caught up."));
+        findings.push(Finding::skipped(text, "Retry once it has caught up."));
     }
     let lag = health?.lag_seconds;
     if lag > MAX_LAG_SECONDS || server.lacks_leader() {
         let state = if server.lacks_leader() { "has no leader and lags" } else { "lags" };
         let text = format!("The standby {state} by {lag:.0} s.");
-        let remedy = match examination.has_quorum() {
+        let remedy = match cluster.has_quorum() {
             true => "Check its disk, CPU and connection to the leader.",
             false if health?.has_diverged => "Check the voters. Do not fail over to this standby.",
             false if server.state().is_some_and(|state| state.is_mixed) => {
@@ -62,7 +62,7 @@ pub(super) fn check(server: &Server, examination: &Examination, found: &mut Vec<
             false => "Check the voters. If they are permanently lost, see \"Fail over\" in docs/standby.md.",
         };
         // If no voter has answered, this may be the only sign of an outage.
-        found.push(match examination.members.is_empty() {
+        findings.push(match cluster.members.is_empty() {
             true => Finding::problem(text, remedy),
             false => Finding::warning(text, remedy),
         });
@@ -71,8 +71,8 @@ pub(super) fn check(server: &Server, examination: &Examination, found: &mut Vec<
 }
 
 /// `None` without hashes, or if the voters disagree, which the check `data` reports.
-fn differs(standby: &Server, examination: &Examination) -> Option<bool> {
-    let mut voters = examination.hashes.as_ref()?.as_ref().ok()?.values();
+fn hash_differs(standby: &Server, cluster: &ClusterState) -> Option<bool> {
+    let mut voters = cluster.hashes.as_ref()?.as_ref().ok()?.values();
     let first = voters.next()?;
     voters.all(|hash| hash == first).then_some(standby.standby_hash? != *first)
 }

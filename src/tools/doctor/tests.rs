@@ -2,10 +2,10 @@
 
 use std::time::{Duration, SystemTime};
 
-use super::examination::{Examination, Server};
+use super::cluster_state::{ClusterState, Server};
 use super::layout::Layout;
 use super::report::Report;
-use super::sample::{Sample, State};
+use super::sample::{MemberState, Sample};
 use crate::tools::scrape::Scrape;
 use crate::wire::etcdserverpb as pb;
 
@@ -13,7 +13,7 @@ use crate::wire::etcdserverpb as pb;
 fn server(metrics: [&str; 2]) -> Server {
     let [first, last] = metrics.map(|lines| Sample {
         taken: tokio::time::Instant::now(),
-        state: Ok(State {
+        state: Ok(MemberState {
             status: Default::default(),
             decklog_version: None,
             is_mixed: false,
@@ -25,7 +25,7 @@ fn server(metrics: [&str; 2]) -> Server {
             "etcd_server_has_leader 1\netcd_server_id{{server_id=\"0\"}} 1\n{lines}"
         )),
         not_ready: None,
-        certificate_end: None,
+        certificate_expiry: None,
     });
     Server {
         url: "a".to_owned(),
@@ -33,7 +33,7 @@ fn server(metrics: [&str; 2]) -> Server {
         member: None,
         first,
         last,
-        is_open: None,
+        allows_anonymous: None,
         usage: None,
         standby_hash: None,
         du_by_snapshot: Default::default(),
@@ -49,17 +49,17 @@ fn status(sample: &mut Sample) -> &mut pb::StatusResponse {
 }
 
 /// The problems and warnings as text, 100,000 seconds after 1970.
-fn found(servers: impl Into<Vec<Server>>) -> String {
+fn findings_text(servers: impl Into<Vec<Server>>) -> String {
     let now = SystemTime::UNIX_EPOCH + Duration::from_secs(100_000);
-    let examination = Examination {
+    let cluster = ClusterState {
         servers: servers.into(),
         members: Default::default(),
         hashes: None,
         stale_read: None,
-        own_certificate_end: None,
+        client_certificate_expiry: None,
         now,
     };
-    Report::of(&examination)
+    Report::from_state(&cluster)
         .text(Layout::PLAIN)
         .split("\n\n")
         .skip(1)
@@ -68,16 +68,16 @@ fn found(servers: impl Into<Vec<Server>>) -> String {
 }
 
 #[test]
-fn flushes_are_judged_in_the_interval_if_it_has_enough() {
-    let judge = |samples: [(u32, u32); 2]| {
+fn disk_check_uses_the_interval_if_it_has_enough_fsyncs() {
+    let check = |samples: [(u32, u32); 2]| {
         let name = "etcd_disk_wal_fsync_duration_seconds";
         let [first, last] = samples
             .map(|(all, slow)| format!("{name}_count {all}\n{name}_bucket{{le=\"0.016\"}} {}", all - slow));
-        found([server([&first, &last])])
+        findings_text([server([&first, &last])])
     };
-    assert_eq!(judge([(1000, 500), (1100, 502)]), "");
-    assert!(judge([(1000, 500), (1099, 500)]).contains("Since startup, 500 of 1099"));
-    assert!(judge([(90_000, 0), (90_100, 20)]).contains("During this run, 20 of 100"));
+    assert_eq!(check([(1000, 500), (1100, 502)]), "");
+    assert!(check([(1000, 500), (1099, 500)]).contains("Since startup, 500 of 1099"));
+    assert!(check([(90_000, 0), (90_100, 20)]).contains("During this run, 20 of 100"));
 }
 
 #[test]
@@ -92,42 +92,42 @@ fn a_small_fragmented_store_cancelled_watches_and_rare_elections_are_healthy() {
     let mut member = server([&lines(0), &lines(500)]);
     *status(&mut member.last) =
         pb::StatusResponse { db_size: 90 << 20, db_size_in_use: 1 << 20, ..Default::default() };
-    assert_eq!(found([member]), "");
+    assert_eq!(findings_text([member]), "");
 }
 
 #[test]
-fn an_election_during_the_run_is_no_split() {
+fn an_election_during_the_run_is_not_a_split_brain() {
     let with_terms = |first, last| {
         let mut member = server([""; 2]);
         (status(&mut member.first).raft_term, status(&mut member.last).raft_term) = (first, last);
         member
     };
-    assert_eq!(found([with_terms(2, 2), with_terms(2, 3)]), "");
-    assert!(found([with_terms(2, 2), with_terms(3, 3)]).starts_with("PROBLEM  split"));
+    assert_eq!(findings_text([with_terms(2, 2), with_terms(2, 3)]), "");
+    assert!(findings_text([with_terms(2, 2), with_terms(3, 3)]).starts_with("PROBLEM  split"));
 }
 
 #[test]
-fn releases_that_lose_data_are_named() {
+fn etcd_versions_that_lose_data_are_reported() {
     for (version, loses) in
         [("3.5.0", true), ("3.5.2", true), ("3.5.3", false), ("3.5.21", false), ("3.6.0", false)]
     {
         let mut member = server([""; 2]);
         status(&mut member.last).version = version.to_owned();
-        assert_eq!(found([member]).contains("can lose data"), loses, "{version}");
+        assert_eq!(findings_text([member]).contains("can lose data"), loses, "{version}");
     }
 }
 
 #[test]
 fn a_backup_is_behind_only_if_no_member_saves() {
     let behind = || decklog("decklog_backup_enabled 1\ndecklog_backup_unsaved_seconds 300");
-    assert!(found([behind()]).contains("the last 5 min"));
-    assert_eq!(found([behind(), decklog("decklog_backup_last_save_timestamp_seconds 99990")]), "");
+    assert!(findings_text([behind()]).contains("the last 5 min"));
+    assert_eq!(findings_text([behind(), decklog("decklog_backup_last_save_timestamp_seconds 99990")]), "");
 }
 
 #[test]
 fn a_shared_finding_appears_once_and_names_cannot_control_the_terminal() {
     let named = |name: &str| Server { url: name.to_owned(), ..decklog("decklog_disk_full 1") };
-    let text = found([named("ü\x1b[2J"), named("b")]);
+    let text = findings_text([named("ü\x1b[2J"), named("b")]);
     assert!(
         text.starts_with("PROBLEM  disk (b, ü [2J)\n         The disk is full.\n         Expand the"),
         "{text}"

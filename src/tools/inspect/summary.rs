@@ -20,7 +20,7 @@ pub struct Summary {
 
 impl Summary {
     /// Adds a record of the log. Later records override earlier ones.
-    pub fn read(&mut self, record: &InspectedRecord) {
+    pub fn add_record(&mut self, record: &InspectedRecord) {
         match record {
             InspectedRecord::Head { hard_state, .. } => self.commit = hard_state.commit,
             InspectedRecord::Batch { hard_state, entries, .. } => {

@@ -17,9 +17,9 @@ use crate::config::Url;
 use crate::net::{Target, srv};
 
 /// An endpoint that is silent for this time counts as failed.
-pub(super) const PATIENCE: Duration = Duration::from_secs(2);
+pub(super) const ENDPOINT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The last endpoint gets more time, because giving up would help nobody.
-const LAST_PATIENCE: Duration = Duration::from_secs(10);
+const LAST_ENDPOINT_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Args)]
 pub(super) struct EndpointFlags {
@@ -49,7 +49,7 @@ pub(super) enum Error {
     )]
     Dns(String),
     #[error("cannot use the endpoint {0:?}: expected HOST:PORT, with or without http:// or https://")]
-    Form(String),
+    Invalid(String),
     #[error("the endpoint {0} is this proxy itself: change --endpoints or --listen-addr")]
     Itself(String),
 }
@@ -60,7 +60,7 @@ pub(super) struct Endpoint {
     /// Of an SRV record. The lowest priority comes first, and the weights divide its connections.
     priority: u16,
     weight: u16,
-    avoided_for: Duration,
+    retry_delay: Duration,
     /// A lock, held to read or set these times.
     last: Mutex<LastTimes>,
 }
@@ -78,26 +78,26 @@ impl EndpointFlags {
     /// `own` is the address of the listener. `target_of` decides about TLS.
     pub(super) async fn find(
         &self,
-        own: SocketAddr,
-        avoided_for: Duration,
+        listener: SocketAddr,
+        retry_delay: Duration,
         target_of: impl Fn(&str) -> Option<Target>,
     ) -> Result<Endpoints, Error> {
         let mut endpoints = Vec::new();
-        for srv::Endpoint { url: name, priority, weight } in self.named().await? {
+        for srv::Endpoint { url: name, priority, weight } in self.configured().await? {
             let target = target_of(&name).filter(|_| has_port_or_path(&name));
-            let target = target.ok_or_else(|| Error::Form(name.clone()))?;
+            let target = target.ok_or_else(|| Error::Invalid(name.clone()))?;
             // A name that has no address now may have one later.
-            let found = timeout(PATIENCE, lookup_host(target.authority())).await;
-            if found.into_iter().flatten().flatten().any(|address| leads_to(address, own)) {
+            let found = timeout(ENDPOINT_TIMEOUT, lookup_host(target.authority())).await;
+            if found.into_iter().flatten().flatten().any(|address| reaches_listener(address, listener)) {
                 return Err(Error::Itself(name));
             }
             let last = Mutex::default();
-            endpoints.push(Arc::new(Endpoint { name, target, priority, weight, avoided_for, last }));
+            endpoints.push(Arc::new(Endpoint { name, target, priority, weight, retry_delay, last }));
         }
         if endpoints.is_empty() { Err(Error::Empty) } else { Ok(Endpoints(endpoints)) }
     }
 
-    async fn named(&self) -> Result<Vec<srv::Endpoint>, Error> {
+    async fn configured(&self) -> Result<Vec<srv::Endpoint>, Error> {
         if !self.discovery_srv.is_empty() {
             let found =
                 srv::for_clients(&self.discovery_srv, &self.discovery_srv_name, self.insecure_discovery);
@@ -141,8 +141,8 @@ impl Endpoints {
     where
         F: Future<Output = io::Result<T>>,
     {
-        for (place, endpoint) in self.ranked().into_iter().enumerate() {
-            let limit = if place + 1 < self.0.len() { PATIENCE } else { LAST_PATIENCE };
+        for (position, endpoint) in self.ranked().into_iter().enumerate() {
+            let limit = if position + 1 < self.0.len() { ENDPOINT_TIMEOUT } else { LAST_ENDPOINT_TIMEOUT };
             if let Some(success) = endpoint.attempt(limit, connect(endpoint.clone())).await {
                 return Some(success);
             }
@@ -161,20 +161,20 @@ impl Endpoint {
         self.last.lock().attempt = Some(Instant::now());
         match timeout(limit, connect).await {
             Ok(Ok(success)) => return Some(success),
-            Ok(Err(error)) => self.has_failed(&error.to_string()),
-            Err(_elapsed) => self.has_failed(&format!("no response within {limit:?}")),
+            Ok(Err(error)) => self.mark_failed(&error.to_string()),
+            Err(_elapsed) => self.mark_failed(&format!("no response within {limit:?}")),
         }
         None
     }
 
-    pub(super) fn has_failed(&self, error: &str) {
+    pub(super) fn mark_failed(&self, error: &str) {
         let before = self.last.lock().failure.replace(Instant::now());
         if before.is_none() {
             tracing::warn!(address = self.name, error, "deactivated endpoint");
         }
     }
 
-    pub(super) fn has_answered(&self) {
+    pub(super) fn mark_responsive(&self) {
         if self.last.lock().failure.take().is_some() {
             tracing::info!(address = self.name, "activated endpoint");
         }
@@ -185,7 +185,7 @@ impl Endpoint {
         let LastTimes { attempt, failure } = *self.last.lock();
         // Of exponential draws, each is the lowest in proportion to its weight. A weight of 0 draws the maximum.
         let draw = -rand::random_range(f64::EPSILON..1.0).ln() / f64::from(self.weight);
-        (failure.filter(|time| time.elapsed() < self.avoided_for), self.priority, draw.to_bits(), attempt)
+        (failure.filter(|time| time.elapsed() < self.retry_delay), self.priority, draw.to_bits(), attempt)
     }
 }
 
@@ -197,18 +197,18 @@ fn has_port_or_path(endpoint: &str) -> bool {
 }
 
 /// Whether a connection to `address` arrives at a listener on `own`.
-fn leads_to(address: SocketAddr, own: SocketAddr) -> bool {
-    let (ip, own_ip) = (address.ip().to_canonical(), own.ip().to_canonical());
+fn reaches_listener(address: SocketAddr, listener: SocketAddr) -> bool {
+    let (ip, listen_ip) = (address.ip().to_canonical(), listener.ip().to_canonical());
     // This only asks for a route, and sends nothing. The route to an address of this host begins at that address.
     let source = || {
         let socket = UdpSocket::bind(if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
         socket.connect(address).and_then(|()| socket.local_addr())
     };
     let is_local = || ip.is_loopback() || source().is_ok_and(|source| source.ip().to_canonical() == ip);
-    address.port() == own.port()
-        && match (ip.is_unspecified(), own_ip.is_unspecified()) {
-            (false, false) => ip == own_ip,
+    address.port() == listener.port()
+        && match (ip.is_unspecified(), listen_ip.is_unspecified()) {
+            (false, false) => ip == listen_ip,
             (false, true) => is_local(),
-            (true, is_everywhere) => is_everywhere || own_ip.is_loopback(),
+            (true, is_wildcard) => is_wildcard || listen_ip.is_loopback(),
         }
 }

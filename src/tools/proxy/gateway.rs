@@ -12,7 +12,7 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, copy_buf, split};
 use tokio::time::timeout;
 
-use super::endpoints::{Endpoint, EndpointFlags, Endpoints, PATIENCE};
+use super::endpoints::{ENDPOINT_TIMEOUT, Endpoint, EndpointFlags, Endpoints};
 use super::{Error, Listener, Verb};
 use crate::net::client::{ChannelOptions, go_duration};
 use crate::net::tls::TlsArguments;
@@ -22,11 +22,11 @@ use crate::tools::help_text::examples;
 /// For each direction of a connection.
 const BUFFER_BYTES: usize = 16 << 10;
 /// After a client has closed its side, the member has this time for the rest of its answer.
-const LAST_ANSWER_TIME: Duration = Duration::from_secs(30);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// A client's own TCP probes end at the gateway. So the gateway must notice that a member's host has vanished.
 const KEEPALIVE: Duration = Duration::from_secs(15);
 /// The first byte of a TLS alert.
-const ALERT: u8 = 0x15;
+const TLS_ALERT: u8 = 0x15;
 
 const EXAMPLE: &str = "decklog gateway start --endpoints db-0:2379,db-1:2379,db-2:2379";
 
@@ -54,11 +54,11 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
 
 async fn start(flags: Flags) -> Result<Infallible, Error> {
     let Flags { verb: Verb::Start, members, retry_delay, trusted_ca_file } = flags;
-    super::begin_log("info")?;
+    super::start_logging("info")?;
     let listener = Listener::open("--listen-addr", &members.listen_addr).await?;
-    let without_tls = |name: &str| Target::of_endpoint(name, false).map(Target::without_tls);
+    let without_tls = |name: &str| Target::from_endpoint(name, false).map(Target::without_tls);
     let endpoints = Arc::new(members.find(listener.address, retry_delay, without_tls).await?);
-    let options = Arc::new(ChannelOptions::of_flags(&TlsArguments::default())?);
+    let options = Arc::new(ChannelOptions::from_flags(&TlsArguments::default())?);
     if !trusted_ca_file.is_empty() {
         tracing::warn!("--trusted-ca-file has no effect: clients verify member certificates themselves");
     }
@@ -84,22 +84,22 @@ async fn serve(client: Socket, endpoints: Arc<Endpoints>, options: Arc<ChannelOp
     let requests = async {
         let copied = copy_buf(&mut BufReader::with_capacity(BUFFER_BYTES, from_client), &mut to_member).await;
         let ended = to_member.shutdown().await;
-        tokio::time::sleep(LAST_ANSWER_TIME).await;
+        tokio::time::sleep(DRAIN_TIMEOUT).await;
         copied.and(ended)
     };
-    let answers = async {
+    let responses = async {
         let mut from_member = BufReader::with_capacity(BUFFER_BYTES, from_member);
         // A member that is sick or hangs still accepts connections. The request may have arrived, so it cannot go to
         // another member, but the next connection can.
-        match timeout(PATIENCE, from_member.fill_buf()).await {
-            Ok(Ok([] | [ALERT, ..]) | Err(_)) => endpoint.has_failed("it rejected a client connection"),
-            Ok(Ok(_)) => endpoint.has_answered(),
-            Err(_elapsed) => endpoint.has_failed(&format!("no response within {PATIENCE:?}")),
+        match timeout(ENDPOINT_TIMEOUT, from_member.fill_buf()).await {
+            Ok(Ok([] | [TLS_ALERT, ..]) | Err(_)) => endpoint.mark_failed("it rejected a client connection"),
+            Ok(Ok(_)) => endpoint.mark_responsive(),
+            Err(_elapsed) => endpoint.mark_failed(&format!("no response within {ENDPOINT_TIMEOUT:?}")),
         }
         copy_buf(&mut from_member, &mut to_client).await.map(drop)
     };
     tokio::select! {
         ended = requests => ended,
-        ended = answers => ended,
+        ended = responses => ended,
     }
 }

@@ -38,7 +38,7 @@ use flags::Flags;
 use link::{CONNECTION_WINDOW_BYTES, Link, MAX_HEADER_BYTES, MAX_LATE_FRAMES, STREAM_WINDOW_BYTES};
 
 /// How long a failed member is tried last.
-const AVOIDED_FOR: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_secs(60);
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// Calls that a client may cancel before they are accepted. Above h2's default of 20, it would lose its connection.
 const MAX_PENDING_CANCELLED_CALLS: usize = 16 << 10;
@@ -65,13 +65,13 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
 }
 
 async fn start(flags: Flags) -> Result<Infallible, Error> {
-    super::begin_log(if flags.debug { "debug" } else { "info" })?;
+    super::start_logging(if flags.debug { "debug" } else { "info" })?;
     flags.refuse_unsupported()?;
     // The first one only notices changes of the files. A certificate is used only after it has been checked.
     let (watched, options) = (flags.member_options()?, flags.member_options()?);
     let listener = Listener::open("--listen-addr", &flags.members.listen_addr).await?;
     let endpoints =
-        flags.members.find(listener.address, AVOIDED_FOR, |name| options.target(name).ok()).await?;
+        flags.members.find(listener.address, RETRY_DELAY, |name| options.target(name).ok()).await?;
     let endpoints = endpoints.without_priorities();
     let metrics_listener = match &flags.metrics_addr {
         flags::MetricsUrl::None => None,
@@ -93,7 +93,7 @@ async fn start(flags: Flags) -> Result<Infallible, Error> {
     if let Some(tls) = tls.clone() {
         tokio::spawn(keep_reloading(move || Ok(tls.reload()?)));
     }
-    if watched.asks_for_tls {
+    if watched.requests_tls {
         let proxy = proxy.clone();
         tokio::spawn(keep_reloading(move || {
             let has_changed = watched.tls().reload()?;
@@ -186,6 +186,6 @@ async fn accept_calls(
         // This comes first, so that the client does not take the reset of the broken call for a cancellation.
         () = link.must_close.notified() => Ok(()),
         ended = calls => ended,
-        () = link::until_silent(pings, times, || true) => Ok(()),
+        () = link::until_ping_timeout(pings, times, || true) => Ok(()),
     }
 }

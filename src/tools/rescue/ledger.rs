@@ -6,7 +6,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-use super::remains::pair_of;
+use super::recovered::pair_of;
 use super::report::RescueReport;
 use crate::base::ids::FullRevision;
 use crate::state::command::{AuthChange, Kind};
@@ -17,20 +17,20 @@ use crate::wire::etcdserverpb::request_op::Request;
 use crate::wire::log::auth_change::Kind as UserChange;
 
 /// The newest known change of a key that exists.
-struct Newest {
+struct LatestChange {
     at: FullRevision,
     lease: i64,
     has_value: bool,
     /// A command that was not applied may have changed the key.
-    is_touched: bool,
+    may_have_changed: bool,
 }
 
 /// What is known about each key, and what lost writes may have changed.
 #[derive(Default)]
 pub(super) struct KeyLedger {
-    keys: BTreeMap<Bytes, Newest>,
+    keys: BTreeMap<Bytes, LatestChange>,
     /// Unknown keys may have changed before this revision.
-    unknown_at: Option<FullRevision>,
+    unknown_before: Option<FullRevision>,
     /// The keys that skipped commands may have created, and the leases that they may have revoked.
     created: BTreeSet<Bytes>,
     revoked: BTreeSet<i64>,
@@ -49,24 +49,24 @@ impl KeyLedger {
         } else {
             // A slice would keep its whole block in memory.
             let key = Bytes::copy_from_slice(&pair.key);
-            self.keys.insert(key, Newest { at, lease: pair.lease, has_value, is_touched: false });
+            self.keys.insert(key, LatestChange { at, lease: pair.lease, has_value, may_have_changed: false });
         }
         Ok(())
     }
 
     /// Notes that changes of unknown keys are missing before this revision.
     pub fn add_unknown(&mut self, at: FullRevision) {
-        self.unknown_at = self.unknown_at.max(Some(at));
+        self.unknown_before = self.unknown_before.max(Some(at));
     }
 
     /// Notes that the newest write of anything may be missing.
-    pub fn doubt_all(&mut self) {
+    pub fn mark_all_unproven(&mut self) {
         self.add_unknown(FullRevision::new(i64::MAX, 0));
         (self.has_unproven_leases, self.has_unproven_users) = (true, true);
     }
 
     pub fn has_unknown_changes(&self) -> bool {
-        self.unknown_at.is_some()
+        self.unknown_before.is_some()
     }
 
     pub fn has_key(&self, key: &[u8]) -> bool {
@@ -75,7 +75,7 @@ impl KeyLedger {
 
     /// The leases that keys name.
     pub fn leases(&self) -> BTreeSet<i64> {
-        self.keys.values().map(|newest| newest.lease).filter(|id| *id != 0).collect()
+        self.keys.values().map(|latest| latest.lease).filter(|id| *id != 0).collect()
     }
 
     /// Whether a command has the same outcome as it had with all data. With unknown keys, even a deletion is uncertain,
@@ -93,7 +93,7 @@ impl KeyLedger {
     pub fn skip(&mut self, command: &Kind) {
         match command {
             Kind::Put(put) => self.skip_put(put),
-            Kind::DeleteRange(delete) => self.touch(&delete.key, &delete.range_end),
+            Kind::DeleteRange(delete) => self.mark_maybe_changed(&delete.key, &delete.range_end),
             Kind::Txn(txn) => self.skip_txn(txn),
             Kind::LeaseGrant(_) => self.has_unproven_leases = true,
             Kind::LeaseRevoke(revoke) => {
@@ -107,14 +107,14 @@ impl KeyLedger {
     }
 
     /// Adds the verdict on each key to a report.
-    pub fn judge(&self, report: &mut RescueReport) {
+    pub fn classify_keys(&self, report: &mut RescueReport) {
         report.lost_keys.extend(self.created.iter().cloned());
-        for (key, newest) in &self.keys {
-            if !newest.has_value {
+        for (key, latest) in &self.keys {
+            if !latest.has_value {
                 report.lost_keys.insert(key.clone());
-            } else if newest.is_touched
-                || Some(newest.at) < self.unknown_at
-                || self.revoked.contains(&newest.lease)
+            } else if latest.may_have_changed
+                || Some(latest.at) < self.unknown_before
+                || self.revoked.contains(&latest.lease)
             {
                 report.unproven_keys.insert(key.clone());
             } else {
@@ -132,9 +132,9 @@ impl KeyLedger {
     }
 
     fn is_certain_txn(&self, txn: &pb::TxnRequest) -> bool {
-        let mut of_values =
+        let mut value_compares =
             txn.compare.iter().filter(|compare| compare.target() == pb::compare::CompareTarget::Value);
-        of_values.all(|compare| self.has_values(&compare.key, &compare.range_end))
+        value_compares.all(|compare| self.has_values(&compare.key, &compare.range_end))
             && requests(txn).all(|request| match request {
                 Request::RequestPut(put) => self.is_certain_put(put),
                 Request::RequestTxn(inner) => self.is_certain_txn(inner),
@@ -143,11 +143,11 @@ impl KeyLedger {
     }
 
     fn has_values(&self, key: &Bytes, range_end: &Bytes) -> bool {
-        self.keys.range(bounds(key, range_end)).all(|(_, newest)| newest.has_value)
+        self.keys.range(bounds(key, range_end)).all(|(_, latest)| latest.has_value)
     }
 
     fn skip_put(&mut self, put: &pb::PutRequest) {
-        self.touch(&put.key, &Bytes::new());
+        self.mark_maybe_changed(&put.key, &Bytes::new());
         if !self.has_key(&put.key) {
             self.created.insert(put.key.clone());
         }
@@ -157,15 +157,17 @@ impl KeyLedger {
         for request in requests(txn) {
             match request {
                 Request::RequestPut(put) => self.skip_put(put),
-                Request::RequestDeleteRange(delete) => self.touch(&delete.key, &delete.range_end),
+                Request::RequestDeleteRange(delete) => {
+                    self.mark_maybe_changed(&delete.key, &delete.range_end)
+                }
                 Request::RequestTxn(inner) => self.skip_txn(inner),
                 Request::RequestRange(_) => {}
             }
         }
     }
 
-    fn touch(&mut self, key: &Bytes, range_end: &Bytes) {
-        self.keys.range_mut(bounds(key, range_end)).for_each(|(_, newest)| newest.is_touched = true);
+    fn mark_maybe_changed(&mut self, key: &Bytes, range_end: &Bytes) {
+        self.keys.range_mut(bounds(key, range_end)).for_each(|(_, latest)| latest.may_have_changed = true);
     }
 }
 

@@ -15,7 +15,7 @@ use prost::Message;
 
 use super::Error;
 use super::ledger::{KeyLedger, requests};
-use super::remains::{Remains, Remnant};
+use super::recovered::{Recovered, RecoveredChanges};
 use super::report::RescueReport;
 use crate::base::ids::{FullRevision, LeaseId, LogIndex, LogPosition, Revision, Term};
 use crate::pipeline::apply::{Applier, EtcdSettings, Unobserved};
@@ -28,8 +28,8 @@ use crate::state::lease::{MISSING_TTL, StoredLease};
 use crate::state::members::Membership;
 use crate::state::mvcc::{Keyspace, meta_rows};
 use crate::state::snapshot::SnapshotSource;
-use crate::storage::datadir::{self, MemberIdentity, Places};
-use crate::storage::salvage::{LoggedValues, RowProof, SalvagedLog, SalvagedRows, names_in};
+use crate::storage::datadir::{self, DataDirPaths, MemberIdentity};
+use crate::storage::salvage::{LoggedValues, RowProof, SalvagedLog, SalvagedRows, list_names};
 use crate::storage::wal::{Owner, WalEntry};
 use crate::storage::{
     DiskStore, DiskStoreOptions, EtcdVersions, Store, StoreBatch, StoredChange, Table, TableWrite,
@@ -39,7 +39,7 @@ use crate::wire::etcdserverpb::request_op::Request;
 
 const BATCH_BYTES: usize = 8 << 20;
 /// No compaction runs, so the time for reading the state is not limited.
-const READING_TIME: Duration = Duration::from_secs(365 * 24 * 3600);
+const READ_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// The temporary store, and what it lacks.
 pub(super) struct RebuiltState {
@@ -52,45 +52,45 @@ pub(super) struct RebuiltState {
 
 impl RebuiltState {
     /// Reads a data directory. The temporary files are made in `scratch`.
-    pub fn of(places: &Places, scratch: &Path) -> Result<(Self, RescueReport), Error> {
+    pub fn build(paths: &DataDirPaths, scratch: &Path) -> Result<(Self, RescueReport), Error> {
         let mut report = RescueReport::default();
-        let identity = match datadir::identity(&places.root) {
+        let identity = match datadir::identity(&paths.root) {
             Err(unknown @ datadir::Error::Format { .. }) => return Err(unknown.into()),
             read => read.inspect_err(|error| report.damage.push(error.to_string())).ok(),
         };
-        let owner = identity.as_ref().map(|own| Owner { member: own.member, cluster: own.cluster });
-        let log = SalvagedLog::read(&places.log, owner)?;
-        let rows = SalvagedRows::read(&places.store(), log.begins_after, scratch)?;
-        report.damage.extend(log.damage.iter().chain(&rows.damage).cloned());
+        let owner = identity.as_ref().map(|ids| Owner { member: ids.member, cluster: ids.cluster });
+        let wal = SalvagedLog::read(&paths.wal_dir, owner)?;
+        let rows = SalvagedRows::read(&paths.store(), wal.begins_after, scratch)?;
+        report.damage.extend(wal.damage.iter().chain(&rows.damage).cloned());
         let mut state = Self::new(&scratch.join("store"), rows.applied, rows.tables())?;
-        let logged = logged_values(&log);
-        let remains = state.find_remains(&rows, &logged, &log)?;
-        report.damage.extend(state.copy_changes(&remains)?);
-        let mut caveat = (rows.proof == RowProof::Unsummed && rows.applied.index.0 > 0).then_some(
+        let logged = logged_values(&wal);
+        let recovered = state.recover_changes(&rows, &logged, &wal)?;
+        report.damage.extend(state.copy_changes(&recovered)?);
+        let mut caveat = (rows.proof == RowProof::NoChecksum && rows.applied.index.0 > 0).then_some(
             "an earlier version wrote this store, so there is no checksum to verify that it is complete",
         );
-        let mut of_log: Option<Self> = None;
-        if let Some(founders) = founders_of_complete_log(identity, &log, rows.applied)
-            && (!state.losses.is_empty() || rows.proof != RowProof::Summed)
+        let mut from_wal: Option<Self> = None;
+        if let Some(initial_members) = initial_members_if_wal_complete(identity, &wal, rows.applied)
+            && (!state.losses.is_empty() || rows.proof != RowProof::Checksummed)
         {
-            let empty = Self::new(&scratch.join("store-of-log"), BEGINNING, founders.rows())?;
-            of_log.insert(empty).apply_log(&log, places)?;
+            let empty = Self::new(&scratch.join("store-of-log"), BEGINNING, initial_members.rows())?;
+            from_wal.insert(empty).replay_wal(&wal, paths)?;
         }
         // An older copy of the log looks complete, too. Newer revisions in the store reveal it.
-        match of_log.filter(|of_log| of_log.revision >= state.revision) {
-            Some(of_log) => {
-                state = of_log;
+        match from_wal.filter(|from_wal| from_wal.revision >= state.revision) {
+            Some(from_wal) => {
+                state = from_wal;
                 caveat = (rows.proof == RowProof::Unproven).then_some(
                     "all data comes from the WAL, and the store cannot confirm that the WAL is not an older copy",
                 );
             }
-            None => state.apply_log(&log, places)?,
+            None => state.replay_wal(&wal, paths)?,
         }
         report.warnings.extend(caveat);
         if !state.losses.is_empty()
-            && [&places.home, &places.store()]
+            && [&paths.member_dir, &paths.store()]
                 .into_iter()
-                .flat_map(|folder| names_in(folder))
+                .flat_map(|dir| list_names(dir))
                 .any(|name| name.starts_with("store.lost-"))
         {
             report.warnings.push(
@@ -98,7 +98,7 @@ impl RebuiltState {
                        data directory",
             );
         }
-        if log.has_torn_end {
+        if wal.has_torn_end {
             report
                 .warnings
                 .push("the last WAL record is invalid, and is treated as a write interrupted by a crash");
@@ -106,15 +106,15 @@ impl RebuiltState {
         if Membership::of_store(&*state.store)?.list().len() > 1 {
             report.warnings.push("the cluster had other members, which may have newer writes");
         }
-        state.ledger.judge(&mut report);
+        state.ledger.classify_keys(&mut report);
         report.losses.append(&mut state.losses);
-        report.has_authentication = state.settle_authentication(&report)?;
+        report.has_authentication = state.resolve_authentication(&report)?;
         Ok((state, report))
     }
 
     /// The state without the keys that the report leaves out.
     pub fn into_snapshot(self, report: &RescueReport) -> Result<SnapshotSource, Error> {
-        if !report.is_whole() {
+        if !report.is_complete() {
             let revision = Revision(self.revision.0 + 1);
             let omitted = report.omitted_keys().filter(|key| self.ledger.has_key(key));
             let deletions = omitted.zip(0..).map(|(key, sub)| StoredChange {
@@ -124,7 +124,7 @@ impl RebuiltState {
             });
             self.write(deletions.collect(), meta_rows(revision, Some(revision), None))?;
         }
-        Ok(self.applier()?.capture(Instant::now() + READING_TIME))
+        Ok(self.applier()?.capture(Instant::now() + READ_TIMEOUT))
     }
 
     fn new(directory: &Path, applied: LogPosition, tables: Vec<TableWrite>) -> Result<Self, Error> {
@@ -134,30 +134,30 @@ impl RebuiltState {
         Ok(Self { store, applied, revision, ledger: KeyLedger::default(), losses: Vec::new() })
     }
 
-    fn find_remains<'a>(
+    fn recover_changes<'a>(
         &mut self,
         rows: &'a SalvagedRows,
         logged: &'a LoggedValues,
-        log: &SalvagedLog,
-    ) -> Result<Remains<'a>, Error> {
-        let mut remains = Remains::of(rows, logged, self.revision)?;
-        let reaches_log =
-            self.applied.index.0 >= last_index(log) || log.entries.contains_key(&(self.applied.index.0 + 1));
-        if rows.proof == RowProof::Unproven || !reaches_log {
+        wal: &SalvagedLog,
+    ) -> Result<RecoveredChanges<'a>, Error> {
+        let mut recovered = RecoveredChanges::new(rows, logged, self.revision)?;
+        let reaches_wal =
+            self.applied.index.0 >= last_index(wal) || wal.entries.contains_key(&(self.applied.index.0 + 1));
+        if rows.proof == RowProof::Unproven || !reaches_wal {
             self.lose_unknown_writes("an unknown number of store rows or subsequent WAL entries".to_owned());
-            remains.takes_all_files = true;
+            recovered.scans_all_files = true;
         }
-        Ok(remains)
+        Ok(recovered)
     }
 
     /// Returns the damage in the blocks.
-    fn copy_changes(&mut self, remains: &Remains<'_>) -> Result<Vec<String>, Error> {
+    fn copy_changes(&mut self, recovered: &RecoveredChanges<'_>) -> Result<Vec<String>, Error> {
         let (mut batch, mut bytes, mut last, mut lost_values) = (Vec::new(), 0, FullRevision::default(), 0);
-        let damage = remains.visit(|remnant| {
-            let (change, has_value) = match remnant {
-                Remnant::Change { change, .. } if change.at <= last => return Ok(()),
-                Remnant::Change { change, has_value } => (change, has_value),
-                Remnant::Gap(gap) => {
+        let damage = recovered.visit(|item| {
+            let (change, has_value) = match item {
+                Recovered::Change { change, .. } if change.at <= last => return Ok(()),
+                Recovered::Change { change, has_value } => (change, has_value),
+                Recovered::Gap(gap) => {
                     self.losses
                         .push(format!("changes to unknown keys, starting at revision {}", gap.start.main));
                     self.ledger.add_unknown(gap.end);
@@ -194,7 +194,7 @@ impl RebuiltState {
             missing.remove(&lease.id.0);
         }
         if !missing.is_empty() && !self.ledger.has_unknown_changes() {
-            self.ledger.doubt_all();
+            self.ledger.mark_all_unproven();
         }
         self.losses
             .extend(missing.iter().map(|id| format!("the lease {id:016x}; its keys no longer expire")));
@@ -204,19 +204,19 @@ impl RebuiltState {
 
     /// Applies entries until one is missing or uncertain. That includes the uncommitted ones, because the commit index
     /// on disk lags behind the acknowledged writes.
-    fn apply_log(&mut self, log: &SalvagedLog, places: &Places) -> Result<(), Error> {
+    fn replay_wal(&mut self, wal: &SalvagedLog, paths: &DataDirPaths) -> Result<(), Error> {
         let LogPosition { index: LogIndex(stored), term: Term(term) } = self.applied;
-        if log.entries.get(&stored).is_some_and(|entry| entry.term != term) {
+        if wal.entries.get(&stored).is_some_and(|entry| entry.term != term) {
             self.lose_unknown_writes(format!(
                 "the WAL after entry {stored}, because it is inconsistent with the store"
             ));
             return Ok(());
         }
-        let versions = Some(EtcdVersions::next_to(&places.store()));
+        let versions = Some(EtcdVersions::next_to(&paths.store()));
         let settings = EtcdSettings { versions, max_learners: None, ..EtcdSettings::default() };
         let mut applier = self.applier()?.with_etcd(settings);
         let (mut changes, mut tables) = (Vec::new(), Vec::new());
-        while let Some(entry) = log.entries.get(&(self.applied.index.0 + 1))
+        while let Some(entry) = wal.entries.get(&(self.applied.index.0 + 1))
             && commands(entry).is_some_and(|all| all.iter().all(|command| self.ledger.is_certain(command)))
         {
             self.applied = LogPosition { index: LogIndex(entry.index), term: Term(entry.term) };
@@ -228,14 +228,14 @@ impl RebuiltState {
         }
         self.revision = applier.revision();
         drop(applier);
-        self.skip_rest(log);
+        self.skip_remaining_entries(wal);
         self.write(changes, tables)
     }
 
-    fn skip_rest(&mut self, log: &SalvagedLog) {
-        let (applied, last) = (self.applied.index.0, last_index(log));
+    fn skip_remaining_entries(&mut self, wal: &SalvagedLog) {
+        let (applied, last) = (self.applied.index.0, last_index(wal));
         let skipped: Vec<_> =
-            log.entries.range(applied + 1..).filter_map(|(_, entry)| commands(entry)).collect();
+            wal.entries.range(applied + 1..).filter_map(|(_, entry)| commands(entry)).collect();
         skipped.iter().flatten().for_each(|command| self.ledger.skip(command));
         if !skipped.is_empty() {
             self.losses.push(format!("WAL entries whose outcome depends on lost data: {}", skipped.len()));
@@ -243,13 +243,13 @@ impl RebuiltState {
         if applied + (skipped.len() as u64) < last {
             self.lose_unknown_writes(format!("WAL entries between {applied} and {}", last + 1));
         }
-        if log.lacks_end || last < applied {
+        if wal.may_lack_tail || last < applied {
             self.lose_unknown_writes(format!("any writes after WAL entry {}", last.max(applied)));
         }
     }
 
     /// Returns whether authentication is on. If root is lost, it is turned off, because no client could repair the users.
-    fn settle_authentication(&self, report: &RescueReport) -> Result<bool, Error> {
+    fn resolve_authentication(&self, report: &RescueReport) -> Result<bool, Error> {
         let users = UserDirectory::of_store(&*self.store)?;
         if !report.has_unproven_users || !users.is_enabled() || users.has_role(ROOT, ROOT) {
             return Ok(users.is_enabled());
@@ -261,7 +261,7 @@ impl RebuiltState {
 
     fn lose_unknown_writes(&mut self, loss: String) {
         self.losses.push(loss);
-        self.ledger.doubt_all();
+        self.ledger.mark_all_unproven();
     }
 
     fn write(&self, changes: Vec<StoredChange>, tables: Vec<TableWrite>) -> Result<(), Error> {
@@ -274,21 +274,21 @@ impl RebuiltState {
 }
 
 /// The first members, if the log has every entry since they founded the cluster. It then needs no store.
-fn founders_of_complete_log(
+fn initial_members_if_wal_complete(
     identity: Option<MemberIdentity>,
-    log: &SalvagedLog,
+    wal: &SalvagedLog,
     stored: LogPosition,
 ) -> Option<Membership> {
-    let all = BEGINNING.index.0 + 1..=last_index(log).max(stored.index.0);
-    let is_complete = log.damage.is_empty()
-        && log.begins_after == 0
+    let all = BEGINNING.index.0 + 1..=last_index(wal).max(stored.index.0);
+    let is_complete = wal.damage.is_empty()
+        && wal.begins_after == 0
         && !all.is_empty()
-        && log.entries.keys().copied().eq(all);
-    identity.filter(|own| is_complete && !own.joins).map(|own| membership_of(&own.members))
+        && wal.entries.keys().copied().eq(all);
+    identity.filter(|member| is_complete && !member.joins).map(|member| membership_of(&member.members))
 }
 
 /// The values of all puts in the log, whether they took effect or not.
-fn logged_values(log: &SalvagedLog) -> LoggedValues {
+fn logged_values(wal: &SalvagedLog) -> LoggedValues {
     fn add(request: &Request, logged: &mut LoggedValues) {
         match request {
             Request::RequestPut(put) => logged.add(put.key.clone(), put.value.clone()),
@@ -297,7 +297,7 @@ fn logged_values(log: &SalvagedLog) -> LoggedValues {
         }
     }
     let mut logged = LoggedValues::default();
-    for command in log.entries.values().filter_map(commands).flatten() {
+    for command in wal.entries.values().filter_map(commands).flatten() {
         match command {
             Kind::Put(put) => logged.add(put.key, put.value),
             Kind::Txn(txn) => requests(&txn).for_each(|request| add(request, &mut logged)),
@@ -307,8 +307,8 @@ fn logged_values(log: &SalvagedLog) -> LoggedValues {
     logged
 }
 
-fn last_index(log: &SalvagedLog) -> u64 {
-    log.entries.last_key_value().map_or(log.begins_after.max(BEGINNING.index.0), |(index, _)| *index)
+fn last_index(wal: &SalvagedLog) -> u64 {
+    wal.entries.last_key_value().map_or(wal.begins_after.max(BEGINNING.index.0), |(index, _)| *index)
 }
 
 /// `None` for an entry that this release cannot read.

@@ -29,7 +29,7 @@ pub(super) struct RescueReport {
 }
 
 impl RescueReport {
-    pub fn is_whole(&self) -> bool {
+    pub fn is_complete(&self) -> bool {
         self.losses.is_empty()
     }
 
@@ -40,7 +40,7 @@ impl RescueReport {
 
     /// The lines about damage and losses.
     pub fn findings(&self) -> Vec<String> {
-        let damage = self.damage.iter().map(|place| format!("Damage: {place}"));
+        let damage = self.damage.iter().map(|location| format!("Damage: {location}"));
         let losses = self.losses.iter().map(|loss| format!("Lost: {loss}"));
         damage
             .chain(losses)
@@ -55,7 +55,7 @@ impl RescueReport {
         lines.extend(self.unproven_keys.iter().map(|key| format!("Unproven key: {}", quoted(key))));
         lines.extend(self.findings());
         lines.extend(self.consequences().map(str::to_owned));
-        let (result, flags) = match self.is_whole() {
+        let (result, flags) = match self.is_complete() {
             true => ("whole", ""),
             false => ("PARTIAL", " --bump-revision 1000000000 --mark-compacted"),
         };
@@ -74,7 +74,7 @@ impl RescueReport {
             |key: &Bytes| json!({ "key": String::from_utf8_lossy(key), "key_base64": STANDARD.encode(key) });
         json!({
             "file": file.to_string_lossy(),
-            "whole": self.is_whole(),
+            "whole": self.is_complete(),
             "revision": self.revision,
             "saved_keys": self.saved_keys(),
             "lost_keys": self.lost_keys.iter().map(key).collect::<Value>(),
@@ -116,7 +116,7 @@ impl RescueReport {
             }
         };
         let all = [
-            (!self.is_whole(), "The snapshot has no earlier revisions."),
+            (!self.is_complete(), "The snapshot has no earlier revisions."),
             (!self.unproven_keys.is_empty(), unproven),
             (self.may_lack_other_keys, "More keys may be missing, but their names could not be recovered."),
             (self.has_unproven_leases, "Leases may be missing, and revoked leases may reappear."),

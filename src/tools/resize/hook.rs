@@ -13,7 +13,7 @@ use serde::Deserialize;
 use tokio::time::{Instant, sleep};
 
 use super::pods::{PodState, probe, probe_url};
-use super::{CHECK_INTERVAL, Error, Resize, passing_reason};
+use super::{CHECK_INTERVAL, Error, Resize, transient_reason};
 use crate::client_error::ClientError;
 use crate::net::client::{self, EtcdClient};
 use crate::net::tls::{self, TlsArguments};
@@ -23,17 +23,17 @@ use crate::wire::etcdserverpb::AuthStatusRequest;
 use crate::wire::size::GetSizeRequest;
 
 /// Each check waits for one of this many parts of `--timeout`. In the chart, that outlasts an old address in DNS.
-const PATIENCE_SHARE: u32 = 6;
+const CHECK_TIMEOUT_DIVISOR: u32 = 6;
 /// The settings that tell from where empty members get data, and their value if there is no such place.
-const SOURCES: [&str; 2] = ["source", "backupTarget"];
+const RESTORE_SOURCES: [&str; 2] = ["source", "backupTarget"];
 const NO_SOURCE: &str = "_none";
 
 #[derive(Args)]
 pub(super) struct HookArguments {
-    #[arg(long, hide = true, env = "DECKLOG_CHART_WANTED", value_parser = record, conflicts_with = "clear")]
+    #[arg(long, hide = true, env = "DECKLOG_CHART_WANTED", value_parser = parse_record, conflicts_with = "clear")]
     chart_wanted: Option<ReleaseRecord>,
     // The chart of 0.3.0 has left none.
-    #[arg(long, hide = true, env = "DECKLOG_CHART_INSTALLED", value_parser = record)]
+    #[arg(long, hide = true, env = "DECKLOG_CHART_INSTALLED", value_parser = parse_record)]
     chart_installed: Option<ReleaseRecord>,
     // The installed --initial-cluster. Argo CD also runs the hook before there is one.
     #[arg(long, hide = true, env = "DECKLOG_CHART_MEMBERS", value_delimiter = ',', value_parser = probe_url)]
@@ -70,7 +70,7 @@ pub(super) enum HookRefusal {
          `etcdctl user add root` with the password in root's Secret, `etcdctl user grant-role root root` and \
          `etcdctl auth enable`, then retry"
     )]
-    Open,
+    AuthStaysDisabled,
     #[error(
         "the cluster rejects root's password from the Secret {0}; editing a Secret does not change the \
          stored password. Put the current password in that Secret and retry. To change it, see \
@@ -90,31 +90,31 @@ pub(super) enum HookRefusal {
 
 pub(super) struct ChartHook<'a> {
     resize: &'a Resize,
-    wanted: &'a ReleaseRecord,
+    desired: &'a ReleaseRecord,
     installed: ReleaseRecord,
     /// The URLs of the installed members' probes, by the numbers of their pods.
     probes: &'a [String],
     size: usize,
-    patience: Duration,
+    check_timeout: Duration,
 }
 
 impl<'a> ChartHook<'a> {
     /// `None` unless the chart runs the command.
-    pub(super) fn of(resize: &'a Resize) -> Option<Self> {
+    pub(super) fn from_args(resize: &'a Resize) -> Option<Self> {
         Some(Self {
             resize,
-            wanted: resize.hook.chart_wanted.as_ref()?,
+            desired: resize.hook.chart_wanted.as_ref()?,
             installed: resize.hook.chart_installed.clone().unwrap_or_default(),
             probes: &resize.hook.chart_members,
             size: resize.size? as usize,
-            patience: resize.timeout / PATIENCE_SHARE,
+            check_timeout: resize.timeout / CHECK_TIMEOUT_DIVISOR,
         })
     }
 
     pub(super) async fn run(&self) -> Result<String, Error> {
         match self.check_and_resize().await {
             // Argo CD renders each change as the first revision.
-            Err(Error::Hook(refusal)) if ![0, self.wanted.revision].contains(&self.installed.revision) => {
+            Err(Error::Hook(refusal)) if ![0, self.desired.revision].contains(&self.installed.revision) => {
                 Err(Error::RefusedChange { refusal, installed: self.installed.revision })
             }
             result => result,
@@ -122,15 +122,15 @@ impl<'a> ChartHook<'a> {
     }
 
     async fn check_and_resize(&self) -> Result<String, Error> {
-        self.check_settings(|setting| !SOURCES.contains(&setting))?;
+        self.check_settings(|setting| !RESTORE_SOURCES.contains(&setting))?;
         if self.probes.is_empty() {
             return Ok("Nothing is installed yet.\n".to_owned());
         }
         let is_resize = self.size != self.probes.len();
-        let limit = if is_resize { self.resize.timeout } else { self.patience };
+        let limit = if is_resize { self.resize.timeout } else { self.check_timeout };
         let connected = self.connect(limit).await;
         // An outdated password in the same Secret must not block a change that needs no login, which may be a repair.
-        if let Some(secret) = self.wanted.setting("rootSecret")
+        if let Some(secret) = self.desired.setting("rootSecret")
             && connected.as_ref().is_err_and(is_wrong_password)
             && (is_resize || self.installed.setting("rootSecret") != Some(secret))
         {
@@ -138,18 +138,18 @@ impl<'a> ChartHook<'a> {
         }
         // Members that serve have their data. Others may be waiting for it.
         if connected.is_err() && self.resize.ready_pods.exist().await != Some(true) {
-            let had_place = |setting: &str| self.installed.setting(setting) != Some(NO_SOURCE);
-            self.check_settings(|setting| SOURCES.contains(&setting) && had_place(setting))?;
+            let had_source = |setting: &str| self.installed.setting(setting) != Some(NO_SOURCE);
+            self.check_settings(|setting| RESTORE_SOURCES.contains(&setting) && had_source(setting))?;
         }
         if let (Ok((client, _)), false) = (&connected, is_resize) {
             self.undo_interrupted_resize(client).await?;
         }
-        if !self.wanted.pods.is_empty() && self.wanted.pods != self.installed.pods {
+        if !self.desired.pods.is_empty() && self.desired.pods != self.installed.pods {
             self.check_restarts(connected.is_ok()).await?;
         }
-        let needs_login = self.wanted.setting("login") == Some("required");
+        let needs_login = self.desired.setting("login") == Some("required");
         let client = match connected {
-            Ok((_, true)) if needs_login => return Err(HookRefusal::Open.into()),
+            Ok((_, true)) if needs_login => return Err(HookRefusal::AuthStaysDisabled.into()),
             Ok((client, _)) => client,
             // The pods could not start without that Secret.
             Err(error @ Error::Client(client::Error::PasswordFile { .. })) => return Err(error),
@@ -176,12 +176,12 @@ impl<'a> ChartHook<'a> {
     }
 
     fn check_settings(&self, is_checked: impl Fn(&str) -> bool) -> Result<(), HookRefusal> {
-        let is_rollback = self.wanted.revision < self.installed.revision;
-        for (setting, steps) in &self.wanted.refusals {
-            if let Some((from, to)) = self.installed.setting(setting).zip(self.wanted.setting(setting))
+        let is_rollback = self.desired.revision < self.installed.revision;
+        for (setting, steps) in &self.desired.refusals {
+            if let Some((from, to)) = self.installed.setting(setting).zip(self.desired.setting(setting))
                 && from != to
                 && is_checked(setting)
-                && (is_rollback || !self.wanted.confirmed.contains(setting))
+                && (is_rollback || !self.desired.confirmed.contains(setting))
             {
                 let (from, to) = (from.to_owned(), to.to_owned());
                 return Err(HookRefusal::Setting {
@@ -198,15 +198,19 @@ impl<'a> ChartHook<'a> {
     /// Kubernetes restarts the last pod first, and waits for each one, but ignores lower pods that are down. So the first
     /// restart is the worst. A cluster that is down all the time has no quorum to lose, and the change may repair it.
     async fn check_restarts(&self, mut has_served: bool) -> Result<(), HookRefusal> {
-        let (tls, deadline) = (TlsArguments::default().load()?, Instant::now() + self.patience);
-        let (others, tolerated) = (self.size - 1, (self.size - 1) / 2);
+        let (tls, deadline) = (TlsArguments::default().load()?, Instant::now() + self.check_timeout);
+        let (lower_pods, tolerated) = (self.size - 1, (self.size - 1) / 2);
         loop {
             let states = join_all(self.probes.iter().map(|url| probe(url, &tls))).await;
             has_served |= states.contains(&PodState::Ready);
-            let silent = states.iter().filter(|state| **state == PodState::Silent).count();
-            let may_serve = has_served || silent > states.len() / 2;
-            let down =
-                self.probes.iter().zip(states).take(others).filter(|(_, state)| *state != PodState::Ready);
+            let unknown = states.iter().filter(|state| **state == PodState::Unknown).count();
+            let may_serve = has_served || unknown > states.len() / 2;
+            let down = self
+                .probes
+                .iter()
+                .zip(states)
+                .take(lower_pods)
+                .filter(|(_, state)| *state != PodState::Ready);
             let down: Vec<_> = down.map(|(url, _)| url.as_str()).collect();
             if down.is_empty() || down.len() < tolerated {
                 return Ok(());
@@ -229,9 +233,9 @@ impl<'a> ChartHook<'a> {
                     return Ok((client, !status.enabled && has_had_users));
                 }
                 Err(error) if Instant::now() > deadline => return Err(error.into()),
-                Err(error) => drop(passing_reason(error)?),
+                Err(error) => drop(transient_reason(error)?),
             }
-            client.move_on();
+            client.switch_endpoint();
             sleep(CHECK_INTERVAL).await;
         }
     }
@@ -250,7 +254,7 @@ impl<'a> ChartHook<'a> {
         if access.endpoints.iter().all(|endpoint| endpoint.starts_with("http:")) {
             access.tls = TlsArguments::default();
         }
-        Ok(connection.client(terminal::ask_password).await?)
+        Ok(connection.client(terminal::prompt_password).await?)
     }
 }
 
@@ -268,7 +272,7 @@ fn unchanged_size(error: &Error) -> String {
     format!("The size is unchanged, so continuing without a response from the cluster: {error}.\n")
 }
 
-fn record(text: &str) -> Result<ReleaseRecord, serde_json::Error> {
+fn parse_record(text: &str) -> Result<ReleaseRecord, serde_json::Error> {
     serde_json::from_str(text)
 }
 

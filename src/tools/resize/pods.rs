@@ -20,7 +20,7 @@ pub(super) enum PodState {
     /// The member says so, its port is closed, or its pod has no address.
     Down,
     /// A network policy or a mesh may keep the hook from a member that serves.
-    Silent,
+    Unknown,
 }
 
 // DNS tells what Kubernetes sees, also if the network rejects connections to the pods.
@@ -50,29 +50,29 @@ impl ReadyPods {
 /// a dot, because a timeout within the search list would count as an answer.
 async fn has_address(host: &str) -> Option<bool> {
     let host = host.to_owned();
-    let found = spawn_blocking(move || getaddrinfo(Some(&host), None, None).map(drop)).await.ok()?;
-    match found.map_err(|error| error.kind()) {
+    let result = spawn_blocking(move || getaddrinfo(Some(&host), None, None).map(drop)).await.ok()?;
+    match result.map_err(|error| error.kind()) {
         Ok(()) => Some(true),
         Err(LookupErrorKind::NoName | LookupErrorKind::NoData) => Some(false),
-        Err(_no_answer) => None,
+        Err(_no_response) => None,
     }
 }
 
 pub(super) async fn probe(url: &str, tls: &Tls) -> PodState {
-    let Some(target) = Target::of(url) else { return PodState::Silent };
-    let ask = async {
+    let Some(target) = Target::of(url) else { return PodState::Unknown };
+    let request = async {
         let mut connection = match HttpConnection::open(&target, tls).await {
             Ok(connection) => connection,
-            Err(error) if error.kind() == std::io::ErrorKind::TimedOut => return PodState::Silent,
+            Err(error) if error.kind() == std::io::ErrorKind::TimedOut => return PodState::Unknown,
             Err(_no_server) => return PodState::Down,
         };
         match connection.get("/readyz", MAX_PROBE_BYTES).await {
-            Ok(answer) if answer.status().is_success() => PodState::Ready,
+            Ok(response) if response.status().is_success() => PodState::Ready,
             Ok(_) => PodState::Down,
-            Err(_cut_off) => PodState::Silent,
+            Err(_cut_off) => PodState::Unknown,
         }
     };
-    timeout(PROBE_TIMEOUT, ask).await.unwrap_or(PodState::Silent)
+    timeout(PROBE_TIMEOUT, request).await.unwrap_or(PodState::Unknown)
 }
 
 /// From `PEER-URL` or `NAME=PEER-URL`. The chart's probes have the next port, which needs no certificate.

@@ -11,14 +11,14 @@ use futures_util::stream::{self, StreamExt};
 
 use crate::net::client::{self, EtcdClient};
 use crate::state::etcd_files;
-use crate::storage::disk::{private_file, sync_name};
+use crate::storage::disk::{fsync_parent, private_file};
 use crate::tools::terminal::{self, ByteProgress};
 use crate::tools::utl::check_file;
 use crate::wire::etcdserverpb::SnapshotRequest;
 
 /// Bytes between two syncs. One sync at the end would block a server on the same disk for too long.
 const SYNC_BYTES: usize = 8 << 20;
-const USUAL_SILENCE: Duration = Duration::from_secs(10);
+const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(10);
 const STANDARD_OUTPUT: &str = "/dev/stdout";
 /// A snapshot ends with the SHA-256 of its data.
 const DIGEST_BYTES: usize = 32;
@@ -42,25 +42,25 @@ pub(crate) enum SaveError {
 /// Returns the text to print. The client's time limit applies to the whole transfer.
 pub(crate) async fn save_to(client: &EtcdClient, path: &Path) -> Result<String, SaveError> {
     if path == Path::new(STANDARD_OUTPUT) {
-        return client.within_limit(fetch_to_output(client)).await.map(|()| String::new());
+        return client.run_with_timeout(fetch_to_output(client)).await.map(|()| String::new());
     }
-    let version = complete(path, client.within_limit(fetch_to_file(client, &part_of(path))).await)?;
+    let version = complete(path, client.run_with_timeout(fetch_to_file(client, &part_path(path))).await)?;
     let version = if version.is_empty() { version } else { format!("Server version {version}\n") };
     Ok(format!("Snapshot saved at {}\n{version}", path.display()))
 }
 
 /// Saves the snapshot in standard input. Returns the text to print.
 pub(super) fn receive(path: &Path) -> Result<String, SaveError> {
-    let part = part_of(path);
-    let written = create_anew(&part).and_then(|mut file| {
+    let part = part_path(path);
+    let written = recreate_private(&part).and_then(|mut file| {
         io::copy(&mut io::stdin().lock(), &mut file)?;
         file.sync_all()
     });
-    complete(path, written.map_err(at(&part)))?;
+    complete(path, written.map_err(io_error(&part)))?;
     Ok(format!("Snapshot saved at {}\n", path.display()))
 }
 
-fn part_of(path: &Path) -> PathBuf {
+fn part_path(path: &Path) -> PathBuf {
     let mut part = path.as_os_str().to_owned();
     part.push(".part");
     part.into()
@@ -68,10 +68,10 @@ fn part_of(path: &Path) -> PathBuf {
 
 /// Gives the partial file its name if it is intact, and removes it otherwise.
 fn complete<T>(path: &Path, written: Result<T, SaveError>) -> Result<T, SaveError> {
-    let part = part_of(path);
+    let part = part_path(path);
     let saved = written.and_then(|result| {
         check_file(&part)?;
-        fs::rename(&part, path).and_then(|()| sync_name(path)).map_err(at(path))?;
+        fs::rename(&part, path).and_then(|()| fsync_parent(path)).map_err(io_error(path))?;
         Ok(result)
     });
     if saved.is_err()
@@ -83,24 +83,24 @@ fn complete<T>(path: &Path, written: Result<T, SaveError>) -> Result<T, SaveErro
 }
 
 async fn fetch_to_file(client: &EtcdClient, part: &Path) -> Result<String, SaveError> {
-    let (mut file, mut unsynced) = (create_anew(part).map_err(at(part))?, 0);
+    let (mut file, mut unsynced) = (recreate_private(part).map_err(io_error(part))?, 0);
     let write = |blob: &[u8]| {
-        file.write_all(blob).map_err(at(part))?;
+        file.write_all(blob).map_err(io_error(part))?;
         unsynced += blob.len();
         if unsynced >= SYNC_BYTES {
             unsynced = 0;
-            file.sync_data().map_err(at(part))?;
+            file.sync_data().map_err(io_error(part))?;
         }
         Ok(())
     };
     let version = fetch(client, write).await?;
-    file.sync_all().map_err(at(part))?;
+    file.sync_all().map_err(io_error(part))?;
     Ok(version)
 }
 
 /// Needs no space. The digest is held back until it is checked, so a failed transfer never looks complete.
 async fn fetch_to_output(client: &EtcdClient) -> Result<(), SaveError> {
-    let (mut output, failed) = (io::stdout(), at(Path::new(STANDARD_OUTPUT)));
+    let (mut output, failed) = (io::stdout(), io_error(Path::new(STANDARD_OUTPUT)));
     if output.is_terminal() {
         return Err(SaveError::Terminal);
     }
@@ -128,20 +128,20 @@ async fn fetch(
     let (mut progress, mut received) = (ByteProgress::new("receiving the snapshot"), 0);
     let mut next = tokio::select! {
         first = blobs.next() => first?,
-        never = explain_silence() => match never {},
+        never = print_wait_notice() => match never {},
     };
-    while let Some(answer) = next {
-        write(&answer.blob)?;
-        received += answer.blob.len() as u64;
-        progress.set(received, received.saturating_add(answer.remaining_bytes));
-        version = answer.version;
+    while let Some(response) = next {
+        write(&response.blob)?;
+        received += response.blob.len() as u64;
+        progress.set(received, received.saturating_add(response.remaining_bytes));
+        version = response.version;
         next = blobs.next().await?;
     }
     Ok(version)
 }
 
-async fn explain_silence() -> Infallible {
-    tokio::time::sleep(USUAL_SILENCE).await;
+async fn print_wait_notice() -> Infallible {
+    tokio::time::sleep(WAIT_NOTICE_DELAY).await;
     terminal::print_error(
         "waiting for the server, which may read its whole store before it sends the first byte",
     );
@@ -149,13 +149,13 @@ async fn explain_silence() -> Infallible {
 }
 
 /// Creates a file that only its owner can read. An earlier file of this name would keep its mode and its readers.
-fn create_anew(path: &Path) -> io::Result<File> {
+fn recreate_private(path: &Path) -> io::Result<File> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => private_file().create_new(true).open(path),
     }
 }
 
-fn at(path: &Path) -> impl Fn(io::Error) -> SaveError {
+fn io_error(path: &Path) -> impl Fn(io::Error) -> SaveError {
     move |source| SaveError::Io { path: path.display().to_string(), source }
 }

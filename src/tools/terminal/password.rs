@@ -9,10 +9,9 @@ use parking_lot::Mutex;
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-const ENDING_SIGNALS: [SignalKind; 3] =
-    [SignalKind::interrupt(), SignalKind::quit(), SignalKind::terminate()];
+const EXIT_SIGNALS: [SignalKind; 3] = [SignalKind::interrupt(), SignalKind::quit(), SignalKind::terminate()];
 /// As in shells, a process that a signal ends has this exit code plus the signal's number.
-const ENDED_BY_SIGNAL: i32 = 128;
+const SIGNAL_EXIT_OFFSET: i32 = 128;
 
 /// A lock, because a terminal and signals belong to the whole process.
 static SHARED: Mutex<Shared> = Mutex::new(Shared { saved: None, is_watching: false, handled: Vec::new() });
@@ -69,12 +68,12 @@ fn watch_signals() -> io::Result<()> {
     let watch = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
         runtime.block_on(async {
-            let mut listeners = ENDING_SIGNALS.map(signal).into_iter().collect::<io::Result<Vec<_>>>()?;
+            let mut listeners = EXIT_SIGNALS.map(signal).into_iter().collect::<io::Result<Vec<_>>>()?;
             report.send(()).map_err(io::Error::other)?;
             loop {
                 let (_, index, _) =
                     select_all(listeners.iter_mut().map(|listener| Box::pin(listener.recv()))).await;
-                end_unless_handled(ENDING_SIGNALS[index]);
+                exit_unless_handled(EXIT_SIGNALS[index]);
             }
         })
     };
@@ -83,11 +82,11 @@ fn watch_signals() -> io::Result<()> {
     installed.recv().or_else(|ended| thread.join().unwrap_or_else(|_panic| Err(io::Error::other(ended))))
 }
 
-fn end_unless_handled(kind: SignalKind) {
+fn exit_unless_handled(kind: SignalKind) {
     let mut shared = SHARED.lock();
     if shared.saved.is_some() || !shared.handled.contains(&kind) {
         // The shell must not get the typed part of the password. There is no remedy for a failure.
         drop(shared.restore(OptionalActions::Flush));
-        std::process::exit(ENDED_BY_SIGNAL + kind.as_raw_value());
+        std::process::exit(SIGNAL_EXIT_OFFSET + kind.as_raw_value());
     }
 }

@@ -48,7 +48,7 @@ const READS: [(&str, &str); 16] = [
 ];
 
 /// Answers a POST.
-pub(super) async fn answer(
+pub(super) async fn respond(
     client: &EtcdClient,
     request: Request<Incoming>,
     is_read_only: bool,
@@ -56,7 +56,7 @@ pub(super) async fn answer(
     let (head, body) = request.into_parts();
     // Base64 makes bytes longer.
     let body = Limited::new(body, client.settings().max_request_bytes.saturating_mul(2)).collect().await;
-    let answer = match (head.uri.path(), body) {
+    let result = match (head.uri.path(), body) {
         (_, Err(error)) => Err(invalid(format!("cannot read the request: {error}; see --max-request-bytes"))),
         ("/v3/watch", Ok(body)) => match watch(client, &body.to_bytes()).await {
             Ok(lines) => return ui::response(StatusCode::OK, JSON, "").map(|_empty| lines),
@@ -66,7 +66,7 @@ pub(super) async fn answer(
         (path, Ok(_)) if path == TXN.0 => Err(Status::permission_denied("decklog ui runs with --read-only")),
         (path, Ok(body)) => read(client, path, &body.to_bytes()).await,
     };
-    response(answer).map(Body::new)
+    response(result).map(Body::new)
 }
 
 /// Makes the call of `READS` that has this path in the gateway.
@@ -79,20 +79,20 @@ async fn read(client: &EtcdClient, path: &str, request: &[u8]) -> Result<Value, 
 async fn call(client: &EtcdClient, rpc: &'static str, request: &[u8]) -> Result<Value, Status> {
     let method = method(rpc)?;
     let request = Bytes::from(encode_json(&method.input(), request).map_err(invalid)?);
-    let answer = match client.unary(rpc, request.clone(), rpc != TXN.1).await.map_err(status_of) {
+    let reply = match client.unary(rpc, request.clone(), rpc != TXN.1).await.map_err(status_of) {
         Err(status) if rpc == SearchRequest::PATH && status.code() == Code::Unimplemented => {
             let request = SearchRequest::decode(request).map_err(invalid)?;
             search::by_ranges(client, request).await?.encode_to_vec().into()
         }
-        answer => answer?,
+        reply => reply?,
     };
-    to_json(&method, &answer)
+    to_json(&method, &reply)
 }
 
 /// The page reads the code of an error from the body.
-pub(super) fn response(answer: Result<Value, Status>) -> Response<Full<Bytes>> {
-    match answer {
-        Ok(answer) => ui::response(StatusCode::OK, JSON, answer.to_string()),
+pub(super) fn response(result: Result<Value, Status>) -> Response<Full<Bytes>> {
+    match result {
+        Ok(result) => ui::response(StatusCode::OK, JSON, result.to_string()),
         Err(status) => ui::response(StatusCode::BAD_REQUEST, JSON, error_json(&status).to_string()),
     }
 }
@@ -132,17 +132,17 @@ async fn watch(client: &EtcdClient, lines: &[u8]) -> Result<Body, Status> {
 pub(super) fn method(rpc: &str) -> Result<MethodDescriptor, Status> {
     static POOL: LazyLock<DescriptorPool> =
         LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).expect("descriptors come from the build"));
-    let found = rpc.trim_start_matches('/').split_once('/').and_then(|(service, name)| {
+    let descriptor = rpc.trim_start_matches('/').split_once('/').and_then(|(service, name)| {
         POOL.get_service_by_name(service)?.methods().find(|method| method.name() == name)
     });
-    found.ok_or_else(|| Status::unimplemented(format!("unknown method {rpc}")))
+    descriptor.ok_or_else(|| Status::unimplemented(format!("unknown method {rpc}")))
 }
 
-pub(super) fn to_json(method: &MethodDescriptor, answer: &[u8]) -> Result<Value, Status> {
-    let fault = |error: &dyn Display| Status::internal(error.to_string());
-    let answer = DynamicMessage::decode(method.output(), answer).map_err(|error| fault(&error))?;
+pub(super) fn to_json(method: &MethodDescriptor, message: &[u8]) -> Result<Value, Status> {
+    let internal = |error: &dyn Display| Status::internal(error.to_string());
+    let message = DynamicMessage::decode(method.output(), message).map_err(|error| internal(&error))?;
     let options = SerializeOptions::new().use_proto_field_name(true);
-    answer.serialize_with_options(serde_json::value::Serializer, &options).map_err(|error| fault(&error))
+    message.serialize_with_options(serde_json::value::Serializer, &options).map_err(|error| internal(&error))
 }
 
 fn error_json(status: &Status) -> Value {

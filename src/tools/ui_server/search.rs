@@ -16,11 +16,11 @@ const KEYS_PER_RANGE: i64 = 1000;
 const ZERO: Bytes = Bytes::from_static(&[0]);
 
 pub(super) async fn by_ranges(client: &EtcdClient, request: SearchRequest) -> Result<SearchResponse, Status> {
-    let mut search = NameSearch::begin(&request)?;
+    let mut search = NameSearch::new(&request)?;
     let (mut from, to) = (request.from.max(ZERO), Some(request.to).filter(|to| !to.is_empty()));
     while to.as_ref().is_none_or(|to| from < *to) {
-        if !search.has_room() || !search.has_time() {
-            return Ok(search.end(Some(&from)));
+        if !search.has_capacity() || !search.has_time() {
+            return Ok(search.finish(Some(&from)));
         }
         let range = RangeRequest {
             key: from.clone(),
@@ -33,8 +33,8 @@ pub(super) async fn by_ranges(client: &EtcdClient, request: SearchRequest) -> Re
         let page = client.call(range).await.map_err(status_of)?;
         for pair in &page.kvs {
             from = pair.decode().map_err(|error| Status::internal(error.to_string()))?.key;
-            if !search.has_room() {
-                return Ok(search.end(Some(&from)));
+            if !search.has_capacity() {
+                return Ok(search.finish(Some(&from)));
             }
             search.offer(&from, true);
         }
@@ -43,5 +43,5 @@ pub(super) async fn by_ranges(client: &EtcdClient, request: SearchRequest) -> Re
         }
         from = [from, ZERO].concat().into();
     }
-    Ok(search.end(None))
+    Ok(search.finish(None))
 }

@@ -10,9 +10,9 @@ use clap::Args;
 use super::{Error, api_version, wait_until_free, warn};
 use crate::pipeline::consensus::needed_snapshot;
 use crate::state::mvcc::{self, Compaction, Recovery};
-use crate::storage::datadir::{self, Places};
+use crate::storage::datadir::{self, DataDirPaths};
 use crate::storage::disk::RealDisk;
-use crate::storage::salvage::names_in;
+use crate::storage::salvage::list_names;
 use crate::storage::wal::{Owner, Wal, WalOptions};
 use crate::storage::{self, DiskStore, DiskStoreOptions, Store, StoreBatch};
 
@@ -44,20 +44,20 @@ pub(super) fn defragment(
 
 fn defragment_store(root: &Path, wal_dir: Option<&Path>, timeout: Duration) -> Result<(), Error> {
     check(root)?;
-    let places = Places::of(root, wal_dir);
+    let paths = DataDirPaths::of(root, wal_dir);
     // Opening a lost store would put an empty one in its place.
-    let current = places.store().join("CURRENT");
+    let current = paths.store().join("CURRENT");
     let owner = current.metadata().map_err(|source| Error::Io(current, source))?.uid();
     if owner != rustix::process::geteuid().as_raw() {
         return Err(Error::OtherOwner(owner));
     }
-    let _lock = wait_until_free(timeout, || match datadir::lock(&places) {
+    let _lock = wait_until_free(timeout, || match datadir::lock(&paths) {
         Err(datadir::Error::Locked { .. }) => Err(Error::InUse(root.to_owned())),
         locked => Ok(locked?),
     })?;
-    if !names_in(&places.log).iter().any(|name| name.ends_with(".wal")) {
+    if !list_names(&paths.wal_dir).iter().any(|name| name.ends_with(".wal")) {
         if wal_dir.is_some() {
-            return Err(Error::NoLog(places.log));
+            return Err(Error::NoWal(paths.wal_dir));
         }
         // This is no error, because scripts for etcd and for earlier releases give no `--wal-dir`.
         warn(
@@ -67,7 +67,7 @@ fn defragment_store(root: &Path, wal_dir: Option<&Path>, timeout: Duration) -> R
         return Ok(());
     }
     let mut index = Recovery::default();
-    let store: Arc<dyn Store> = Arc::new(open_complete_store(&places, &mut index)?);
+    let store: Arc<dyn Store> = Arc::new(open_complete_store(&paths, &mut index)?);
     let swept = sweep(index, &store);
     // On a full disk, the defragmentation may free the space that the next attempt needs.
     if matches!(swept, Ok(()) | Err(mvcc::Error::Storage(storage::Error::Full { .. }))) {
@@ -94,18 +94,18 @@ fn sweep(index: Recovery, store: &Arc<dyn Store>) -> Result<(), mvcc::Error> {
 
 /// After damage or a failed read, a store may open older rows. All newer values then look dead, and a defragmentation would
 /// erase them. So the store must reach the beginning of the log, as at a start.
-fn open_complete_store(places: &Places, index: &mut Recovery) -> Result<DiskStore, Error> {
-    let own = datadir::identity(&places.root)?;
-    let owner = Owner { member: own.member, cluster: own.cluster };
-    let (_, log) =
-        Wal::open_unchanged(Arc::new(RealDisk::existing(&places.log)), owner, WalOptions::default())?;
+fn open_complete_store(paths: &DataDirPaths, index: &mut Recovery) -> Result<DiskStore, Error> {
+    let identity = datadir::identity(&paths.root)?;
+    let owner = Owner { member: identity.member, cluster: identity.cluster };
+    let (_, wal) =
+        Wal::open_unchanged(Arc::new(RealDisk::existing(&paths.wal_dir)), owner, WalOptions::default())?;
     let store = DiskStore::open_unchanged(
-        &places.store(),
+        &paths.store(),
         &DiskStoreOptions::default(),
-        log.begins_after,
+        wal.begins_after,
         &mut |change| index.add(change),
     )?;
-    if needed_snapshot(&log).is_some_and(|needed| store.applied().index < needed.at_least) {
+    if needed_snapshot(&wal).is_some_and(|needed| store.applied().index < needed.at_least) {
         return Err(Error::StoreBehind);
     }
     Ok(store)
@@ -132,13 +132,13 @@ pub(super) fn migrate(options: MigrateOptions) -> Result<String, Error> {
     Ok(format!("storage version up-to-date: {target}"))
 }
 
-pub(crate) fn is_of_decklog(root: &Path) -> bool {
-    Places::of(root, None).identity().exists()
+pub(crate) fn is_decklog_dir(root: &Path) -> bool {
+    DataDirPaths::of(root, None).identity().exists()
 }
 
 /// Refuses anything but a directory that this release can read.
 fn check(root: &Path) -> Result<(), Error> {
-    if is_of_decklog(root) {
+    if is_decklog_dir(root) {
         datadir::identity(root)?;
         return Ok(());
     }

@@ -4,8 +4,8 @@ use std::fs::{File, TryLockError};
 use std::path::Path;
 use std::time::Duration;
 
-use super::directory::is_of_decklog;
-use super::output::{Figure, UtlOutputFormat};
+use super::directory::is_decklog_dir;
+use super::output::{OutputField, UtlOutputFormat};
 use super::{Error, StatusOptions, only_file, wait_until_free};
 use crate::state::etcd_files::{self, SnapshotStatus, check_digest, hash_kv};
 use crate::tools::table;
@@ -14,7 +14,7 @@ use crate::tools::table;
 pub(crate) fn status(options: &StatusOptions, format: &str) -> Result<String, Error> {
     let path = only_file(&options.files, "status")?;
     options.unused.warn_if_given();
-    let format = UtlOutputFormat::named(format)?;
+    let format = UtlOutputFormat::from_name(format)?;
     match check_digest(path) {
         // As in etcdutl, a file from a data directory is accepted. It has no digest.
         Err(etcd_files::Error::NoDigest) | Ok(()) => {}
@@ -22,28 +22,28 @@ pub(crate) fn status(options: &StatusOptions, format: &str) -> Result<String, Er
     }
     let SnapshotStatus { hash, revision, keys, bytes, version } = SnapshotStatus::of(path)?;
     Ok(format.render(&[
-        Figure::new(["Hash", "hash", "HASH"], hash).shown_as(format!("{hash:x}")),
-        Figure::new(["Revision", "revision", "REVISION"], revision),
-        Figure::new(["Keys", "totalKey", "TOTAL KEYS"], keys),
-        Figure::new(["Size", "totalSize", "TOTAL SIZE"], bytes).shown_as(table::size(bytes)),
-        Figure::new(["Version", "version", "VERSION"], version),
+        OutputField::new(["Hash", "hash", "HASH"], hash).shown_as(format!("{hash:x}")),
+        OutputField::new(["Revision", "revision", "REVISION"], revision),
+        OutputField::new(["Keys", "totalKey", "TOTAL KEYS"], keys),
+        OutputField::new(["Size", "totalSize", "TOTAL SIZE"], bytes).shown_as(table::size(bytes)),
+        OutputField::new(["Version", "version", "VERSION"], version),
     ]))
 }
 
 /// Returns HashKV at a revision in the named format.
 pub(super) fn hash(path: &Path, revision: i64, format: &str) -> Result<String, Error> {
-    let format = UtlOutputFormat::named(format)?;
-    let found = hash_kv(path, revision)?;
-    if revision > found.revision.0 {
+    let format = UtlOutputFormat::from_name(format)?;
+    let result = hash_kv(path, revision)?;
+    if revision > result.revision.0 {
         return Err(Error::FutureRevision);
     }
-    if (1..found.compacted.0).contains(&revision) {
+    if (1..result.compacted.0).contains(&revision) {
         return Err(Error::Compacted);
     }
     Ok(format.render(&[
-        Figure::new(["Hash", "hash", "HASH"], found.hash),
-        Figure::new(["Hash revision", "hashRevision", "HASH REVISION"], found.revision.0),
-        Figure::new(["Compact revision", "compactRevision", "COMPACT REVISION"], found.compacted.0),
+        OutputField::new(["Hash", "hash", "HASH"], result.hash),
+        OutputField::new(["Hash revision", "hashRevision", "HASH REVISION"], result.revision.0),
+        OutputField::new(["Compact revision", "compactRevision", "COMPACT REVISION"], result.compacted.0),
     ]))
 }
 
@@ -53,7 +53,7 @@ pub(super) fn check(path: &Path, call: &'static str) -> Result<(), Error> {
     if !path.try_exists().map_err(|source| Error::Io(path.to_owned(), source))? {
         return Err(Error::Missing(call, path.to_owned()));
     }
-    if path.ends_with("member/snap/db") && path.ancestors().nth(3).is_some_and(is_of_decklog) {
+    if path.ends_with("member/snap/db") && path.ancestors().nth(3).is_some_and(is_decklog_dir) {
         return Err(Error::NoDatabase(path.to_owned()));
     }
     Ok(())

@@ -14,7 +14,7 @@ pub(super) enum UtlOutputFormat {
 }
 
 /// One figure of a result.
-pub(super) struct Figure {
+pub(super) struct OutputField {
     /// Its names in the formats `fields`, `json` and `table`.
     names: [&'static str; 3],
     value: Value,
@@ -22,7 +22,7 @@ pub(super) struct Figure {
     text: String,
 }
 
-impl Figure {
+impl OutputField {
     pub fn new(names: [&'static str; 3], value: impl Into<Value>) -> Self {
         let value = value.into();
         Self { names, text: plain(&value), value }
@@ -34,7 +34,7 @@ impl Figure {
 }
 
 impl UtlOutputFormat {
-    pub fn named(name: &str) -> Result<Self, Error> {
+    pub fn from_name(name: &str) -> Result<Self, Error> {
         match name {
             "fields" => Ok(Self::Fields),
             "json" => Ok(Self::Json),
@@ -45,20 +45,19 @@ impl UtlOutputFormat {
         }
     }
 
-    pub fn render(self, figures: &[Figure]) -> String {
-        let each = |text: fn(&Figure) -> String| figures.iter().map(text).collect::<Vec<_>>();
+    pub fn render(self, fields: &[OutputField]) -> String {
+        let each = |text: fn(&OutputField) -> String| fields.iter().map(text).collect::<Vec<_>>();
         match self {
             Self::Fields => {
-                each(|figure| format!("{:?} : {}\n", figure.names[0], plain(&figure.value))).concat()
+                each(|field| format!("{:?} : {}\n", field.names[0], plain(&field.value))).concat()
             }
-            Self::Json => format!(
-                "{{{}}}\n",
-                each(|figure| format!("{:?}:{}", figure.names[1], figure.value)).join(",")
-            ),
-            Self::Simple => each(|figure| figure.text.clone()).join(", ") + "\n",
+            Self::Json => {
+                format!("{{{}}}\n", each(|field| format!("{:?}:{}", field.names[1], field.value)).join(","))
+            }
+            Self::Simple => each(|field| field.text.clone()).join(", ") + "\n",
             Self::Table => {
-                let heads: Vec<_> = figures.iter().map(|figure| figure.names[2]).collect();
-                table::render(&heads, &[each(|figure| figure.text.clone())])
+                let headers: Vec<_> = fields.iter().map(|field| field.names[2]).collect();
+                table::render(&headers, &[each(|field| field.text.clone())])
             }
         }
     }

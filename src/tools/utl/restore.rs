@@ -10,7 +10,7 @@ use crate::backup::MAX_FILE_BUMP;
 use crate::config::{self, Config, Invocation};
 use crate::server;
 use crate::state::etcd_files::{self, Restore, check_digest_with_progress};
-use crate::storage::datadir::{self, PathUse, Places, RestoreMark};
+use crate::storage::datadir::{self, DataDirPaths, PathUse, RestoreMark};
 use crate::tools::terminal::ByteProgress;
 
 #[derive(Args, Debug)]
@@ -130,7 +130,7 @@ pub(crate) fn restore(options: &RestoreOptions) -> Result<String, Error> {
             state.fill_with_progress(store, (position, members), &mut |done| progress.set(done, total))?;
         Ok::<_, Error>(received)
     })?;
-    if datadir::has_name_of_etcd(&program()) {
+    if datadir::is_named_like_etcd(&binary_name()) {
         warn(
             "this program is Decklog, and etcd cannot open the restored directory; to restore for etcd, use \
              upstream etcdutl",
@@ -142,7 +142,7 @@ pub(crate) fn restore(options: &RestoreOptions) -> Result<String, Error> {
 /// Checks the digest of a snapshot file, and shows the progress.
 pub(crate) fn check_file(path: &Path) -> Result<(), etcd_files::Error> {
     let (mut progress, total) =
-        (ByteProgress::new("checking the file"), path.metadata().map_or(0, |found| found.len()));
+        (ByteProgress::new("checking the file"), path.metadata().map_or(0, |metadata| metadata.len()));
     check_digest_with_progress(path, &mut |done| progress.set(done, total))
 }
 
@@ -154,7 +154,7 @@ impl MemberArguments {
             return Err(Error::DataDirInUse(data_dir));
         }
         if let Some(wal_dir) = &wal_dir
-            && !RestoreMark::is_log_free(&Places::of(&data_dir, Some(wal_dir)))
+            && !RestoreMark::is_wal_free(&DataDirPaths::of(&data_dir, Some(wal_dir)))
         {
             return Err(Error::WalDirExists(wal_dir.clone()));
         }
@@ -169,18 +169,18 @@ impl MemberArguments {
 
     /// The directories of the data and of the log. A server of the same name, with the same flags, finds them.
     fn directories(&self) -> (PathBuf, Option<PathBuf>) {
-        let program = program();
-        let data_dir_in = |folder: &Path| match given(self.data_dir.as_deref()) {
+        let binary_name = binary_name();
+        let data_dir_in = |cwd: &Path| match non_empty(self.data_dir.as_deref()) {
             Some(path) => path.to_owned(),
-            None if datadir::has_name_of_etcd(&program) => {
-                datadir::default_directory(&program, folder, &self.name)
+            None if datadir::is_named_like_etcd(&binary_name) => {
+                datadir::default_directory(&binary_name, cwd, &self.name)
             }
             // A server prefers this one to a directory of etcd, which therefore need not be moved away.
             None => format!("{}.decklog", self.name).into(),
         };
-        let use_in = |folder: &Path| PathUse::of(folder, &data_dir_in(folder));
+        let use_in = |cwd: &Path| PathUse::of(cwd, &data_dir_in(cwd));
         let (here, wal_dir, env) =
-            (Path::new("."), given(self.wal_dir.as_deref()), Vec::from_iter(std::env::vars_os()));
+            (Path::new("."), non_empty(self.wal_dir.as_deref()), Vec::from_iter(std::env::vars_os()));
         match datadir::former_working_directory(&env).filter(|former| use_in(former) > use_in(here)) {
             Some(former) => (former.join(data_dir_in(former)), wal_dir.map(|path| former.join(path))),
             None => (data_dir_in(here), wal_dir.map(Path::to_owned)),
@@ -189,7 +189,7 @@ impl MemberArguments {
 }
 
 /// The name under which this program was started.
-fn program() -> PathBuf {
+fn binary_name() -> PathBuf {
     std::env::args_os().next().unwrap_or_default().into()
 }
 
@@ -211,6 +211,6 @@ fn config_of(options: &MemberArguments, data_dir: &Path, wal_dir: Option<&Path>)
 }
 
 /// As in etcdutl, an empty path means the default.
-fn given(path: Option<&Path>) -> Option<&Path> {
+fn non_empty(path: Option<&Path>) -> Option<&Path> {
     path.filter(|path| !path.as_os_str().is_empty())
 }

@@ -10,7 +10,9 @@ use decklog::wire::etcdserverpb::kv_client::KvClient;
 use decklog::wire::etcdserverpb::lease_client::LeaseClient;
 use serde_json::json;
 
-use super::{FLAG, Operation, expect, has, lines, operations, parse, put, revisions, write};
+use super::{
+    AUDIT_FLAG, Operation, expect, lines, matches_pattern, operations, parse, put, revisions, write,
+};
 use crate::support::captured::CapturedProcess;
 use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::small_disk::SmallDisk;
@@ -29,8 +31,8 @@ async fn write_long_line(server: &Server) -> i64 {
 }
 
 #[tokio::test]
-async fn a_start_reports_kills_and_unrecorded_runs() {
-    let launch = Server::start(decklog_program(), &[FLAG]).await.stop().await;
+async fn startup_reports_kills_and_unrecorded_runs() {
+    let launch = Server::start(decklog_program(), &[AUDIT_FLAG]).await.stop().await;
     let server = Server::launch(launch).await;
     expect(server.launch.folder.path(), json!({"event": "stop"})).await;
     until("the second start is written", async || lines(server.launch.folder.path()).len() == 3).await;
@@ -39,7 +41,7 @@ async fn a_start_reports_kills_and_unrecorded_runs() {
     let server = Server::launch(launch).await;
     write(&server, "unrecorded").await;
     let mut launch = server.stop().await;
-    launch.more_flags.push(FLAG.to_owned());
+    launch.more_flags.push(AUDIT_FLAG.to_owned());
     let launch = Server::launch(launch).await.stop().await;
     let [start, stop] = ["start", "stop"].map(|event| json!({"event": event}));
     let gap = |reason| json!({"event": "gap", "reason": reason});
@@ -48,16 +50,19 @@ async fn a_start_reports_kills_and_unrecorded_runs() {
         gap("the data has changed since the last line"),
     );
     let found = json!(lines(launch.folder.path()));
-    assert!(has(&found, &json!([start, stop, start, killed, start, stop, changed, start, stop])), "{found}");
+    assert!(
+        matches_pattern(&found, &json!([start, stop, start, killed, start, stop, changed, start, stop])),
+        "{found}"
+    );
     fs::remove_file(launch.folder.path().join("audit.log")).expect("the file exists");
     let found = json!(lines(Server::launch(launch).await.stop().await.folder.path()));
     let unknown = gap("this output does not show how the previous run ended");
-    assert!(has(&found, &json!([unknown, start, stop])), "{found}");
+    assert!(matches_pattern(&found, &json!([unknown, start, stop])), "{found}");
 }
 
 #[tokio::test]
-async fn changes_that_a_start_repeats_are_marked() {
-    let server = Server::start(decklog_program(), &[FLAG, "--backend-batch-interval=1h"]).await;
+async fn changes_replayed_at_startup_are_marked() {
+    let server = Server::start(decklog_program(), &[AUDIT_FLAG, "--backend-batch-interval=1h"]).await;
     write(&server, "early").await;
     let server = Server::launch(server.kill()).await;
     let mut leases = LeaseClient::new(server.channel.clone());
@@ -68,7 +73,7 @@ async fn changes_that_a_start_repeats_are_marked() {
     let mut applied = lines(server.stop().await.folder.path());
     applied.retain(|line| line["event"] == "applied");
     let expected = json!([{"revision": 2, "replayed": true}, {"revision": 4, "replayed": null}]);
-    assert!(has(&json!(applied), &expected), "{applied:#?}");
+    assert!(matches_pattern(&json!(applied), &expected), "{applied:#?}");
 }
 
 #[tokio::test]
@@ -85,7 +90,7 @@ async fn a_full_disk_leaves_a_counted_gap() {
     })
     .await;
     assert!(server.wait_for_log("cannot write the audit log").await);
-    disk.make_room();
+    disk.free_space();
     expect(&disk.path, json!({"event": "gap"})).await;
     let last = write_long_line(&server).await;
     let _launch = server.stop().await;
@@ -96,36 +101,36 @@ async fn a_full_disk_leaves_a_counted_gap() {
 }
 
 #[tokio::test]
-async fn lines_wait_while_the_folder_is_missing() {
+async fn lines_are_buffered_while_the_directory_is_missing() {
     let launch = Launch::new(decklog_program(), &["--audit-log=logs/audit.log"]);
-    let folder = launch.folder.path().join("logs");
-    fs::create_dir(&folder).expect("the folder is new");
+    let dir = launch.folder.path().join("logs");
+    fs::create_dir(&dir).expect("the folder is new");
     let mut server = Server::launch(launch).await;
-    expect(&folder, json!({"event": "start"})).await;
-    fs::remove_dir_all(&folder).expect("the folder exists");
+    expect(&dir, json!({"event": "start"})).await;
+    fs::remove_dir_all(&dir).expect("the folder exists");
     write(&server, "a").await;
     assert!(server.wait_for_log("cannot write the audit log").await);
-    fs::create_dir(&folder).expect("the folder is missing");
-    until("the file is back", async || folder.join("audit.log").exists()).await;
-    expect(&folder, json!({"revision": 2})).await;
+    fs::create_dir(&dir).expect("the folder is missing");
+    until("the file is back", async || dir.join("audit.log").exists()).await;
+    expect(&dir, json!({"revision": 2})).await;
 }
 
 #[tokio::test]
-async fn a_failing_output_shows_in_metrics_and_stop() {
+async fn failing_output_is_reported_in_metrics_and_at_shutdown() {
     let launch = Launch::new(decklog_program(), &["--audit-log=logs/audit.log"]);
-    let folder = launch.folder.path().join("logs");
-    fs::create_dir(&folder).expect("the folder is new");
+    let dir = launch.folder.path().join("logs");
+    fs::create_dir(&dir).expect("the folder is new");
     let server = Server::launch(launch).await;
     let gauge_is = async |value| {
         until("the gauge has changed", async || server.metric("decklog_audit_log_failing") == value).await;
     };
-    expect(&folder, json!({"event": "start"})).await;
-    fs::remove_dir_all(&folder).expect("the folder exists");
+    expect(&dir, json!({"event": "start"})).await;
+    fs::remove_dir_all(&dir).expect("the folder exists");
     write(&server, "kept").await;
     gauge_is(1.0).await;
-    fs::create_dir(&folder).expect("the folder is missing");
+    fs::create_dir(&dir).expect("the folder is missing");
     gauge_is(0.0).await;
-    fs::remove_dir_all(&folder).expect("the folder exists");
+    fs::remove_dir_all(&dir).expect("the folder exists");
     for key in ["a", "b", "c"] {
         write(&server, key).await;
     }
@@ -139,7 +144,7 @@ async fn a_failing_output_shows_in_metrics_and_stop() {
 #[tokio::test]
 async fn rotated_files_are_private_and_complete() {
     let rotation = ["--enable-log-rotation", r#"--log-rotation-config-json={"maxsize":1}"#];
-    let launch = Launch::new(decklog_program(), &[FLAG, rotation[0], rotation[1]]);
+    let launch = Launch::new(decklog_program(), &[AUDIT_FLAG, rotation[0], rotation[1]]);
     let path = launch.folder.path().join("audit.log");
     // Like logrotate with `create 644`.
     let create = || {
@@ -173,7 +178,7 @@ async fn a_dash_means_the_standard_output() {
 }
 
 #[test]
-fn wrong_settings_are_refused_in_one_line() {
+fn invalid_settings_are_refused_in_one_line() {
     for (flags, cause) in [
         ("--audit-log=none/audit.log", "cannot open the --audit-log file none/audit.log: No such file"),
         ("--audit-log=.", "cannot open the --audit-log file .: Is a directory"),

@@ -8,8 +8,8 @@ use decklog::wire::etcdserverpb::kv_client::KvClient;
 use decklog::wire::etcdserverpb::lease_client::LeaseClient;
 use serde_json::{Value, json};
 
-use super::users::{log_in, start, with};
-use super::{FLAG, Operation, SECRET, count, expect, has, lines, operations, put, range};
+use super::users::{log_in, start, with_token};
+use super::{AUDIT_FLAG, Operation, SECRET, count, expect, lines, matches_pattern, operations, put, range};
 use crate::support::server::{Launch, Server, decklog_program};
 
 fn txn(success: impl IntoIterator<Item = Operation>) -> pb::TxnRequest {
@@ -23,14 +23,15 @@ fn long_key(number: usize) -> String {
 
 /// The keys with this operation in the lines that have the pattern.
 fn keys(lines: &[Value], pattern: &Value, operation: &str) -> BTreeSet<String> {
-    let used = lines.iter().filter(|line| has(line, pattern)).filter_map(|line| line["keys"].as_array());
+    let used =
+        lines.iter().filter(|line| matches_pattern(line, pattern)).filter_map(|line| line["keys"].as_array());
     let used = used.flatten().filter(|used| used["op"] == operation);
     used.map(|used| used["key"].as_str().expect("a text").to_owned()).collect()
 }
 
 #[tokio::test]
 async fn many_reads_do_not_hide_a_change() {
-    let server = Server::start(decklog_program(), &[FLAG]).await;
+    let server = Server::start(decklog_program(), &[AUDIT_FLAG]).await;
     let reads = Operation::RequestTxn(txn(vec![Operation::RequestRange(range("read")); 60]));
     let delete = pb::DeleteRangeRequest { key: "hidden".into(), ..Default::default() };
     for change in [Operation::RequestPut(put("hidden")), Operation::RequestDeleteRange(delete)] {
@@ -47,14 +48,14 @@ async fn many_reads_do_not_hide_a_change() {
 }
 
 #[tokio::test]
-async fn changes_larger_than_the_queue_name_every_key() {
-    let server = Server::start(decklog_program(), &[FLAG, "--max-txn-ops=2000"]).await;
-    let (mut leases, folder) = (LeaseClient::new(server.channel.clone()), server.launch.folder.path());
+async fn changes_larger_than_the_queue_list_every_key() {
+    let server = Server::start(decklog_program(), &[AUDIT_FLAG, "--max-txn-ops=2000"]).await;
+    let (mut leases, dir) = (LeaseClient::new(server.channel.clone()), server.launch.folder.path());
     leases.lease_grant(pb::LeaseGrantRequest { id: 10, ttl: 600 }).await.expect("the lease is granted");
     let all: BTreeSet<_> = (0..800).map(long_key).collect();
     let puts = all.iter().map(|key| Operation::RequestPut(pb::PutRequest { lease: 10, ..put(key.clone()) }));
     KvClient::new(server.channel.clone()).txn(txn(puts)).await.expect("the keys are written");
-    expect(folder, json!({"event": "call", "revision": 2, "part": 4})).await;
+    expect(dir, json!({"event": "call", "revision": 2, "part": 4})).await;
     leases.lease_revoke(pb::LeaseRevokeRequest { id: 10 }).await.expect("the lease exists");
     let lines = lines(server.stop().await.folder.path());
     assert!(keys(&lines, &json!({"event": "call", "revision": 2}), "put") == all);
@@ -74,8 +75,8 @@ async fn calls_without_a_login_write_few_short_lines() {
         // This error comes before the check of the user.
         kv.txn(puts(129)).await.expect_err("there are too many operations");
     }
-    kv.txn(with(&app, puts(20))).await.expect_err("the keys are those of others");
-    kv.put(with(&app, put("own/a"))).await.expect("the role allows it");
+    kv.txn(with_token(&app, puts(20))).await.expect_err("the keys are those of others");
+    kv.put(with_token(&app, put("own/a"))).await.expect("the role allows it");
     let launch = server.stop().await;
     let text = fs::read_to_string(launch.folder.path().join("audit.log")).expect("the file exists");
     let longest = text.lines().map(str::len).max();

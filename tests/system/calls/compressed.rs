@@ -12,7 +12,7 @@ use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 use prost::Message;
 
-use super::raw_client::{Answer, Call, KEEP_ALIVE, PUT, RANGE, WATCH, framed, plain};
+use super::raw_client::{Call, KEEP_ALIVE, PUT, RANGE, RawResponse, WATCH, framed, plain};
 use crate::support::peers::peer_or_skip;
 use crate::support::server::{Server, decklog_program};
 
@@ -31,9 +31,9 @@ fn compressed(path: &'static str, message: &impl Message) -> Call {
 
 /// Sends a compressed `Range`. Returns the answer, and whether it was compressed.
 async fn range(server: &Server, request: &pb::RangeRequest) -> (pb::RangeResponse, bool) {
-    let mut answer = compressed(RANGE, request).answer(server.launch.client_port).await;
-    assert_eq!((answer.messages.len(), &answer.status), (1, &Some((0, String::new()))));
-    let (is_compressed, message) = answer.messages.remove(0);
+    let mut response = compressed(RANGE, request).execute(server.launch.client_port).await;
+    assert_eq!((response.messages.len(), &response.status), (1, &Some((0, String::new()))));
+    let (is_compressed, message) = response.messages.remove(0);
     let message = if is_compressed == 1 { gunzip(&message) } else { message };
     (pb::RangeResponse::decode(message).expect("a valid message"), is_compressed == 1)
 }
@@ -68,7 +68,7 @@ fn calls() -> Vec<(&'static str, Call)> {
         ("a lease", compressed("/etcdserverpb.Lease/LeaseGrant", &pb::LeaseGrantRequest { ttl: 100, id: 7 })),
         ("members", compressed("/etcdserverpb.Cluster/MemberList", &pb::MemberListRequest::default())),
         ("a renewal", compressed(KEEP_ALIVE, &pb::LeaseKeepAliveRequest { id: 7 })),
-        ("a watch", compressed(WATCH, &watch).with("grpc-timeout", "300m").without_end()),
+        ("a watch", compressed(WATCH, &watch).with("grpc-timeout", "300m").without_half_close()),
         ("an error", compressed(PUT, &put("", Vec::new()))),
         ("an uncompressed message", Call::new(RANGE, plain(&key("k"))).with("grpc-encoding", "gzip")),
         ("gzip only for the answer", Call::new(RANGE, plain(&key("k"))).with("grpc-accept-encoding", "gzip")),
@@ -93,28 +93,30 @@ fn calls() -> Vec<(&'static str, Call)> {
 }
 
 /// Removes what differs between the servers. Of each message, only the compression flag stays.
-fn comparable(answer: Answer) -> Answer {
+fn comparable(response: RawResponse) -> RawResponse {
     let messages: Vec<_> =
-        answer.messages.into_iter().map(|(compressed, _)| (compressed, Bytes::new())).collect();
+        response.messages.into_iter().map(|(compressed, _)| (compressed, Bytes::new())).collect();
     // The headers of a stream may come before its first message.
-    let encoding = answer.encoding.filter(|_| !messages.is_empty());
-    Answer { encoding, messages, ..answer }
+    let encoding = response.encoding.filter(|_| !messages.is_empty());
+    RawResponse { encoding, messages, ..response }
 }
 
-async fn answers(program: &Path, flags: &[&str]) -> Vec<(&'static str, Answer)> {
-    let server = Server::start(program, flags).await;
-    let mut answers = Vec::new();
+async fn collect_responses(binary: &Path, flags: &[&str]) -> Vec<(&'static str, RawResponse)> {
+    let server = Server::start(binary, flags).await;
+    let mut responses = Vec::new();
     for (name, call) in calls() {
-        answers.push((name, comparable(call.answer(server.launch.client_port).await)));
+        responses.push((name, comparable(call.execute(server.launch.client_port).await)));
     }
-    answers
+    responses
 }
 
 #[tokio::test]
-async fn compressed_calls_are_answered_like_etcd() {
-    let Some(etcd) = peer_or_skip("compressed_calls_are_answered_like_etcd", "etcd") else { return };
-    let (expected, found) =
-        tokio::join!(answers(&etcd, &["--unsafe-no-fsync"]), answers(decklog_program(), &[]));
+async fn responses_to_compressed_calls_match_etcd() {
+    let Some(etcd) = peer_or_skip("responses_to_compressed_calls_match_etcd", "etcd") else { return };
+    let (expected, found) = tokio::join!(
+        collect_responses(&etcd, &["--unsafe-no-fsync"]),
+        collect_responses(decklog_program(), &[])
+    );
     for ((name, mut expected), (_, found)) in expected.into_iter().zip(found) {
         println!("{name}: {found:?}");
         if name == "a watch" {
@@ -127,21 +129,21 @@ async fn compressed_calls_are_answered_like_etcd() {
 
 /// An answer is compressed as a whole, unless that would take too much memory.
 #[tokio::test]
-async fn compressed_answers_of_any_length_are_complete() {
+async fn compressed_responses_of_any_length_are_complete() {
     let server = Server::start(decklog_program(), &[]).await;
     let port = server.launch.client_port;
     for number in 0..8 {
         let put = put(&format!("k{number}"), vec![b'a' + number; 1 << 20]);
-        assert_eq!(compressed(PUT, &put).answer(port).await.status, Some((0, String::new())));
+        assert_eq!(compressed(PUT, &put).execute(port).await.status, Some((0, String::new())));
     }
     for (count, is_compressed) in [(0, true), (1, true), (3, true), (8, false)] {
         let range_end = format!("k{count}").into();
-        let (answer, was_compressed) = range(&server, &pb::RangeRequest { range_end, ..key("k") }).await;
+        let (response, was_compressed) = range(&server, &pb::RangeRequest { range_end, ..key("k") }).await;
         let value = |pair: &EncodedKeyValue| {
             let value = pair.decode().expect("a valid pair").value;
             (value.len(), value[0])
         };
-        let values: Vec<_> = answer.kvs.iter().map(value).collect();
+        let values: Vec<_> = response.kvs.iter().map(value).collect();
         let expected: Vec<_> = (0..count).map(|number| (1 << 20, b'a' + number)).collect();
         assert_eq!(values, expected);
         assert_eq!(was_compressed, is_compressed, "with {count} values");

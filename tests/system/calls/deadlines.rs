@@ -7,7 +7,7 @@ use decklog::wire::etcdserverpb as pb;
 use decklog::wire::etcdserverpb::watch_request::RequestUnion;
 use tonic::Code;
 
-use super::raw_client::{Answer, Call, KEEP_ALIVE, RANGE, WATCH, plain};
+use super::raw_client::{Call, KEEP_ALIVE, RANGE, RawResponse, WATCH, plain};
 use crate::support::peers::peer_or_skip;
 use crate::support::server::{Server, decklog_program};
 
@@ -52,11 +52,11 @@ async fn timeouts_are_parsed_like_etcd() {
         tokio::join!(Server::start(&etcd, &["--unsafe-no-fsync"]), Server::start(decklog_program(), &[]));
     for timeout in TIMEOUTS {
         let call = range().with(TIMEOUT_HEADER, timeout);
-        let [expected, found] = [&etcd, &decklog].map(|server| call.answer(server.launch.client_port));
+        let [expected, found] = [&etcd, &decklog].map(|server| call.execute(server.launch.client_port));
         let (expected, found) = tokio::join!(expected, found);
         println!("{timeout:?}: {found:?}");
         assert_eq!(expected.messages.len(), found.messages.len(), "{timeout:?}");
-        let without_messages = |answer| Answer { messages: Vec::new(), ..answer };
+        let without_messages = |response| RawResponse { messages: Vec::new(), ..response };
         assert_eq!(without_messages(expected), without_messages(found), "{timeout:?}");
     }
 }
@@ -71,18 +71,18 @@ async fn streams_end_at_their_deadline() {
     let health = Call::new("/grpc.health.v1.Health/Watch", plain(&()));
     let exceeded = Some((Code::DeadlineExceeded.into(), "context deadline exceeded".to_owned()));
     for (name, call, messages) in [
-        ("a watch", watch.clone().without_end(), 1),
+        ("a watch", watch.clone().without_half_close(), 1),
         ("a watch whose client has closed its side", watch, 1),
-        ("lease renewals", renew.without_end(), 1),
-        ("a stream without a message", Call::new(KEEP_ALIVE, Bytes::new()).without_end(), 0),
-        ("a call without its message", Call::new(RANGE, Bytes::new()).without_end(), 0),
-        ("half a message", Call::new(RANGE, range().body.slice(..6)).without_end(), 0),
+        ("lease renewals", renew.without_half_close(), 1),
+        ("a stream without a message", Call::new(KEEP_ALIVE, Bytes::new()).without_half_close(), 0),
+        ("a call without its message", Call::new(RANGE, Bytes::new()).without_half_close(), 0),
+        ("half a message", Call::new(RANGE, range().body.slice(..6)).without_half_close(), 0),
         ("health", health, 1),
     ] {
-        let began = Instant::now();
-        let answer = call.with(TIMEOUT_HEADER, "300m").answer(server.launch.client_port).await;
-        assert_eq!((answer.messages.len(), &answer.status), (messages, &exceeded), "{name}");
-        assert!(began.elapsed() >= Duration::from_millis(300), "{name}: {:?}", began.elapsed());
+        let started = Instant::now();
+        let response = call.with(TIMEOUT_HEADER, "300m").execute(server.launch.client_port).await;
+        assert_eq!((response.messages.len(), &response.status), (messages, &exceeded), "{name}");
+        assert!(started.elapsed() >= Duration::from_millis(300), "{name}: {:?}", started.elapsed());
     }
     // The watcher is removed, too.
     let no_watcher = async || server.metric("etcd_debugging_mvcc_watcher_total") == 0.0;

@@ -18,15 +18,15 @@ use crate::support::until::until;
 const PROPOSALS_FAILED: &str = "etcd_server_proposals_failed_total";
 
 /// Starts two members and ends one of them. Returns the other one, which has no leader any more.
-async fn lose_leader(program: &Path, flags: &[&str]) -> Server {
-    let mut launches = [(); 2].map(|()| Launch::new(program, flags));
+async fn lose_leader(binary: &Path, flags: &[&str]) -> Server {
+    let mut launches = [(); 2].map(|()| Launch::new(binary, flags));
     let [one, two] = launches.each_ref().map(|launch| format!("http://127.0.0.1:{}", launch.peer_port));
     for (launch, name) in launches.iter_mut().zip(["one", "two"]) {
         launch
             .more_flags
             .extend([format!("--name={name}"), format!("--initial-cluster=one={one},two={two}")]);
     }
-    let [mut one, mut two] = launches.map(Server::begin);
+    let [mut one, mut two] = launches.map(Server::spawn);
     tokio::join!(one.wait_until_it_serves(), two.wait_until_it_serves());
     drop(two);
     until("the member has no leader", async || one.metric("etcd_server_has_leader") == 0.0).await;
@@ -34,7 +34,7 @@ async fn lose_leader(program: &Path, flags: &[&str]) -> Server {
 }
 
 /// The number of ended calls of a method, by status code.
-fn ended_calls(server: &Server, path: &str) -> Vec<(String, f64)> {
+fn handled_calls(server: &Server, path: &str) -> Vec<(String, f64)> {
     let (service, method) = path[1..].split_once('/').expect("a path has both");
     let labels = format!("grpc_method=\"{method}\",grpc_service=\"{service}\"");
     let text = http_client::get(server.launch.client_port, "/metrics").body;
@@ -68,12 +68,13 @@ async fn cancel(call: Call, port: u16, has_arrived: impl AsyncFnMut() -> bool) {
 /// Makes puts that fail by deadline, by cancellation, and in etcdctl. They are counted as `timed_out` or `cancelled`.
 async fn check_puts(server: &Server, etcdctl: &Path, timed_out: &str, cancelled: &str) {
     let port = server.launch.client_port;
-    let count =
-        |code: &str| ended_calls(server, PUT).iter().find(|(known, _)| known == code).map_or(0.0, |it| it.1);
+    let count = |code: &str| {
+        handled_calls(server, PUT).iter().find(|(known, _)| known == code).map_or(0.0, |it| it.1)
+    };
     let failed = server.metric(PROPOSALS_FAILED);
-    let answer = put().with("grpc-timeout", "300m").answer(port).await;
+    let response = put().with("grpc-timeout", "300m").execute(port).await;
     assert!(
-        answer.status.is_none_or(|(code, text)| (code, text.as_str()) == (4, "context deadline exceeded"))
+        response.status.is_none_or(|(code, text)| (code, text.as_str()) == (4, "context deadline exceeded"))
     );
     until("the call after its deadline is counted", async || count(timed_out) >= 1.0).await;
     let before = count(cancelled);
@@ -83,7 +84,7 @@ async fn check_puts(server: &Server, etcdctl: &Path, timed_out: &str, cancelled:
     let mut command = Command::new(etcdctl);
     command.arg(format!("--endpoints=127.0.0.1:{port}")).args(["--command-timeout=1s", "put", "k", "v"]);
     assert_ne!(command.output().expect("etcdctl runs").status.code(), Some(0));
-    let three_calls = async || ended_calls(server, PUT).iter().map(|(_, count)| count).sum::<f64>() == 3.0;
+    let three_calls = async || handled_calls(server, PUT).iter().map(|(_, count)| count).sum::<f64>() == 3.0;
     until("all three calls are counted", three_calls).await;
     until("all three proposals are counted", async || server.metric(PROPOSALS_FAILED) == failed + 3.0).await;
 }
@@ -133,16 +134,19 @@ async fn each_call_is_counted_once() {
         range.clone().with("client-api-version", "3.5"),
         Call::new(RANGE, plain(&())),
         Call::new(RANGE, Bytes::from(vec![0xff; 9])),
-        half_message.clone().without_end().with("grpc-timeout", "100m"),
+        half_message.clone().without_half_close().with("grpc-timeout", "100m"),
     ];
     for call in &calls {
-        call.answer(port).await;
+        call.execute(port).await;
     }
-    cancel(half_message.without_end(), port, async || started_calls(&server, RANGE, "unary") == 9.0).await;
-    let renewals = Call::new(KEEP_ALIVE, plain(&pb::LeaseKeepAliveRequest { id: 7 }));
-    renewals.clone().answer(port).await;
-    cancel(renewals.without_end(), port, async || started_calls(&server, KEEP_ALIVE, "bidi_stream") == 2.0)
+    cancel(half_message.without_half_close(), port, async || started_calls(&server, RANGE, "unary") == 9.0)
         .await;
+    let renewals = Call::new(KEEP_ALIVE, plain(&pb::LeaseKeepAliveRequest { id: 7 }));
+    renewals.clone().execute(port).await;
+    cancel(renewals.without_half_close(), port, async || {
+        started_calls(&server, KEEP_ALIVE, "bidi_stream") == 2.0
+    })
+    .await;
     let expected = [
         ("DeadlineExceeded", 2.0),
         ("Internal", 1.0),
@@ -153,8 +157,8 @@ async fn each_call_is_counted_once() {
         ("Unknown", 1.0),
     ];
     let expected = expected.map(|(code, count)| (code.to_owned(), count));
-    until("every range is counted once", async || ended_calls(&server, RANGE) == expected).await;
+    until("every range is counted once", async || handled_calls(&server, RANGE) == expected).await;
     let expected = [("Canceled", 1.0), ("OK", 1.0)].map(|(code, count)| (code.to_owned(), count));
-    until("every stream is counted once", async || ended_calls(&server, KEEP_ALIVE) == expected).await;
+    until("every stream is counted once", async || handled_calls(&server, KEEP_ALIVE) == expected).await;
     assert_eq!(started_calls(&server, RANGE, "unary"), 9.0);
 }

@@ -23,11 +23,11 @@ pub struct Call {
     pub headers: Vec<(&'static str, String)>,
     pub body: Bytes,
     /// Whether the client closes its side of the stream after the body.
-    pub ends: bool,
+    pub half_closes: bool,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Answer {
+pub struct RawResponse {
     pub http: u16,
     pub encoding: Option<String>,
     /// Each with its compression flag, and not decompressed.
@@ -38,7 +38,7 @@ pub struct Answer {
 
 impl Call {
     pub fn new(path: &'static str, body: Bytes) -> Self {
-        Self { path, headers: Vec::new(), body, ends: true }
+        Self { path, headers: Vec::new(), body, half_closes: true }
     }
 
     pub fn with(mut self, name: &'static str, value: &str) -> Self {
@@ -46,16 +46,16 @@ impl Call {
         self
     }
 
-    pub fn without_end(mut self) -> Self {
-        self.ends = false;
+    pub fn without_half_close(mut self) -> Self {
+        self.half_closes = false;
         self
     }
 
     /// Sends the call on its own connection, and reads until the server ends it.
-    pub async fn answer(&self, port: u16) -> Answer {
+    pub async fn execute(&self, port: u16) -> RawResponse {
         let open = self.send(port).await;
-        let answer = tokio::time::timeout(LIMIT, open.answer()).await;
-        answer.unwrap_or_else(|_elapsed| panic!("the server does not end the call: {self:?}"))
+        let result = tokio::time::timeout(LIMIT, open.read_response()).await;
+        result.unwrap_or_else(|_elapsed| panic!("the server does not end the call: {self:?}"))
     }
 
     pub async fn send(&self, port: u16) -> OpenCall {
@@ -71,9 +71,9 @@ impl Call {
         }
         let request = request.body(()).expect("a valid request");
         let (response, mut body) =
-            client.send_request(request, self.ends && self.body.is_empty()).expect("sent");
+            client.send_request(request, self.half_closes && self.body.is_empty()).expect("sent");
         if !self.body.is_empty() {
-            body.send_data(self.body.clone(), self.ends).expect("sent");
+            body.send_data(self.body.clone(), self.half_closes).expect("sent");
         }
         OpenCall { response, body, connection }
     }
@@ -95,26 +95,26 @@ impl OpenCall {
         self.connection.await.expect("the connection ends with its only call");
     }
 
-    async fn answer(self) -> Answer {
+    async fn read_response(self) -> RawResponse {
         let Self { response, body, .. } = self;
         let response = match response.await {
             Ok(response) => response,
-            Err(error) => return Answer::default().reset(&error),
+            Err(error) => return RawResponse::default().reset(&error),
         };
         let (http, headers) = (response.status().as_u16(), response.headers().clone());
         let encoding = headers.get("grpc-encoding").map(|name| name.to_str().expect("valid text").to_owned());
-        let mut answer = Answer { http, encoding, status: status(&headers), ..Answer::default() };
-        let read = answer.read(&mut response.into_body()).await;
+        let mut result = RawResponse { http, encoding, status: status(&headers), ..RawResponse::default() };
+        let read = result.read(&mut response.into_body()).await;
         // Kept until here, because dropping it ends the call.
         drop(body);
         match read {
-            Ok(()) => answer,
-            Err(error) => answer.reset(&error),
+            Ok(()) => result,
+            Err(error) => result.reset(&error),
         }
     }
 }
 
-impl Answer {
+impl RawResponse {
     fn reset(self, error: &h2::Error) -> Self {
         assert_eq!(error.reason(), Some(Reason::CANCEL), "{error}");
         self

@@ -6,7 +6,7 @@ use super::history::{Event, History, Operation, Outcome, Pair, Request, Response
 use super::report::{Rule, Source, Violation};
 
 /// The first revision of a cluster.
-pub const FIRST: i64 = 1;
+pub const FIRST_REVISION: i64 = 1;
 
 /// An index of a history. Numbers of type `usize` are indexes of operations.
 pub struct Facts<'a> {
@@ -56,7 +56,7 @@ impl<'a> Facts<'a> {
     pub fn new(history: &'a History) -> Result<Self, Violation> {
         let mut facts = Self {
             history,
-            last: FIRST,
+            last: FIRST_REVISION,
             first_seen: Vec::new(),
             writes: HashMap::new(),
             revokes: HashMap::new(),
@@ -124,10 +124,10 @@ impl<'a> Facts<'a> {
         let writes = self.history.operations.iter().filter(|operation| {
             may_write(&operation.request) || matches!(operation.request, Request::LeaseGrant { .. })
         });
-        let highest = FIRST + i64::try_from(writes.count()).expect("there are few writes");
+        let highest = FIRST_REVISION + i64::try_from(writes.count()).expect("there are few writes");
         for (revision, _, source) in &all {
-            if *revision < FIRST || *revision > highest {
-                let reason = format!("the writes explain only revisions from {FIRST} to {highest}");
+            if *revision < FIRST_REVISION || *revision > highest {
+                let reason = format!("the writes explain only revisions from {FIRST_REVISION} to {highest}");
                 return Err(Violation::new(Rule::RevisionCount, [source.line(self.history), reason]));
             }
             self.last = self.last.max(*revision);
@@ -191,7 +191,7 @@ impl<'a> Facts<'a> {
                 self.reads.entry(range.revision).or_default().push(index);
             }
             (_, response) if has_changes(response) => {
-                if revision == FIRST {
+                if revision == FIRST_REVISION {
                     let reason = "no write can make the first revision".to_owned();
                     return Err(Violation::new(Rule::RevisionCount, [operation.to_string(), reason]));
                 }
@@ -238,12 +238,12 @@ impl<'a> Facts<'a> {
 
     /// Fills `observed_changes` and `known_revisions`.
     fn collect_observed_changes(&mut self) {
-        let mut putters: HashMap<(&str, &str), Vec<usize>> = HashMap::new();
+        let mut puts_by_pair: HashMap<(&str, &str), Vec<usize>> = HashMap::new();
         for (index, operation) in self.history.operations.iter().enumerate() {
             if operation.outcome != Outcome::Failed {
                 visit_requests(&operation.request, &mut |part| {
                     if let Request::Put { key, value, .. } = part {
-                        putters.entry((key, value)).or_default().push(index);
+                        puts_by_pair.entry((key, value)).or_default().push(index);
                     }
                 });
             }
@@ -269,7 +269,9 @@ impl<'a> Facts<'a> {
                 let lease = self.leases.entry(pair.lease).or_default();
                 lease.attached_at = lease.attached_at.max(pair.modified);
             }
-            if let Some([only]) = putters.get(&(pair.key.as_str(), pair.value.as_str())).map(Vec::as_slice) {
+            if let Some([only]) =
+                puts_by_pair.get(&(pair.key.as_str(), pair.value.as_str())).map(Vec::as_slice)
+            {
                 self.known_revisions.insert(*only, pair.modified);
             }
         }

@@ -5,7 +5,7 @@
 use std::collections::HashSet;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
-use super::facts::{FIRST, Facts};
+use super::facts::{FIRST_REVISION, Facts};
 use super::history::{Event, Outcome, Request};
 use super::report::{Rule, Violation};
 use super::state::State;
@@ -14,7 +14,7 @@ use super::watches::SessionEvents;
 /// The search gives up after this number of steps per revision.
 const STEPS_PER_REVISION: usize = 200;
 /// The highest number of refused candidates in a report.
-const REASONS: usize = 6;
+const MAX_REASONS: usize = 6;
 
 /// The cause of a revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -79,10 +79,10 @@ impl<'a> Replay<'a> {
     /// # Errors
     /// No causes fit. The violation is that of the highest revision that was reached.
     pub fn run(mut self) -> Result<Vec<Cause>, Violation> {
-        self.check_reads(FIRST)?;
+        self.check_reads(FIRST_REVISION)?;
         let mut ended = Vec::new();
-        self.end_revoked(FIRST, None, &mut ended)?;
-        let count = usize::try_from(self.facts.last - FIRST).expect("not negative");
+        self.end_revoked(FIRST_REVISION, None, &mut ended)?;
+        let count = usize::try_from(self.facts.last - FIRST_REVISION).expect("not negative");
         let limit = STEPS_PER_REVISION * (count + 1000);
         while self.levels.len() < count {
             self.enter_next();
@@ -104,7 +104,7 @@ impl<'a> Replay<'a> {
     }
 
     fn revision(&self) -> i64 {
-        FIRST + i64::try_from(self.levels.len()).expect("there are few revisions")
+        FIRST_REVISION + i64::try_from(self.levels.len()).expect("there are few revisions")
     }
 
     /// Adds the next revision with all its candidates.
@@ -141,7 +141,7 @@ impl<'a> Replay<'a> {
                     level.applied = Some(applied);
                     return true;
                 }
-                Err(reason) if level.reasons.len() < REASONS => level.reasons.push(reason),
+                Err(reason) if level.reasons.len() < MAX_REASONS => level.reasons.push(reason),
                 Err(_) => {}
             }
         }
@@ -225,12 +225,12 @@ impl<'a> Replay<'a> {
             if let Outcome::Ok { response: recorded, .. } = &operation.outcome
                 && *recorded != response
             {
-                return Err(Violation::new(Rule::Answer, [line(), format!("expected {response}")]));
+                return Err(Violation::new(Rule::Response, [line(), format!("expected {response}")]));
             }
         }
         if applied.events.is_empty() {
             return Err(Violation::new(
-                Rule::Answer,
+                Rule::Response,
                 [line(), "it changes nothing at this revision".to_owned()],
             ));
         }
@@ -308,7 +308,7 @@ impl<'a> Replay<'a> {
             self.state.undo(&events);
             if response != *recorded {
                 let expected = format!("expected at revision {revision}: {response}");
-                return Err(Violation::new(Rule::Answer, [operation.to_string(), expected]));
+                return Err(Violation::new(Rule::Response, [operation.to_string(), expected]));
             }
         }
         Ok(())

@@ -13,7 +13,7 @@ pub enum Rule {
     /// An operation sees every revision that was seen before it began.
     RealTime,
     /// Every answer matches the state at its revision.
-    Answer,
+    Response,
     /// A compacted revision cannot be read.
     Compacted,
     /// Every revision has a cause: an acknowledged write, a write of unknown outcome, or the end of a lease.

@@ -28,24 +28,24 @@ fn history_keeps_its_content_in_json() {
 
 #[test]
 fn histories_of_correct_clusters_are_accepted() {
-    let mut sum = super::Summary::default();
+    let mut total = super::Summary::default();
     for seed in seeds(RUNS) {
         let history = generate(seed, SMALL).history;
         match check(&history) {
             Ok(summary) => {
-                sum.revisions += summary.revisions;
-                sum.by_unknown_writes += summary.by_unknown_writes;
-                sum.by_expired_leases += summary.by_expired_leases;
-                sum.events += summary.events;
+                total.revisions += summary.revisions;
+                total.by_unknown_writes += summary.by_unknown_writes;
+                total.by_expired_leases += summary.by_expired_leases;
+                total.events += summary.events;
             }
             Err(violation) => panic!("seed {seed}: {violation}"),
         }
     }
-    println!("{sum:?}");
+    println!("{total:?}");
     if scale() >= 1.0 {
         assert!(
-            sum.by_unknown_writes > 0 && sum.by_expired_leases > 0 && sum.events > 0,
-            "a kind of revision or the events are missing: {sum:?}"
+            total.by_unknown_writes > 0 && total.by_expired_leases > 0 && total.events > 0,
+            "a kind of revision or the events are missing: {total:?}"
         );
     }
 }

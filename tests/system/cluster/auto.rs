@@ -1,16 +1,16 @@
 //! `--initial-cluster-state=auto` with real processes. Every start of a member has the same flags. This file has the
 //! parts that the tests share.
 
+mod addresses_and_volumes;
+mod bootstrap;
 mod damage;
-mod founding;
-mod histories;
+mod forced_recovery;
 mod joining;
 mod majority;
 mod restored_alone;
 mod restoring;
 mod split_brain;
 mod standby;
-mod strangers;
 
 use std::fs;
 use std::net::TcpStream;
@@ -21,8 +21,8 @@ use decklog::wire::etcdserverpb::cluster_client::ClusterClient;
 use decklog::wire::etcdserverpb::kv_client::KvClient;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
-use crate::cluster::members::{channel, retry_until_answered};
-use crate::support::http_client::{self, Answer};
+use crate::cluster::members::{channel, retry_until_ok};
+use crate::support::http_client::{self, HttpResponse};
 use crate::support::ports::free_port;
 use crate::support::server::{Launch, Process, decklog_program};
 use crate::support::until::{until, wait_for_sync};
@@ -39,10 +39,10 @@ struct Hosts {
 
 impl Hosts {
     /// `--initial-cluster` names the first `founders` of them.
-    fn new(count: usize, founders: usize, flags: &[&str]) -> Self {
+    fn new(count: usize, initial_count: usize, flags: &[&str]) -> Self {
         let mut launches: Vec<_> = (0..count).map(|_| Launch::new(decklog_program(), flags)).collect();
         let list: Vec<_> =
-            (0..founders).map(|host| format!("m-{host}={}", launches[host].peer_url())).collect();
+            (0..initial_count).map(|host| format!("m-{host}={}", launches[host].peer_url())).collect();
         let probe_ports: Vec<_> = (0..count).map(|_| free_port()).collect();
         for (host, launch) in launches.iter_mut().enumerate() {
             launch.more_flags.extend([
@@ -56,7 +56,7 @@ impl Hosts {
     }
 
     /// Three members with the key `first`.
-    async fn founded(count: usize, flags: &[&str]) -> Self {
+    async fn bootstrapped(count: usize, flags: &[&str]) -> Self {
         let mut hosts = Self::new(count, 3, flags);
         hosts.start_until_ready(&[0, 1, 2]).await;
         hosts.put(0, "first").await;
@@ -66,13 +66,15 @@ impl Hosts {
 
     /// A member learns the names of the others from the log, and saves them once a second. If its cluster is killed
     /// before that, its messages have URLs where the tests expect names.
-    async fn until_names_are_saved(&self, founders: usize) {
+    async fn until_names_are_saved(&self, initial_count: usize) {
         let has_all = |launch: &Launch| {
             let saved = fs::read_to_string(launch.data_dir().join("member/members.json")).unwrap_or_default();
-            (0..founders).all(|host| saved.contains(&format!(r#""m-{host}""#)))
+            (0..initial_count).all(|host| saved.contains(&format!(r#""m-{host}""#)))
         };
-        until("the founders have saved all names", async || self.launches[..founders].iter().all(has_all))
-            .await;
+        until("the founders have saved all names", async || {
+            self.launches[..initial_count].iter().all(has_all)
+        })
+        .await;
     }
 
     fn add_flag(&mut self, flag: &str) {
@@ -124,7 +126,7 @@ impl Hosts {
     }
 
     /// The flag in the advice of a member that waits for this reason.
-    async fn code(&mut self, host: usize, reason: &str) -> String {
+    async fn recovery_flag(&mut self, host: usize, reason: &str) -> String {
         self.until_waiting(host, reason).await;
         majority::flag_in(&self.until_waiting(host, "--continue-alone=").await)
     }
@@ -134,9 +136,9 @@ impl Hosts {
     }
 
     /// `None` while the port is closed. Panics if the process has ended.
-    fn probe(&mut self, host: usize, path: &str) -> Option<Answer> {
-        let ended = self.processes[host].as_mut().expect("it was started").status();
-        assert_eq!(ended, None, "{}", self.launches[host].log());
+    fn probe(&mut self, host: usize, path: &str) -> Option<HttpResponse> {
+        let exit_status = self.processes[host].as_mut().expect("it was started").status();
+        assert_eq!(exit_status, None, "{}", self.launches[host].log());
         let mut stream = TcpStream::connect(("127.0.0.1", self.probe_ports[host])).ok()?;
         let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
         std::io::Write::write_all(&mut stream, request.as_bytes()).ok()?;
@@ -146,7 +148,8 @@ impl Hosts {
     async fn until_ready(&mut self, hosts: &[usize]) {
         for host in hosts {
             let ready =
-                wait_for_sync(|| self.probe(*host, "/readyz").filter(|answer| answer.status == 200)).await;
+                wait_for_sync(|| self.probe(*host, "/readyz").filter(|response| response.status == 200))
+                    .await;
             assert!(ready.is_some(), "m-{host} is not ready: {}", self.logs());
         }
     }
@@ -154,12 +157,12 @@ impl Hosts {
     /// Waits until `/readyz` and the log have this reason. The member must be alive. Returns the whole reason.
     async fn until_waiting(&mut self, host: usize, reason: &str) -> String {
         let found = wait_for_sync(|| {
-            let answer = self.probe(host, "/readyz").filter(|answer| answer.body.contains(reason))?;
-            self.launches[host].log().contains(reason).then_some(answer)
+            let response = self.probe(host, "/readyz").filter(|response| response.body.contains(reason))?;
+            self.launches[host].log().contains(reason).then_some(response)
         });
-        let Some(answer) = found.await else { panic!("m-{host} does not say {reason:?}: {}", self.logs()) };
-        assert_eq!((answer.status, self.probe(host, "/livez").map(|live| live.status)), (503, Some(200)));
-        answer.body
+        let Some(response) = found.await else { panic!("m-{host} does not say {reason:?}: {}", self.logs()) };
+        assert_eq!((response.status, self.probe(host, "/livez").map(|live| live.status)), (503, Some(200)));
+        response.body
     }
 
     async fn until_logged(&self, host: usize, text: &str) {
@@ -168,7 +171,7 @@ impl Hosts {
     }
 
     /// Starts a member that must fail. Returns its log.
-    async fn refusal(&self, host: usize, flags: &[&str]) -> String {
+    async fn start_until_failure(&self, host: usize, flags: &[&str]) -> String {
         let mut launch = self.launches[host].clone();
         launch.more_flags.extend(flags.iter().map(ToString::to_string));
         assert_eq!(
@@ -192,17 +195,17 @@ impl Hosts {
     async fn put(&self, host: usize, key: &'static str) -> i64 {
         let request = pb::PutRequest { key: key.into(), ..pb::PutRequest::default() };
         let mut client = KvClient::new(channel(&self.launches[host].client_url()));
-        let answer = retry_until_answered(async || client.put(request.clone()).await).await;
-        answer.into_inner().header.expect("a header").revision
+        let response = retry_until_ok(async || client.put(request.clone()).await).await;
+        response.into_inner().header.expect("a header").revision
     }
 
     /// The id of the cluster, and the members by name.
     async fn members(&self, host: usize) -> (u64, Vec<pb::Member>) {
         let mut client = ClusterClient::new(channel(&self.launches[host].client_url()));
         let request = pb::MemberListRequest { linearizable: true };
-        let mut answer = retry_until_answered(async || client.member_list(request).await).await.into_inner();
-        answer.members.sort_by(|one, other| one.name.cmp(&other.name));
-        (answer.header.expect("a header").cluster_id, answer.members)
+        let mut response = retry_until_ok(async || client.member_list(request).await).await.into_inner();
+        response.members.sort_by(|one, other| one.name.cmp(&other.name));
+        (response.header.expect("a header").cluster_id, response.members)
     }
 
     /// Checks that exactly these hosts vote in one cluster, and that each has exactly these keys.
@@ -213,11 +216,10 @@ impl Hosts {
         for host in hosts {
             let request = pb::RangeRequest { key: "a".into(), range_end: "z".into(), ..Default::default() };
             let mut client = KvClient::new(channel(&self.launches[*host].client_url()));
-            let answer =
-                retry_until_answered(async || client.range(request.clone()).await).await.into_inner();
-            let found: Vec<_> = answer.kvs.iter().map(|pair| pair.decode().expect("a pair").key).collect();
+            let response = retry_until_ok(async || client.range(request.clone()).await).await.into_inner();
+            let found: Vec<_> = response.kvs.iter().map(|pair| pair.decode().expect("a pair").key).collect();
             assert_eq!(found, keys, "m-{host}");
-            assert_eq!(answer.header.expect("a header").cluster_id, cluster, "m-{host}");
+            assert_eq!(response.header.expect("a header").cluster_id, cluster, "m-{host}");
         }
     }
 }

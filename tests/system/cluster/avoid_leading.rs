@@ -9,9 +9,9 @@ use tokio::task::JoinSet;
 use tonic::Status;
 
 use crate::cluster::leases::grant;
-use crate::cluster::members::{Cluster, Options, channel, retry_until_answered};
+use crate::cluster::members::{Cluster, Options, channel, retry_until_ok};
 use crate::cluster::network::Link;
-use crate::cluster::releases::released_program;
+use crate::cluster::releases::released_binary;
 use crate::support::bad_disk;
 use crate::support::libraries::library_or_skip;
 use crate::support::peers::peer_or_skip;
@@ -19,12 +19,12 @@ use crate::support::server::decklog_program;
 use crate::support::until::{LIMIT, until, until_within};
 
 const FLAG: &str = "--avoid-leading";
-const HANDOVER: &str = "this member has --avoid-leading: transferring leadership";
+const TRANSFER_LOG: &str = "this member has --avoid-leading: transferring leadership";
 const NEAR: [usize; 2] = [0, 1];
 const FAR: usize = 2;
 /// Well above the ten election timeouts after which a leader with the flag hands over.
-const PATIENCE: Duration = Duration::from_secs(14);
-const PAUSE: Duration = Duration::from_secs(600);
+const TRANSFER_DEADLINE: Duration = Duration::from_secs(14);
+const RETRY_PAUSE: Duration = Duration::from_secs(600);
 /// Shorter than each test, so a lease that is not renewed expires.
 const TTL: i64 = 8;
 
@@ -38,18 +38,18 @@ impl HeldLease {
     async fn grant(cluster: &Cluster) -> Self {
         let id = grant(cluster, 0, TTL).await;
         let keep_alive = |url: String| async move {
-            let mut turns = tokio::time::interval(Duration::from_secs(1));
+            let mut ticks = tokio::time::interval(Duration::from_secs(1));
             loop {
-                turns.tick().await;
+                ticks.tick().await;
                 // The member may be stopped.
-                drop(tokio::time::timeout(2 * turns.period(), renew(&url, id)).await);
+                drop(tokio::time::timeout(2 * ticks.period(), renew(&url, id)).await);
             }
         };
         Self { id, _renewals: cluster.urls().iter().cloned().map(keep_alive).collect() }
     }
 
     async fn check(&self, cluster: &Cluster) {
-        let ttl = retry_until_answered(async || renew(&cluster.urls()[0], self.id).await).await;
+        let ttl = retry_until_ok(async || renew(&cluster.urls()[0], self.id).await).await;
         assert_eq!(ttl, Some(TTL), "the lease has expired");
     }
 }
@@ -85,8 +85,9 @@ async fn take_over(cluster: &mut Cluster, member: usize, flags: &[&str]) {
 /// On a busy machine an attempt may fail. Only then does this wait for the pause.
 async fn wait_for_near_leader(cluster: &Cluster) {
     let is_near = async || cluster.leader_known_to(FAR).await != FAR;
-    until("the far member hands over", async || is_near().await || cluster.log(FAR).contains(HANDOVER)).await;
-    until_within(PAUSE + LIMIT, "a near member leads", is_near).await;
+    until("the far member hands over", async || is_near().await || cluster.log(FAR).contains(TRANSFER_LOG))
+        .await;
+    until_within(RETRY_PAUSE + LIMIT, "a near member leads", is_near).await;
 }
 
 /// Moves the leadership to the far member, which gives it away. Returns its log line. An election may come first.
@@ -94,17 +95,17 @@ async fn undo_move_leader(cluster: &Cluster) -> String {
     for _ in 0..5 {
         cluster.transfer_leadership_to(FAR).await;
         wait_for_near_leader(cluster).await;
-        if let Some(line) = cluster.log(FAR).lines().find(|line| line.contains(HANDOVER)) {
+        if let Some(line) = cluster.log(FAR).lines().find(|line| line.contains(TRANSFER_LOG)) {
             return line.to_owned();
         }
     }
     panic!("the far member logs no handover: {}", cluster.log(FAR));
 }
 
-async fn check_rolling_restart(near_program: &Path) {
+async fn check_rolling_restart(near_binary: &Path) {
     let mut cluster = Cluster::start_customized(3, Options::default(), |member, launch| match member {
         FAR => launch.more_flags.push(FLAG.to_owned()),
-        _ => near_program.clone_into(&mut launch.program),
+        _ => near_binary.clone_into(&mut launch.program),
     })
     .await;
     delay_far_member(&cluster);
@@ -133,14 +134,14 @@ async fn a_near_member_leads_after_each_restart() {
 #[tokio::test]
 async fn beside_an_earlier_release_a_near_member_leads() {
     let directory = tempfile::tempdir().expect("a temporary directory");
-    let Some(old_program) = released_program("3c17404", directory.path()) else { return };
-    check_rolling_restart(&old_program).await;
+    let Some(old_binary) = released_binary("3c17404", directory.path()) else { return };
+    check_rolling_restart(&old_binary).await;
 }
 
 #[tokio::test]
-async fn beside_etcd_only_a_member_of_decklog_is_chosen() {
-    let Some(program) = peer_or_skip("--avoid-leading beside etcd", "etcd") else { return };
-    let mut cluster = Cluster::start_with(3, Options { program, ..Options::default() }).await;
+async fn beside_etcd_leadership_moves_only_to_decklog_members() {
+    let Some(binary) = peer_or_skip("--avoid-leading beside etcd", "etcd") else { return };
+    let mut cluster = Cluster::start_with(3, Options { binary, ..Options::default() }).await;
     cluster.wait_for_log(FAR, "set initial cluster version").await;
     take_over(&mut cluster, FAR, &[FLAG]).await;
     delay_far_member(&cluster);
@@ -154,8 +155,8 @@ async fn beside_etcd_only_a_member_of_decklog_is_chosen() {
     }
     restart(&mut cluster, FAR).await;
     cluster.transfer_leadership_to(FAR).await;
-    write_beyond_patience(&cluster).await;
-    assert!(!cluster.log(FAR).contains(HANDOVER), "{}", cluster.log(FAR));
+    write_past_transfer_deadline(&cluster).await;
+    assert!(!cluster.log(FAR).contains(TRANSFER_LOG), "{}", cluster.log(FAR));
 
     take_over(&mut cluster, 1, &[]).await;
     let line = undo_move_leader(&cluster).await;
@@ -165,7 +166,7 @@ async fn beside_etcd_only_a_member_of_decklog_is_chosen() {
 }
 
 #[tokio::test]
-async fn beside_two_members_with_the_flag_a_slow_leader_hands_over() {
+async fn beside_two_members_with_the_flag_a_slow_leader_transfers() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let test = "--avoid-leading beside a slow disk";
     let Some(library) = library_or_skip(test, "bad_disk", directory.path()) else { return };
@@ -175,7 +176,7 @@ async fn beside_two_members_with_the_flag_a_slow_leader_hands_over() {
     })
     .await;
     cluster.transfer_leadership_to(0).await;
-    bad_disk::begin(cluster.folder(0), "slow-sync", "data");
+    bad_disk::inject(cluster.work_dir(0), "slow-sync", "data");
     until("the slow leader hands over", async || {
         cluster.transfer_leadership_to(0).await;
         cluster.put_at(0, "key", "value").await;
@@ -187,17 +188,17 @@ async fn beside_two_members_with_the_flag_a_slow_leader_hands_over() {
         cluster.leader_known_to(1).await != 0
     })
     .await;
-    let handovers = || [1, 2].map(|member| cluster.log(member).matches(HANDOVER).count());
-    let before = handovers();
-    write_beyond_patience(&cluster).await;
-    assert_eq!(handovers(), before, "the slow member gets the leadership back");
+    let transfers = || [1, 2].map(|member| cluster.log(member).matches(TRANSFER_LOG).count());
+    let before = transfers();
+    write_past_transfer_deadline(&cluster).await;
+    assert_eq!(transfers(), before, "the slow member gets the leadership back");
 }
 
-async fn write_beyond_patience(cluster: &Cluster) {
-    let began = Instant::now();
+async fn write_past_transfer_deadline(cluster: &Cluster) {
+    let started = Instant::now();
     until("a handover would be overdue", async || {
         cluster.put_at(0, "key", "value").await;
-        began.elapsed() > PATIENCE
+        started.elapsed() > TRANSFER_DEADLINE
     })
     .await;
 }

@@ -5,18 +5,18 @@ mod clocks;
 mod copies;
 mod damage;
 mod fixture;
-mod founders;
+mod initial_members;
 mod keys;
-mod moments;
 mod outages;
 mod pruning;
 mod rescue;
+mod restore_points;
 mod restoring;
 mod s3;
 mod standby;
 mod undo;
 mod upgrade;
-mod uploaders;
+mod writers;
 
 use std::ffi::OsString;
 use std::fs;
@@ -47,12 +47,12 @@ struct Backup {
     url: String,
     variables: Vec<(OsString, OsString)>,
     /// Holds the key file, and the backup unless that is in S3.
-    folder: TempDir,
+    dir: TempDir,
 }
 
 /// The result of a command.
 #[derive(Debug)]
-struct Ran {
+struct CommandResult {
     succeeded: bool,
     /// Both outputs.
     text: String,
@@ -69,9 +69,9 @@ struct State {
 }
 
 impl Backup {
-    fn in_folder() -> Self {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        Self { url: folder.path().join("backup").display().to_string(), variables: Vec::new(), folder }
+    fn in_dir() -> Self {
+        let dir = tempfile::tempdir().expect("a temporary folder");
+        Self { url: dir.path().join("backup").display().to_string(), variables: Vec::new(), dir }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -80,19 +80,19 @@ impl Backup {
 
     /// Servers and tools get a key file with this content.
     fn set_keys(&mut self, content: impl AsRef<[u8]>) {
-        let file = self.folder.path().join("keys");
+        let file = self.dir.path().join("keys");
         fs::write(&file, content).expect("the file can be written");
         self.variables.push(("ETCD_BACKUP_KEY_FILE".into(), file.into()));
     }
 
-    fn switch_on(&self, launch: &mut Launch) {
+    fn enable(&self, launch: &mut Launch) {
         launch.more_flags.push(format!("--backup-to={}", self.url));
         launch.variables.clone_from(&self.variables);
     }
 
     fn launch(&self, flags: &[&str]) -> Launch {
         let mut launch = Launch::new(decklog_program(), flags);
-        self.switch_on(&mut launch);
+        self.enable(&mut launch);
         launch
     }
 
@@ -104,20 +104,23 @@ impl Backup {
     }
 
     /// Runs decklog. The word URL is replaced by that of the backup.
-    async fn run(&self, args: &[&str]) -> Ran {
-        self.run_program(decklog_program(), args).await
+    async fn run(&self, args: &[&str]) -> CommandResult {
+        self.run_binary(decklog_program(), args).await
     }
 
-    async fn run_program(&self, program: &Path, args: &[&str]) -> Ran {
-        let mut command = Command::new(program);
+    async fn run_binary(&self, binary: &Path, args: &[&str]) -> CommandResult {
+        let mut command = Command::new(binary);
         command.args(args.iter().map(|arg| if *arg == "URL" { self.url.as_str() } else { arg }));
-        command.current_dir(self.folder.path()).env("TZ", "UTC").envs(self.variables.clone());
+        command.current_dir(self.dir.path()).env("TZ", "UTC").envs(self.variables.clone());
         let output = tokio::task::spawn_blocking(move || CapturedProcess::run(&mut command, "", LIMIT)).await;
         let output = output.expect("the thread ends").expect("the command ends");
-        Ran { succeeded: output.code == Some(0), text: output.stdout_text() + &output.stderr_text() }
+        CommandResult {
+            succeeded: output.code == Some(0),
+            text: output.stdout_text() + &output.stderr_text(),
+        }
     }
 
-    async fn restore(&self, flags: &[&str]) -> Ran {
+    async fn restore(&self, flags: &[&str]) -> CommandResult {
         self.run(&[&["restore", "--from", "URL"], flags].concat()).await
     }
 
@@ -135,31 +138,31 @@ impl Backup {
     /// Restores a lone member, and starts it without a backup.
     async fn restored(&self, flags: &[&str]) -> Server {
         let launch = Launch::new(decklog_program(), &[]);
-        self.restore_member(&launch, flags).await.says(&["Restored "]);
+        self.restore_member(&launch, flags).await.succeeds_with(&["Restored "]);
         Server::launch(launch).await
     }
 
     /// Restores the directory of a member, with its own flags.
-    async fn restore_member(&self, launch: &Launch, flags: &[&str]) -> Ran {
-        let (args, mut own) = (launch.args(), flags.to_vec());
+    async fn restore_member(&self, launch: &Launch, flags: &[&str]) -> CommandResult {
+        let (args, mut all_flags) = (launch.args(), flags.to_vec());
         for flag in ["--name=", "--data-dir=", "--initial-cluster=", "--initial-advertise-peer-urls="] {
-            own.extend(args.iter().map(String::as_str).rfind(|arg| arg.starts_with(flag)));
+            all_flags.extend(args.iter().map(String::as_str).rfind(|arg| arg.starts_with(flag)));
         }
-        self.restore(&own).await
+        self.restore(&all_flags).await
     }
 
     async fn restored_state(&self, flags: &[&str]) -> State {
         State::of(&self.restored(flags).await.channel).await.expect("the restored server answers")
     }
 
-    async fn verify(&self) -> Ran {
+    async fn verify(&self) -> CommandResult {
         self.run(&["backup", "verify", "URL"]).await
     }
 }
 
-impl Ran {
+impl CommandResult {
     #[track_caller]
-    fn says(&self, parts: &[&str]) -> &Self {
+    fn succeeds_with(&self, parts: &[&str]) -> &Self {
         assert!(
             self.succeeded && parts.iter().all(|part| self.text.contains(part)),
             "{parts:?}: {}",
@@ -215,8 +218,8 @@ impl State {
 
 async fn pairs_at(channel: &Channel, revision: i64) -> Result<Vec<KeyValue>, Status> {
     let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), revision, ..Default::default() };
-    let answer = KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX).range(all).await?;
-    Ok(answer.into_inner().kvs.iter().map(|pair| pair.decode().expect("the pair is valid")).collect())
+    let response = KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX).range(all).await?;
+    Ok(response.into_inner().kvs.iter().map(|pair| pair.decode().expect("the pair is valid")).collect())
 }
 
 /// As `--time` takes it.
@@ -227,8 +230,8 @@ fn now() -> String {
 /// Returns the revision of the write.
 async fn put(server: &Server, key: impl Into<Bytes>, value: impl Into<Bytes>) -> i64 {
     let request = pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() };
-    let answer = KvClient::new(server.channel.clone()).put(request).await.expect("the put succeeds");
-    answer.into_inner().header.expect("an answer has a header").revision
+    let response = KvClient::new(server.channel.clone()).put(request).await.expect("the put succeeds");
+    response.into_inner().header.expect("an answer has a header").revision
 }
 
 async fn state_of(server: &Server) -> State {

@@ -122,7 +122,7 @@ pub const CALLS: [Call; 38] = [
     Call::ElectionLeader,
 ];
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 impl Target {
     pub fn request<T>(&self, message: T) -> Request<T> {
@@ -143,7 +143,7 @@ impl Target {
 
     /// Makes a call. Returns the answer as text.
     pub async fn call(&self, call: Call) -> String {
-        let answer = async {
+        let response = async {
             match call {
                 Call::Range
                 | Call::RangeSerializable
@@ -174,7 +174,7 @@ impl Target {
                 _ => self.call_other(call).await,
             }
         };
-        tokio::time::timeout(TIMEOUT, answer).await.unwrap_or_else(|_elapsed| "no answer".to_owned())
+        tokio::time::timeout(TIMEOUT, response).await.unwrap_or_else(|_elapsed| "no answer".to_owned())
     }
 
     async fn call_kv(&self, call: Call) -> String {
@@ -183,8 +183,8 @@ impl Target {
         let put = pb::PutRequest { key: KEY.into(), value: "v".into(), ..Default::default() };
         match call {
             Call::Range | Call::RangeSerializable => {
-                let answer = client.range(self.request(range(call == Call::RangeSerializable))).await;
-                describe(answer, |it| format!("{} keys, {}", it.count, self.header(it.header)))
+                let response = client.range(self.request(range(call == Call::RangeSerializable))).await;
+                describe(response, |it| format!("{} keys, {}", it.count, self.header(it.header)))
             }
             Call::RangeEmptyKey => {
                 describe(client.range(self.request(pb::RangeRequest::default())).await, |it| {
@@ -197,8 +197,8 @@ impl Target {
             }
             Call::DeleteRange => {
                 let request = pb::DeleteRangeRequest { key: "nothing".into(), ..Default::default() };
-                let answer = client.delete_range(self.request(request)).await;
-                describe(answer, |it| format!("{} deleted, {}", it.deleted, self.header(it.header)))
+                let response = client.delete_range(self.request(request)).await;
+                describe(response, |it| format!("{} deleted, {}", it.deleted, self.header(it.header)))
             }
             Call::Compact => {
                 let request = pb::CompactionRequest { revision: 2, physical: false };
@@ -212,8 +212,9 @@ impl Target {
                     _ => None,
                 };
                 let success = operation.into_iter().map(|it| pb::RequestOp { request: Some(it) }).collect();
-                let answer = client.txn(self.request(pb::TxnRequest { success, ..Default::default() })).await;
-                describe(answer, |it| format!("{} answers, {}", it.responses.len(), self.header(it.header)))
+                let response =
+                    client.txn(self.request(pb::TxnRequest { success, ..Default::default() })).await;
+                describe(response, |it| format!("{} answers, {}", it.responses.len(), self.header(it.header)))
             }
         }
     }
@@ -240,9 +241,9 @@ impl Target {
         let mut client = LeaseClient::new(self.channel.clone());
         match call {
             Call::LeaseGrant => {
-                let answer =
+                let response =
                     client.lease_grant(self.request(pb::LeaseGrantRequest { ttl: 100, id: 0 })).await;
-                describe(answer, |it| {
+                describe(response, |it| {
                     format!("{} s, id given {}, {}", it.ttl, it.id > 0, self.header(it.header))
                 })
             }
@@ -253,8 +254,8 @@ impl Target {
             Call::LeaseKeepAlive | Call::LeaseKeepAliveUnknown => {
                 let id = if call == Call::LeaseKeepAlive { LEASE } else { UNKNOWN_ID };
                 let request = self.request(tokio_stream::once(pb::LeaseKeepAliveRequest { id }));
-                let answers = client.lease_keep_alive(request).await;
-                describe_first(answers, |it| {
+                let responses = client.lease_keep_alive(request).await;
+                describe_first(responses, |it| {
                     format!("{} has {} s, {}", it.id, it.ttl, self.header(it.header))
                 })
                 .await
@@ -268,8 +269,8 @@ impl Target {
                 })
             }
             _ => {
-                let answer = client.lease_leases(self.request(pb::LeaseLeasesRequest {})).await;
-                describe(answer, |it| {
+                let response = client.lease_leases(self.request(pb::LeaseLeasesRequest {})).await;
+                describe(response, |it| {
                     let has_lease = it.leases.iter().any(|lease| lease.id == LEASE);
                     format!(
                         "{} leases, granted lease found {has_lease}, {}",
@@ -331,8 +332,8 @@ impl Target {
                 describe(client.hash(self.request(pb::HashRequest {})).await, |it| self.header(it.header))
             }
             Call::HashKv => {
-                let answer = client.hash_kv(self.request(pb::HashKvRequest { revision: 0 })).await;
-                describe(answer, |it| {
+                let response = client.hash_kv(self.request(pb::HashKvRequest { revision: 0 })).await;
+                describe(response, |it| {
                     format!("compacted {}, {}", it.compact_revision, self.header(it.header))
                 })
             }
@@ -345,8 +346,8 @@ impl Target {
                 describe(HealthClient::new(channel).check(request).await, |it| format!("{it:?}"))
             }
             Call::Snapshot => {
-                let answers = client.snapshot(self.request(pb::SnapshotRequest {})).await;
-                describe_first(answers, |it| format!("blob {}", !it.blob.is_empty())).await
+                let responses = client.snapshot(self.request(pb::SnapshotRequest {})).await;
+                describe_first(responses, |it| format!("blob {}", !it.blob.is_empty())).await
             }
             Call::Downgrade => {
                 let request = pb::DowngradeRequest { action: 0, version: "old".to_owned() };
@@ -374,21 +375,24 @@ fn error_text(status: &Status) -> String {
     format!("{:?}: {}", status.code(), status.message())
 }
 
-fn describe<T>(answer: Answer<T>, text: impl FnOnce(T) -> String) -> String {
-    match answer {
-        Ok(answer) => text(answer.into_inner()),
+fn describe<T>(response: RpcResult<T>, text: impl FnOnce(T) -> String) -> String {
+    match response {
+        Ok(response) => text(response.into_inner()),
         Err(status) => error_text(&status),
     }
 }
 
 /// The first answer of a stream as text.
-async fn describe_first<T: Debug>(answers: Answer<Streaming<T>>, text: impl FnOnce(T) -> String) -> String {
-    let first = match answers {
-        Ok(mut answers) => answers.get_mut().message().await,
+async fn describe_first<T: Debug>(
+    responses: RpcResult<Streaming<T>>,
+    text: impl FnOnce(T) -> String,
+) -> String {
+    let first = match responses {
+        Ok(mut responses) => responses.get_mut().message().await,
         Err(status) => Err(status),
     };
     match first {
-        Ok(Some(answer)) => text(answer),
+        Ok(Some(response)) => text(response),
         Ok(None) => "the stream ended".to_owned(),
         Err(status) => error_text(&status),
     }

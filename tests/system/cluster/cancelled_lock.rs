@@ -31,7 +31,7 @@ async fn cancel_during_write(cluster: &Cluster, leader: usize) {
     cluster.signal(1 - leader, "STOP");
     let mut client = LockClient::new(channel(&cluster.urls()[leader]));
     tokio::select! {
-        answer = client.lock(LockRequest { name: "l".into(), lease: 1 }) => panic!("no majority, but {answer:?}"),
+        response = client.lock(LockRequest { name: "l".into(), lease: 1 }) => panic!("no majority, but {response:?}"),
         () = until("the key is proposed", async || pending() > 0.0) => {}
     }
     let labels = [
@@ -59,7 +59,7 @@ async fn a_lock_cancelled_during_its_write_stays_free() {
 
 /// If the cancelled call wrote the key, the waiting one could no longer delete it, and would block the queue.
 #[tokio::test]
-async fn a_late_second_call_does_not_keep_the_place_of_the_first() {
+async fn a_cancelled_second_call_does_not_orphan_the_queue_key() {
     let (cluster, leader) = start().await;
     let mut client = LockClient::new(channel(&cluster.urls()[leader]));
     client.lock(LockRequest { name: "l".into(), lease: 2 }).await.expect("the lock is free");

@@ -3,9 +3,9 @@
 use std::fs;
 use std::path::PathBuf;
 
+use crate::cluster::degraded::get;
 use crate::cluster::members::{Acknowledged, Cluster, Options};
-use crate::cluster::releases::released_program;
-use crate::cluster::unfit::get;
+use crate::cluster::releases::released_binary;
 use crate::support::until::until;
 
 /// With this limit, 8 MiB of entries stay in memory.
@@ -22,7 +22,7 @@ fn kept_segments(cluster: &Cluster, member: usize) -> Vec<PathBuf> {
 }
 
 /// Stops member 2, and writes until the logs of `keeping` have segments that only it needs.
-async fn write_without_member_2(cluster: &mut Cluster, keeping: &[usize]) -> Acknowledged {
+async fn write_without_member_2(cluster: &mut Cluster, retaining: &[usize]) -> Acknowledged {
     cluster.transfer_leadership_to(0).await;
     cluster.put_at(2, "before", "value").await;
     cluster.wait_until_equal().await;
@@ -32,13 +32,13 @@ async fn write_without_member_2(cluster: &mut Cluster, keeping: &[usize]) -> Ack
         let key = format!("key {number}");
         acknowledged.insert(key.clone(), cluster.put_at(0, key, vec![b'v'; 1 << 20]).await);
     }
-    until("segments are kept", async || keeping.iter().all(|member| has_kept_segments(cluster, *member)))
+    until("segments are kept", async || retaining.iter().all(|member| has_kept_segments(cluster, *member)))
         .await;
     acknowledged
 }
 
 #[tokio::test]
-async fn a_restarted_follower_serves_an_absent_member() {
+async fn a_restarted_follower_sends_retained_entries_to_a_lagging_member() {
     let mut cluster = Cluster::start_with(3, Options::with_flags(&[LITTLE_MEMORY])).await;
     let acknowledged = write_without_member_2(&mut cluster, &[0, 1]).await;
     // Only member 1 can lead then, and it knows of its kept segments only from their names.
@@ -68,13 +68,13 @@ async fn kept_segments_may_be_deleted() {
 }
 
 #[tokio::test]
-async fn released_members_serve_and_are_served() {
+async fn catching_up_works_with_an_earlier_release() {
     let directory = tempfile::tempdir().expect("a temporary directory");
-    let Some(released) = released_program("db0c534", directory.path()) else { return };
-    for (old, keeping) in [(2, &[0, 1][..]), (0, &[])] {
+    let Some(released) = released_binary("db0c534", directory.path()) else { return };
+    for (old, retaining) in [(2, &[0, 1][..]), (0, &[])] {
         let mut cluster = Cluster::start_with(3, Options::with_flags(&[LITTLE_MEMORY])).await;
-        cluster.replace_program(old, &released).await;
-        let acknowledged = write_without_member_2(&mut cluster, keeping).await;
+        cluster.replace_binary(old, &released).await;
+        let acknowledged = write_without_member_2(&mut cluster, retaining).await;
         cluster.launch(2).await;
         cluster.check(&acknowledged).await;
         // A released leader has only the entries in its memory.

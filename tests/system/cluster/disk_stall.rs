@@ -24,11 +24,11 @@ async fn start_cluster(library: &Path) -> Cluster {
 }
 
 fn stall(cluster: &Cluster, member: usize) {
-    bad_disk::begin(cluster.folder(member), "hanging-sync", "data");
+    bad_disk::inject(cluster.work_dir(member), "hanging-sync", "data");
 }
 
 fn end_stall(cluster: &Cluster, member: usize) {
-    bad_disk::end(cluster.folder(member));
+    bad_disk::clear(cluster.work_dir(member));
 }
 
 /// Sends a write without waiting for the answer. It makes the member flush.

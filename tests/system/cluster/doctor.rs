@@ -17,7 +17,7 @@ use serde_json::Value;
 
 use crate::cluster::members::{Cluster, Options};
 use crate::cluster::membership::{add_member, list_members};
-use crate::cluster::releases::released_program;
+use crate::cluster::releases::released_binary;
 use crate::support::captured::{CapturedProcess, Output};
 use crate::support::peers::peer_or_skip;
 use crate::support::server::decklog_program;
@@ -33,9 +33,9 @@ pub struct Report(Value);
 
 impl Report {
     /// `words` are the endpoints, and then further flags. `None` if no endpoint answers.
-    async fn of(words: &str) -> Option<Self> {
-        let interval = if words.contains("--interval") { "" } else { "--interval=200ms" };
-        let output = decklog(&format!("doctor -w json {interval} --endpoints={words}")).await;
+    async fn fetch(args: &str) -> Option<Self> {
+        let interval = if args.contains("--interval") { "" } else { "--interval=200ms" };
+        let output = decklog(&format!("doctor -w json {interval} --endpoints={args}")).await;
         if output.stderr_text().contains("no Decklog or etcd member responded") {
             return None;
         }
@@ -83,9 +83,9 @@ impl Report {
     }
 
     /// Runs the commands of that remedy that begin with these words, as they are printed. Returns their output.
-    async fn follow(&self, url: &str, beginning: &str) -> String {
+    async fn run_remedy(&self, url: &str, prefix: &str) -> String {
         let commands = self.remedy().split('`').skip(1).step_by(2);
-        let commands: Vec<_> = commands.filter(|command| command.starts_with(beginning)).collect();
+        let commands: Vec<_> = commands.filter(|command| command.starts_with(prefix)).collect();
         assert!(!commands.is_empty(), "{}", self.remedy());
         shell(url, &commands.join(" && ")).await
     }
@@ -102,38 +102,38 @@ impl Report {
 }
 
 /// Decklog, and etcd if it is installed.
-pub fn programs() -> impl Iterator<Item = PathBuf> {
+pub fn server_binaries() -> impl Iterator<Item = PathBuf> {
     let all = [decklog_program().to_owned()].into_iter().chain(peer_or_skip("the doctor with etcd", "etcd"));
-    all.inspect(|program| println!("with {}", program.display()))
+    all.inspect(|binary| println!("with {}", binary.display()))
 }
 
 /// Repeats the doctor until it has exactly these findings.
-pub async fn finds(words: &str, expected: &[&str]) -> Report {
-    until_report(words, |report| report.has_only(expected)).await
+pub async fn finds(args: &str, expected: &[&str]) -> Report {
+    until_report(args, |report| report.has_only(expected)).await
 }
 
-async fn until_report(words: &str, holds: impl Fn(&Report) -> bool) -> Report {
+async fn until_report(args: &str, holds: impl Fn(&Report) -> bool) -> Report {
     let mut last = Value::Null;
     let found =
-        wait_for(async || Report::of(words).await.inspect(|report| last = report.0.clone()).filter(&holds))
+        wait_for(async || Report::fetch(args).await.inspect(|report| last = report.0.clone()).filter(&holds))
             .await;
-    found.unwrap_or_else(|| panic!("unexpected report for {words}: {last}"))
+    found.unwrap_or_else(|| panic!("unexpected report for {args}: {last}"))
 }
 
-pub async fn decklog(words: &str) -> Output {
+pub async fn decklog(args: &str) -> Output {
     let mut command = Command::new(decklog_program());
-    command.env_clear().args(words.split_whitespace());
+    command.env_clear().args(args.split_whitespace());
     run(command).await
 }
 
 /// Runs a script in the shell of an operator, who has `decklog` and `etcdctl`. Returns its output.
 async fn shell(endpoints: &str, script: &str) -> String {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().expect("a temporary folder");
     for name in ["decklog", "etcdctl"] {
-        std::os::unix::fs::symlink(decklog_program(), folder.path().join(name)).expect("a new link");
+        std::os::unix::fs::symlink(decklog_program(), dir.path().join(name)).expect("a new link");
     }
     let mut command = Command::new("/bin/sh");
-    command.args(["-c", script]).current_dir(&folder).env_clear().env("PATH", folder.path());
+    command.args(["-c", script]).current_dir(&dir).env_clear().env("PATH", dir.path());
     command
         .env("ETCDCTL_ENDPOINTS", endpoints)
         .envs(["DIAL", "COMMAND"].map(|name| (format!("ETCDCTL_{name}_TIMEOUT"), "50s")));
@@ -148,32 +148,31 @@ async fn run(mut command: Command) -> Output {
     output.await.expect("no panic").expect("the command ends")
 }
 
-pub async fn ctl(url: &str, words: &str) {
+pub async fn ctl(url: &str, args: &str) {
     let output =
-        decklog(&format!("ctl --dial-timeout=50s --command-timeout=50s --endpoints={url} {words}")).await;
-    assert_eq!(output.code, Some(0), "{words}: {}", output.stderr_text());
+        decklog(&format!("ctl --dial-timeout=50s --command-timeout=50s --endpoints={url} {args}")).await;
+    assert_eq!(output.code, Some(0), "{args}: {}", output.stderr_text());
 }
 
-async fn turn_on_users(url: &str) {
-    for words in ["user add root:classified", "user add monitor:classified", "auth enable"] {
-        ctl(url, words).await;
+async fn enable_auth(url: &str) {
+    for args in ["user add root:classified", "user add monitor:classified", "auth enable"] {
+        ctl(url, args).await;
     }
 }
 
 /// Returns the cluster, and the URL of its first member.
-async fn start(program: &Path, size: usize, flags: &[&str]) -> (Cluster, String) {
+async fn start(binary: &Path, size: usize, flags: &[&str]) -> (Cluster, String) {
     let flags = [&["--strict-reconfig-check=false", "--bcrypt-cost=4"], flags].concat();
     let cluster =
-        Cluster::start_with(size, Options { program: program.to_owned(), ..Options::with_flags(&flags) })
-            .await;
+        Cluster::start_with(size, Options { binary: binary.to_owned(), ..Options::with_flags(&flags) }).await;
     let url = cluster.urls()[0].clone();
     finds(&url, if size == 2 { &[TWO_VOTERS] } else { &[] }).await;
     (cluster, url)
 }
 
 /// The flags that leave a place for a returning voter beside a learner. etcd 3.5 has no such flag, and gets no warning.
-fn room_for_a_learner(program: &Path) -> &'static [&'static str] {
-    if program == decklog_program() { &["--max-learners=2"] } else { &[] }
+fn spare_learner_flags(binary: &Path) -> &'static [&'static str] {
+    if binary == decklog_program() { &["--max-learners=2"] } else { &[] }
 }
 
 async fn add_learner(cluster: &mut Cluster) -> usize {
@@ -201,16 +200,16 @@ async fn restart(cluster: &mut Cluster, member: usize, flags: &[&str]) {
 }
 
 #[tokio::test]
-async fn seven_healthy_members_give_no_finding_and_get_no_entry() {
-    for program in programs() {
-        let (cluster, url) = start(&program, 7, &[]).await;
+async fn seven_healthy_members_give_no_finding_and_get_no_raft_entry() {
+    for binary in server_binaries() {
+        let (cluster, url) = start(&binary, 7, &[]).await;
         // An election adds an entry, and may cause true findings. So the runs count only if they are all in one term.
         until_within(3 * LIMIT, "ten runs in one term", async || {
             finds(&url, &[]).await;
             let (before, mut reports) = (cluster.status(0).await, Vec::new());
             for _ in 0..10 {
                 reports.push(
-                    Report::of(&format!("{url} --hash --dial-timeout=30s --command-timeout=30s")).await,
+                    Report::fetch(&format!("{url} --hash --dial-timeout=30s --command-timeout=30s")).await,
                 );
             }
             let after = cluster.status(0).await;
@@ -236,11 +235,11 @@ async fn seven_healthy_members_give_no_finding_and_get_no_entry() {
 /// The data is in memory, so that no disk is really slow, and no finding at all is allowed.
 #[tokio::test]
 async fn a_hundred_runs_find_nothing_in_a_healthy_cluster() {
-    for program in programs() {
+    for binary in server_binaries() {
         let memory = tempfile::tempdir_in("/dev/shm").expect("a folder in memory");
         let data_dir = |member: usize| format!("--data-dir={}/{member}", memory.path().display());
-        let flags = [&["--strict-reconfig-check=false"], room_for_a_learner(&program)].concat();
-        let options = Options { program, ..Options::with_flags(&flags) };
+        let flags = [&["--strict-reconfig-check=false"], spare_learner_flags(&binary)].concat();
+        let options = Options { binary, ..Options::with_flags(&flags) };
         let mut cluster =
             Cluster::start_customized(3, options, |member, launch| launch.more_flags.push(data_dir(member)))
                 .await;
@@ -248,7 +247,7 @@ async fn a_hundred_runs_find_nothing_in_a_healthy_cluster() {
         cluster.add_flags(learner, &[&data_dir(learner)]);
         cluster.launch(learner).await;
         finds(&url, &[]).await;
-        let words = format!("{url} --dial-timeout=7s --interval=3s");
+        let args = format!("{url} --dial-timeout=7s --interval=3s");
         for is_loaded in [false, true].repeat(5) {
             let load = async {
                 loop {
@@ -258,7 +257,7 @@ async fn a_hundred_runs_find_nothing_in_a_healthy_cluster() {
                 }
             };
             let reports = tokio::select! {
-                reports = join_all((0..10).map(|_| Report::of(&words))) => reports,
+                reports = join_all((0..10).map(|_| Report::fetch(&args))) => reports,
                 never = load, if is_loaded => never,
             };
             for report in reports {
@@ -270,15 +269,15 @@ async fn a_hundred_runs_find_nothing_in_a_healthy_cluster() {
 }
 
 #[tokio::test]
-async fn an_older_release_is_named_and_skips_what_it_lacks() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let Some(old) = released_program("f7bf632", folder.path()) else { return };
-    let mut cluster = Cluster::start_with(3, Options { program: old, ..Options::default() }).await;
+async fn an_older_release_is_reported_and_unsupported_checks_are_skipped() {
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let Some(old) = released_binary("f7bf632", dir.path()) else { return };
+    let mut cluster = Cluster::start_with(3, Options { binary: old, ..Options::default() }).await;
     let url = cluster.urls()[0].clone();
-    cluster.replace_program(0, decklog_program()).await;
+    cluster.replace_binary(0, decklog_program()).await;
     finds(&url, &["warning version", "skipped"]).await.says("Decklog 0.3.0 (m1, m2)");
     for member in [1, 2] {
-        cluster.replace_program(member, decklog_program()).await;
+        cluster.replace_binary(member, decklog_program()).await;
     }
     finds(&url, &[]).await;
 }

@@ -93,7 +93,7 @@ impl Fault {
     }
 
     /// Parses the name that `Debug` prints.
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         ALL.into_iter().find(|fault| format!("{fault:?}") == name)
     }
 }
@@ -224,8 +224,8 @@ async fn fill_disk(cluster: &mut Cluster, member: usize, time: Duration) {
     let Some(disk) = cluster.disk(member) else { return };
     disk.fill();
     let_time_pass(time).await;
-    assert!(!cluster.has_ended(member), "member {member} ended on a full disk: {}", cluster.log(member));
-    cluster.disk(member).expect("the member has a small disk").make_room();
+    assert!(!cluster.has_exited(member), "member {member} ended on a full disk: {}", cluster.log(member));
+    cluster.disk(member).expect("the member has a small disk").free_space();
 }
 
 async fn replace_lost_data(cluster: &mut Cluster, member: usize) {
@@ -246,13 +246,13 @@ pub async fn replace_member(cluster: &mut Cluster, member: usize) {
     add_member(cluster, member, &url, true).await;
     cluster.launch(member).await;
     let id = cluster.id(member);
-    ask_other_members(cluster, member, async |mut client| {
+    retry_at_other_members(cluster, member, async |mut client| {
         match client.member_promote(pb::MemberPromoteRequest { id }).await {
             // An earlier request promoted the member, but its answer was lost.
             Err(status) if status.message().contains("can only promote a learner member") => {
                 if status.message().contains("in sync") { Err(status) } else { Ok(()) }
             }
-            answer => answer.map(drop),
+            result => result.map(drop),
         }
     })
     .await;
@@ -260,28 +260,28 @@ pub async fn replace_member(cluster: &mut Cluster, member: usize) {
 
 async fn remove_member(cluster: &Cluster, member: usize) {
     let id = cluster.id(member);
-    ask_other_members(cluster, member, async |mut client| {
+    retry_at_other_members(cluster, member, async |mut client| {
         match client.member_remove(pb::MemberRemoveRequest { id }).await {
             Err(status) if status.message() == "etcdserver: member not found" => Ok(()),
-            answer => answer.map(drop),
+            result => result.map(drop),
         }
     })
     .await;
 }
 
 async fn add_member(cluster: &Cluster, member: usize, url: &str, is_learner: bool) {
-    ask_other_members(cluster, member, async |mut client| {
+    retry_at_other_members(cluster, member, async |mut client| {
         let request = pb::MemberAddRequest { peer_ur_ls: vec![url.to_owned()], is_learner };
         match client.member_add(request).await {
             Err(status) if status.message() == "etcdserver: Peer URLs already exists" => Ok(()),
-            answer => answer.map(drop),
+            result => result.map(drop),
         }
     })
     .await;
 }
 
 /// Asks the other members in turn until one succeeds. Each may just have lost its leader.
-async fn ask_other_members(
+async fn retry_at_other_members(
     cluster: &Cluster,
     member: usize,
     mut request: impl AsyncFnMut(ClusterClient<tonic::transport::Channel>) -> Result<(), Status>,
@@ -290,8 +290,8 @@ async fn ask_other_members(
     let done = wait_for(async || {
         let other = (member + 1 + attempt % (MEMBERS - 1)) % MEMBERS;
         attempt += 1;
-        let answer = request(ClusterClient::new(channel(&cluster.urls()[other]))).await;
-        answer.map_err(|status| last_error = Some(status)).ok()
+        let result = request(ClusterClient::new(channel(&cluster.urls()[other]))).await;
+        result.map_err(|status| last_error = Some(status)).ok()
     });
     let is_done = done.await.is_some();
     assert!(is_done, "no member accepted the change: {last_error:?}");

@@ -66,7 +66,7 @@ async fn one_of_three_voters_continues_alone() {
 
 /// Prevents this bug: the forced member told the others that they were removed, and they ended.
 #[tokio::test]
-async fn a_majority_survives_one_forced_member() {
+async fn a_majority_survives_forced_recovery_of_one_member() {
     let mut cluster = Cluster::start_with(3, Options::without_reconfig_check(0)).await;
     cluster.kill(0);
     cluster.add_flags(0, &[FORCE_NEW_CLUSTER]);
@@ -114,8 +114,8 @@ async fn a_learner_continues_alone() {
 #[tokio::test]
 async fn a_forced_new_cluster_has_the_members_of_etcd() {
     let etcd = peer_or_skip("a_forced_new_cluster_has_the_members_of_etcd", "etcd");
-    for program in [Some(decklog_program().to_owned()), etcd].into_iter().flatten() {
-        let server = Server::launch(Launch::new(&program, &[])).await;
+    for binary in [Some(decklog_program().to_owned()), etcd].into_iter().flatten() {
+        let server = Server::launch(Launch::new(&binary, &[])).await;
         write(&server, "before").await;
         let mut client = ClusterClient::new(server.channel.clone());
         let before = members(&server).await;
@@ -126,13 +126,13 @@ async fn a_forced_new_cluster_has_the_members_of_etcd() {
         drop(process);
         launch.more_flags.push(FORCE_NEW_CLUSTER.to_owned());
         let server = Server::launch(launch).await;
-        assert_eq!(members(&server).await, before, "members of {}", program.display());
+        assert_eq!(members(&server).await, before, "members of {}", binary.display());
         write(&server, "after").await;
         for key in ["before", "after"] {
             let request = pb::RangeRequest { key: key.into(), ..pb::RangeRequest::default() };
             let found =
                 KvClient::new(server.channel.clone()).range(request).await.expect("the read succeeds");
-            assert_eq!(found.into_inner().count, 1, "{key} at {}", program.display());
+            assert_eq!(found.into_inner().count, 1, "{key} at {}", binary.display());
         }
     }
 }
@@ -141,8 +141,8 @@ async fn a_forced_new_cluster_has_the_members_of_etcd() {
 async fn members(server: &Server) -> (u64, u64, Vec<pb::Member>) {
     let members = wait_for(async || {
         let request = pb::MemberListRequest { linearizable: true };
-        let answer = ClusterClient::new(server.channel.clone()).member_list(request).await.ok()?;
-        let pb::MemberListResponse { header, members } = answer.into_inner();
+        let response = ClusterClient::new(server.channel.clone()).member_list(request).await.ok()?;
+        let pb::MemberListResponse { header, members } = response.into_inner();
         let header = header.expect("the response has a header");
         let have_names = members.iter().all(|member| !member.name.is_empty());
         have_names.then_some((header.cluster_id, header.member_id, members))

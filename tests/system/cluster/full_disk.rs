@@ -7,10 +7,10 @@ use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 use decklog::wire::etcdserverpb::{DeleteRangeRequest, MoveLeaderRequest, PutRequest};
 use tonic::Status;
 
+use crate::cluster::degraded::get;
 use crate::cluster::doctor::{ctl, decklog};
-use crate::cluster::members::{Cluster, Options, channel, retry_until_answered};
+use crate::cluster::members::{Cluster, Options, channel, retry_until_ok};
 use crate::cluster::recorder::is_expected;
-use crate::cluster::unfit::get;
 use crate::support::small_disk::SmallDisk;
 use crate::support::until::until;
 
@@ -64,8 +64,8 @@ async fn put_through_other_leader(cluster: &Cluster) {
 }
 
 /// Frees space, and waits until the member accepts writes again.
-async fn make_room(cluster: &Cluster) {
-    cluster.disk(FULL_MEMBER).expect("the member has a small disk").make_room();
+async fn free_space(cluster: &Cluster) {
+    cluster.disk(FULL_MEMBER).expect("the member has a small disk").free_space();
     until("the member accepts a write", async || put_small(cluster, FULL_MEMBER).await.is_ok()).await;
 }
 
@@ -83,14 +83,14 @@ async fn a_member_recovers_from_a_full_disk() {
         put_through_other_leader(&cluster).await;
     }
     wait_for_refusal(&cluster).await;
-    make_room(&cluster).await;
+    free_space(&cluster).await;
     // The member with the full disk leads. It hands over, and then refuses its own clients.
     cluster.transfer_leadership_to(FULL_MEMBER).await;
     fill(&cluster, FULL_MEMBER).await;
     wait_for_refusal(&cluster).await;
     put_through_other_leader(&cluster).await;
-    make_room(&cluster).await;
-    assert!(!cluster.has_ended(FULL_MEMBER), "the member ended: {}", cluster.log(FULL_MEMBER));
+    free_space(&cluster).await;
+    assert!(!cluster.has_exited(FULL_MEMBER), "the member ended: {}", cluster.log(FULL_MEMBER));
     cluster.wait_until_equal().await;
 }
 
@@ -115,7 +115,7 @@ async fn deletions_commit_while_one_follower_is_frozen_and_the_other_is_full() {
     assert_eq!(refusal.message(), "etcdserver: mvcc: database space exceeded");
     let request = DeleteRangeRequest { key: "large".into(), ..DeleteRangeRequest::default() };
     let mut client = KvClient::new(channel(&cluster.urls()[OTHER_MEMBER]));
-    retry_until_answered(async || client.delete_range(request.clone()).await).await;
+    retry_until_ok(async || client.delete_range(request.clone()).await).await;
 }
 
 /// The leader refuses forwarded writes during the transfer, and the follower retries each of them every 20 ms.
@@ -143,9 +143,9 @@ async fn a_leadership_transfer_to_a_dead_member_takes_no_disk_space() {
 
 /// The old store has 30 MiB of dead bytes, which are too few for its cleaner. The snapshot fits only without them.
 #[tokio::test]
-async fn a_member_without_room_for_its_snapshot_names_a_remedy_that_works() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let Some(disk) = SmallDisk::mount("no room for a snapshot", &folder.path().join("disk"), 500) else {
+async fn a_member_without_space_for_a_snapshot_logs_a_working_remedy() {
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let Some(disk) = SmallDisk::mount("no room for a snapshot", &dir.path().join("disk"), 500) else {
         return;
     };
     let data_dir = format!("--data-dir={}", disk.path.join("data").display());

@@ -45,8 +45,8 @@ fn isolate(cluster: &Cluster, leader: usize, blocked: Blocked) {
 
 async fn put(cluster: &Cluster, member: usize, key: &'static str) -> Result<i64, Status> {
     let request = pb::PutRequest { key: key.into(), value: key.into(), ..pb::PutRequest::default() };
-    let answer = KvClient::new(channel(&cluster.urls()[member])).put(request).await?.into_inner();
-    Ok(answer.header.expect("the response has a header").revision)
+    let response = KvClient::new(channel(&cluster.urls()[member])).put(request).await?.into_inner();
+    Ok(response.header.expect("the response has a header").revision)
 }
 
 async fn count(
@@ -62,9 +62,9 @@ async fn count(
 
 /// Returns the error of a request. The time limit is twice that of etcd, because the machine may be busy.
 async fn expect_error<T>(description: &str, request: impl Future<Output = Result<T, Status>>) -> String {
-    let answer =
+    let result =
         tokio::time::timeout(2 * REQUEST_TIMEOUT, request).await.expect("the request is answered in time");
-    let status = answer.err().unwrap_or_else(|| panic!("the isolated leader accepted {description}"));
+    let status = result.err().unwrap_or_else(|| panic!("the isolated leader accepted {description}"));
     assert_eq!(status.code(), Code::Unavailable, "{description}: {status}");
     status.message().to_owned()
 }
@@ -127,8 +127,8 @@ async fn an_isolated_leader_refuses_linearizable_requests() {
 #[tokio::test]
 async fn requests_that_require_a_leader_fail_without_one() {
     let etcd = peer_or_skip("requests_that_require_a_leader_fail_without_one", "etcd");
-    for program in etcd.into_iter().chain([Options::default().program]) {
-        check_without_leader(Cluster::start_with(3, Options { program, ..Options::default() }).await).await;
+    for binary in etcd.into_iter().chain([Options::default().binary]) {
+        check_without_leader(Cluster::start_with(3, Options { binary, ..Options::default() }).await).await;
     }
 }
 
@@ -137,12 +137,16 @@ async fn check_without_leader(cluster: Cluster) {
     let mut leader_watch = watch(&cluster, leader, true).await.expect("the cluster has a leader");
     let mut plain_watch = watch(&cluster, leader, false).await.expect("the watch opens");
     isolate(&cluster, leader, Blocked::Both);
-    let began = Instant::now();
+    let started = Instant::now();
     let error = tokio::time::timeout(LIMIT, leader_watch.message()).await.expect("the watch ends");
     let error = error.expect_err("the watch ends with an error");
     assert_eq!((error.code(), error.message()), (Code::Unavailable, NO_LEADER));
     // The leader steps down after an election timeout. The stream ends after three checks without a leader.
-    assert!(began.elapsed() > 2 * ELECTION_TIMEOUT, "the watch ended too early, after {:?}", began.elapsed());
+    assert!(
+        started.elapsed() > 2 * ELECTION_TIMEOUT,
+        "the watch ended too early, after {:?}",
+        started.elapsed()
+    );
     let url = &cluster.urls()[leader];
     let put = requiring_leader(pb::PutRequest { key: "k".into(), ..pb::PutRequest::default() });
     let read = requiring_leader(pb::RangeRequest {
@@ -151,15 +155,15 @@ async fn check_without_leader(cluster: Cluster) {
         ..pb::RangeRequest::default()
     });
     let grant = requiring_leader(pb::LeaseGrantRequest { ttl: 60, id: 0 });
-    let began = Instant::now();
+    let started = Instant::now();
     let refused = [
         KvClient::new(channel(url)).put(put).await.map(drop),
         KvClient::new(channel(url)).range(read).await.map(drop),
         LeaseClient::new(channel(url)).lease_grant(grant).await.map(drop),
         watch(&cluster, leader, true).await.map(drop),
     ];
-    assert!(began.elapsed() < REQUEST_TIMEOUT, "the refusals took too long");
-    for status in refused.map(|answer| answer.expect_err("the request is refused without a leader")) {
+    assert!(started.elapsed() < REQUEST_TIMEOUT, "the refusals took too long");
+    for status in refused.map(|result| result.expect_err("the request is refused without a leader")) {
         assert_eq!((status.code(), status.message()), (Code::Unavailable, NO_LEADER));
     }
     // The other watch is still open, and delivers events.
@@ -192,9 +196,9 @@ async fn watch(
     tokio::spawn(async move { requests.closed().await });
     let outgoing = ReceiverStream::new(receiver);
     let request = if requires_leader { requiring_leader(outgoing) } else { Request::new(outgoing) };
-    let mut answers = WatchClient::new(channel(&cluster.urls()[member])).watch(request).await?.into_inner();
-    assert!(answers.message().await?.is_some_and(|answer| answer.created));
-    Ok(answers)
+    let mut responses = WatchClient::new(channel(&cluster.urls()[member])).watch(request).await?.into_inner();
+    assert!(responses.message().await?.is_some_and(|response| response.created));
+    Ok(responses)
 }
 
 impl Cluster {

@@ -35,19 +35,19 @@ async fn for_each_feature(start: impl AsyncFn() -> (Cluster, usize)) {
 /// Uses a feature at one member, and checks the effect at member 0. An earlier attempt may have had this effect.
 async fn use_feature(cluster: &Cluster, member: usize, feature: Feature) -> Result<(), Status> {
     let auth = |member: usize| AuthClient::new(channel(&cluster.urls()[member]));
-    let (answer, has_effect) = match feature {
+    let (result, has_effect) = match feature {
         Feature::Users => {
             let options = Some(UserAddOptions { no_password: true });
             let request = AuthUserAddRequest { name: "root".to_owned(), options, ..Default::default() };
-            let answer = auth(member).user_add(request).await.map(drop);
-            (answer, auth(0).user_list(AuthUserListRequest {}).await?.into_inner().users == ["root"])
+            let result = auth(member).user_add(request).await.map(drop);
+            (result, auth(0).user_list(AuthUserListRequest {}).await?.into_inner().users == ["root"])
         }
         Feature::Downgrade => {
-            let answer = downgrade(cluster, member, DowngradeAction::Enable).await.map(drop);
-            (answer, cluster.status(0).await.downgrade_info.is_some_and(|info| info.enabled))
+            let result = downgrade(cluster, member, DowngradeAction::Enable).await.map(drop);
+            (result, cluster.status(0).await.downgrade_info.is_some_and(|info| info.enabled))
         }
     };
-    if has_effect { Ok(()) } else { answer.and(Err(Status::new(Code::Unknown, "no effect at member 0"))) }
+    if has_effect { Ok(()) } else { result.and(Err(Status::new(Code::Unknown, "no effect at member 0"))) }
 }
 
 #[tokio::test]

@@ -18,11 +18,11 @@ async fn distant_members_replace_a_killed_leader_by_one_election() {
             cluster.put_at(member, "key", "value").await;
         }
         let leader = cluster.leader().await;
-        let (follower, term, began) = ((leader + 1) % 3, cluster.term(leader).await, Instant::now());
+        let (follower, term, started) = ((leader + 1) % 3, cluster.term(leader).await, Instant::now());
         cluster.kill(leader);
         cluster.leader_known_to(follower).await;
         elections.push(cluster.term(follower).await - term);
-        println!("a new leader after {:?}", began.elapsed());
+        println!("a new leader after {:?}", started.elapsed());
         cluster.launch(leader).await;
     }
     let repeated = elections.iter().filter(|terms| **terms != 1).count();

@@ -29,8 +29,8 @@ async fn put(cluster: &Cluster, member: usize, key: &'static str, bytes: usize) 
 #[tokio::test]
 async fn members_accept_large_values_from_each_other() {
     let etcd = peer_or_skip("members_accept_large_values_from_each_other", "etcd");
-    for program in etcd.into_iter().chain([Options::default().program]) {
-        let options = Options { program, ..Options::default() };
+    for binary in etcd.into_iter().chain([Options::default().binary]) {
+        let options = Options { binary, ..Options::default() };
         let raise_limit = |member, launch: &mut crate::support::server::Launch| {
             if member == 0 {
                 launch.more_flags.push(RAISED_LIMIT.to_owned());
@@ -59,8 +59,8 @@ async fn members_accept_large_values_from_each_other() {
 #[tokio::test]
 async fn a_large_value_does_not_cause_an_election() {
     let etcd = peer_or_skip("a_large_value_does_not_cause_an_election", "etcd");
-    for program in etcd.into_iter().chain([Options::default().program]) {
-        let cluster = Cluster::start_with(3, Options { program, ..Options::default() }).await;
+    for binary in etcd.into_iter().chain([Options::default().binary]) {
+        let cluster = Cluster::start_with(3, Options { binary, ..Options::default() }).await;
         for (from, to) in [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)] {
             cluster.network.set(
                 from,

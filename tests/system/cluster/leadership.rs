@@ -6,7 +6,7 @@ use decklog::wire::etcdserverpb as pb;
 use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 use tonic::{Code, Response, Status};
 
-use crate::cluster::members::{Cluster, Options, channel, retry_until_answered};
+use crate::cluster::members::{Cluster, Options, channel, retry_until_ok};
 use crate::cluster::membership::{add_member, cluster_client};
 use crate::support::peers::peer_or_skip;
 use crate::support::until::until;
@@ -31,9 +31,9 @@ async fn move_leader(
 /// A cluster of Decklog, and one of etcd if it is installed.
 async fn start_clusters(test: &str, size: usize, flags: &[&str]) -> Vec<Cluster> {
     let etcd = peer_or_skip(test, "etcd");
-    let programs = etcd.into_iter().chain([Options::default().program]);
-    let start = |program| Cluster::start_with(size, Options { program, ..Options::with_flags(flags) });
-    futures_util::future::join_all(programs.map(start)).await
+    let binaries = etcd.into_iter().chain([Options::default().binary]);
+    let start = |binary| Cluster::start_with(size, Options { binary, ..Options::with_flags(flags) });
+    futures_util::future::join_all(binaries.map(start)).await
 }
 
 /// Prevents this bug: the next leader still had to apply the change, ignored the transfer, and got no second request.
@@ -79,9 +79,9 @@ async fn update_and_transfer(cluster: &Cluster) -> bool {
     let follower = (leader + 1) % 3;
     let peer_ur_ls = vec![cluster.peer_url(follower)];
     let change = pb::MemberUpdateRequest { id: cluster.id(follower), peer_ur_ls };
-    retry_until_answered(async || cluster_client(cluster, leader).member_update(change.clone()).await).await;
+    retry_until_ok(async || cluster_client(cluster, leader).member_update(change.clone()).await).await;
     let moved = tokio::time::timeout(TRANSFER_TIMEOUT, move_leader(cluster, leader, follower)).await;
-    matches!(moved, Ok(Ok(answer)) if answer.get_ref().header.is_none())
+    matches!(moved, Ok(Ok(response)) if response.get_ref().header.is_none())
 }
 
 #[tokio::test]
@@ -94,7 +94,7 @@ async fn move_leader_waits_until_the_client_gives_up() {
         let moved = tokio::time::timeout(LONG_WAIT, move_leader(cluster, leader, paused)).await;
         cluster.signal(paused, "CONT");
         // On a busy machine another leader may have been elected meanwhile.
-        moved.map(|answer| answer.map(drop).map_err(|status| status.code()))
+        moved.map(|response| response.map(drop).map_err(|status| status.code()))
     });
     for waited in futures_util::future::join_all(waits).await {
         assert!(

@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use crate::cluster::members::{Cluster, channel, retry_until_answered};
+use crate::cluster::members::{Cluster, channel, retry_until_ok};
 use crate::cluster::network::Link;
 use crate::support::until::{LIMIT, until};
 
@@ -48,7 +48,7 @@ impl Renewals {
 pub async fn grant(cluster: &Cluster, member: usize, ttl: i64) -> i64 {
     let mut client = LeaseClient::new(channel(&cluster.urls()[member]));
     let request = pb::LeaseGrantRequest { id: 0, ttl };
-    retry_until_answered(async || client.lease_grant(request).await).await.into_inner().id
+    retry_until_ok(async || client.lease_grant(request).await).await.into_inner().id
 }
 
 pub fn delay_all_links(cluster: &Cluster, delay: Duration) {
@@ -83,7 +83,7 @@ async fn a_lease_outlasts_a_frozen_leader() {
 }
 
 #[tokio::test]
-async fn streams_at_followers_outlast_the_stop_of_the_leader() {
+async fn streams_at_followers_survive_a_leader_shutdown() {
     let mut cluster = Cluster::start(3).await;
     let id = grant(&cluster, 0, 600).await;
     delay_all_links(&cluster, Duration::from_millis(5));

@@ -34,12 +34,12 @@ pub struct Load {
 }
 
 impl Load {
-    pub fn begin(cluster: &Cluster, seed: u64) -> Self {
-        Self::begin_at(cluster.urls(), seed)
+    pub fn start(cluster: &Cluster, seed: u64) -> Self {
+        Self::start_at(cluster.urls(), seed)
     }
 
     /// Each URL counts as a member.
-    pub fn begin_at(urls: &[String], seed: u64) -> Self {
+    pub fn start_at(urls: &[String], seed: u64) -> Self {
         let last_revision = Arc::new(AtomicI64::new(i64::MAX));
         let recorder = Arc::new(Recorder::new(urls.len()));
         let mut load = Self { recorder, clients: JoinSet::new(), watchers: JoinSet::new(), last_revision };
@@ -106,8 +106,8 @@ impl Load {
     }
 
     /// Ends all clients, reads all keys from each member, and waits until the watchers have all events.
-    pub async fn end(mut self, cluster: &Cluster) -> History {
-        self.recorder.end();
+    pub async fn finish(mut self, cluster: &Cluster) -> History {
+        self.recorder.stop();
         while let Some(ended) = self.clients.join_next().await {
             ended.expect("no client found an error");
         }
@@ -134,9 +134,9 @@ impl Load {
         let mut kv = KvClient::new(channel(url));
         let read = tokio::time::timeout(LIMIT, async {
             loop {
-                let answer = self.recorder.record(caller, (&request).into(), kv.range(request.clone()));
-                if let Ok(answer) = answer.await {
-                    return answer.header.expect("the response has a header").revision;
+                let response = self.recorder.record(caller, (&request).into(), kv.range(request.clone()));
+                if let Ok(response) = response.await {
+                    return response.header.expect("the response has a header").revision;
                 }
             }
         });

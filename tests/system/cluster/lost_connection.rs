@@ -79,8 +79,8 @@ async fn a_forwarded_write_reports_a_lost_connection() {
         loop {
             let follower = (cluster.leader().await + 1) % 3;
             let request = PutRequest { key: MARKER.into(), ..PutRequest::default() };
-            let answer = KvClient::new(channel(&cluster.urls()[follower])).put(request).await;
-            let error = answer.expect_err("the write fails").message().to_owned();
+            let result = KvClient::new(channel(&cluster.urls()[follower])).put(request).await;
+            let error = result.expect_err("the write fails").message().to_owned();
             // On a busy machine another leader may have been elected meanwhile.
             if !error.contains("leader") {
                 return (follower, error);

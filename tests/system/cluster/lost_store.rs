@@ -10,7 +10,7 @@ use rand::{Rng, SeedableRng};
 
 use crate::cluster::members::{Acknowledged, Cluster, Options};
 use crate::support::bad_disk;
-use crate::support::folders::copy_tree;
+use crate::support::directories::copy_tree;
 use crate::support::libraries::library_or_skip;
 use crate::support::seeds::seed;
 use crate::support::small_disk::SmallDisk;
@@ -45,9 +45,9 @@ pub async fn put_several(cluster: &Cluster, member: usize, name: &str, acknowled
 }
 
 /// Writes large values until all members have cut their logs. Only the stores then have the first entries.
-async fn write_until_logs_are_cut(cluster: &Cluster, acknowledged: &mut Acknowledged) {
+async fn write_until_logs_are_truncated(cluster: &Cluster, acknowledged: &mut Acknowledged) {
     let first_segment = |member: usize| cluster.data_dir(member).join("member/wal/0000000000000001.wal");
-    let cut = tokio::time::timeout(LIMIT, async {
+    let truncated = tokio::time::timeout(LIMIT, async {
         for number in 0.. {
             put(cluster, 0, format!("large {}", number % 8), vec![VALUE_BYTE; VALUE_BYTES], acknowledged)
                 .await;
@@ -56,7 +56,7 @@ async fn write_until_logs_are_cut(cluster: &Cluster, acknowledged: &mut Acknowle
             }
         }
     });
-    cut.await.expect("all logs are cut in time");
+    truncated.await.expect("all logs are cut in time");
 }
 
 fn directory_entries(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
@@ -110,7 +110,7 @@ fn damage_values(store: &Path) {
 async fn a_lost_store_is_restored_from_other_members() {
     let mut cluster = Cluster::start_with(3, Options::with_flags(&[NO_CATCH_UP])).await;
     let mut acknowledged = Acknowledged::new();
-    write_until_logs_are_cut(&cluster, &mut acknowledged).await;
+    write_until_logs_are_truncated(&cluster, &mut acknowledged).await;
     let cases: [(StoreLoss, bool); 3] =
         [(remove_store, false), (empty_database, true), (damage_values, true)];
     for (victim, (lose, is_kept)) in cases.into_iter().enumerate() {
@@ -171,7 +171,7 @@ async fn a_damaged_value_is_found_and_repaired() {
 async fn a_lost_store_is_restored_without_a_leader() {
     let mut cluster = Cluster::start_with(3, Options::with_flags(&[NO_CATCH_UP])).await;
     let mut acknowledged = Acknowledged::new();
-    write_until_logs_are_cut(&cluster, &mut acknowledged).await;
+    write_until_logs_are_truncated(&cluster, &mut acknowledged).await;
     cluster.kill(2);
     put_several(&cluster, 0, "of two", &mut acknowledged).await;
     cluster.kill(0);
@@ -190,7 +190,7 @@ async fn an_interrupted_restore_starts_again() {
     let mut random = SmallRng::seed_from_u64(seed());
     let mut cluster = Cluster::start_with(3, Options::with_flags(&[NO_CATCH_UP])).await;
     let mut acknowledged = Acknowledged::new();
-    write_until_logs_are_cut(&cluster, &mut acknowledged).await;
+    write_until_logs_are_truncated(&cluster, &mut acknowledged).await;
     cluster.kill(1);
     empty_database(&cluster.data_dir(1).join("member/store"));
     let (mut interrupted, mut max_delay) = (0, MAX_DELAY);
@@ -221,16 +221,16 @@ async fn an_interrupted_restore_starts_again() {
 
 #[tokio::test]
 async fn an_unreadable_store_is_replaced() {
-    let folder = tempfile::tempdir().expect("a temporary directory");
-    let Some(library) = library_or_skip("an unreadable store", "bad_disk", folder.path()) else { return };
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let Some(library) = library_or_skip("an unreadable store", "bad_disk", dir.path()) else { return };
     let (mut cluster, mut acknowledged) = (Cluster::start(3).await, Acknowledged::new());
     put(&cluster, 2, "large".to_owned(), vec![VALUE_BYTE; VALUE_BYTES], &mut acknowledged).await;
     cluster.stop(2).await;
     for file in block_files(&cluster.data_dir(2).join("member/store")) {
         fs::set_permissions(file, fs::Permissions::from_mode(0o1600)).expect("the file is marked");
     }
-    bad_disk::begin(cluster.folder(2), "unreadable-if-sticky", "data");
-    cluster.launch_of_stopped(2).variables = bad_disk::variables(&library, cluster.folder(2));
+    bad_disk::inject(cluster.work_dir(2), "unreadable-if-sticky", "data");
+    cluster.launch_of_stopped(2).variables = bad_disk::variables(&library, cluster.work_dir(2));
     cluster.launch(2).await;
     cluster.wait_for_log(2, "it cannot be read").await;
     cluster.check(&acknowledged).await;
@@ -250,7 +250,8 @@ async fn a_store_is_kept_until_another_can_replace_it() {
     .await;
     cluster.stop(0).await;
     cluster.kill(1);
-    let (file, away) = (cluster.data_dir(0).join("member/store/blocks-0/1"), cluster.folder(0).join("away"));
+    let (file, away) =
+        (cluster.data_dir(0).join("member/store/blocks-0/1"), cluster.work_dir(0).join("away"));
     fs::rename(&file, &away).expect("the file exists");
     let damaged = cluster.spawn(0);
     cluster.wait_for_log(0, "keeping the corrupt store").await;
@@ -268,9 +269,9 @@ async fn a_store_is_kept_until_another_can_replace_it() {
 async fn a_store_that_is_a_mount_point_is_restored() {
     let mut cluster = Cluster::start_with(3, Options::with_flags(&[NO_CATCH_UP])).await;
     let mut acknowledged = Acknowledged::new();
-    write_until_logs_are_cut(&cluster, &mut acknowledged).await;
+    write_until_logs_are_truncated(&cluster, &mut acknowledged).await;
     cluster.kill(2);
-    let (store, moved) = (cluster.data_dir(2).join("member/store"), cluster.folder(2).join("moved"));
+    let (store, moved) = (cluster.data_dir(2).join("member/store"), cluster.work_dir(2).join("moved"));
     fs::rename(&store, &moved).expect("the store exists");
     let Some(_disk) = SmallDisk::mount("a store that is a mount point", &store, 600) else { return };
     copy_tree(&moved, &store);

@@ -37,7 +37,7 @@ pub struct Cluster {
     /// The network between the members.
     pub network: Network,
     /// The program and the flags of members that join later.
-    program: PathBuf,
+    binary: PathBuf,
     flags: Vec<String>,
     /// Each disk is dropped before the directory in which it is mounted.
     disks: BTreeMap<usize, (SmallDisk, TempDir)>,
@@ -49,7 +49,7 @@ pub type Acknowledged = BTreeMap<String, i64>;
 /// The settings of a cluster.
 pub struct Options {
     /// Decklog, or another program with etcd's flags.
-    pub program: PathBuf,
+    pub binary: PathBuf,
     /// The seed of random network faults.
     pub seed: u64,
     pub flags: Vec<String>,
@@ -70,8 +70,8 @@ impl Options {
 
 impl Default for Options {
     fn default() -> Self {
-        let program = decklog_program().to_owned();
-        Self { program, seed: 0, flags: Vec::new(), small_disk: None }
+        let binary = decklog_program().to_owned();
+        Self { binary, seed: 0, flags: Vec::new(), small_disk: None }
     }
 }
 
@@ -108,12 +108,12 @@ impl Cluster {
             ids: Vec::new(),
             initial_cluster: Vec::new(),
             network: Network::new(options.seed),
-            program: options.program.clone(),
+            binary: options.binary.clone(),
             flags: options.flags.clone(),
             disks: BTreeMap::new(),
         };
         for _ in 0..size {
-            cluster.add_member(&options.program, &options.flags).await;
+            cluster.add_member(&options.binary, &options.flags).await;
         }
         if let Some(member) = options.small_disk {
             cluster.mount_small_disk(member);
@@ -127,19 +127,19 @@ impl Cluster {
 
     /// Puts the data of a stopped member on a small disk, if this process may mount one.
     fn mount_small_disk(&mut self, member: usize) {
-        let folder = tempfile::tempdir().expect("a temporary directory");
-        let (test, path) = ("the full disk of a member", folder.path().join("small"));
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let (test, path) = ("the full disk of a member", dir.path().join("small"));
         if let Some(disk) = SmallDisk::mount(test, &path, SMALL_DISK_MEBIBYTES) {
             let flag = format!("--data-dir={}", path.join("data").display());
             self.launches[member].as_mut().expect("the member is stopped").more_flags.push(flag);
-            self.disks.insert(member, (disk, folder));
+            self.disks.insert(member, (disk, dir));
         }
     }
 
     /// Adds the settings of a member. The others reach it through its port in the network.
-    async fn add_member(&mut self, program: &Path, flags: &[String]) -> (usize, String) {
+    async fn add_member(&mut self, binary: &Path, flags: &[String]) -> (usize, String) {
         let member = self.launches.len();
-        let mut launch = Launch::new(program, &[]);
+        let mut launch = Launch::new(binary, &[]);
         let url = format!("http://127.0.0.1:{}", self.network.add(member, launch.peer_port).await);
         self.initial_cluster.push(format!("m{member}={url}"));
         launch.more_flags = vec![format!("--name=m{member}"), format!("--initial-advertise-peer-urls={url}")];
@@ -154,8 +154,8 @@ impl Cluster {
     /// Prepares a member that will join. Returns its number and its peer URL. The cluster does not know it yet.
     pub async fn prepare_member(&mut self) -> (usize, String) {
         let (member, url) = {
-            let (program, flags) = (self.program.clone(), self.flags.clone());
-            self.add_member(&program, &flags).await
+            let (binary, flags) = (self.binary.clone(), self.flags.clone());
+            self.add_member(&binary, &flags).await
         };
         self.join_at_next_start(member);
         (member, url)
@@ -191,7 +191,7 @@ impl Cluster {
         let mut started = Vec::new();
         for member in members {
             if let Some(launch) = self.launches[*member].take() {
-                let server = Server::begin(launch);
+                let server = Server::spawn(launch);
                 self.network.set_process(*member, server.process.id());
                 started.push((*member, server));
             }
@@ -208,9 +208,9 @@ impl Cluster {
     }
 
     /// Restarts a member with another program. Returns the previous one.
-    pub async fn replace_program(&mut self, member: usize, program: &Path) -> PathBuf {
+    pub async fn replace_binary(&mut self, member: usize, binary: &Path) -> PathBuf {
         self.kill(member);
-        let before = std::mem::replace(&mut self.launch_of_stopped(member).program, program.to_owned());
+        let before = std::mem::replace(&mut self.launch_of_stopped(member).program, binary.to_owned());
         self.launch(member).await;
         before
     }
@@ -221,14 +221,14 @@ impl Cluster {
     }
 
     /// Whether a member has ended by itself. It can then be started again.
-    pub fn has_ended(&mut self, member: usize) -> bool {
+    pub fn has_exited(&mut self, member: usize) -> bool {
         let Some(server) = self.servers[member].as_mut() else { return true };
-        let end = server.end();
-        if let Some(end) = &end {
-            println!("member {member} ended by itself: {end}");
+        let exit = server.exit_report();
+        if let Some(exit) = &exit {
+            println!("member {member} ended by itself: {exit}");
             self.kill(member);
         }
-        end.is_some()
+        exit.is_some()
     }
 
     /// The small disk of a member, if it has one.
@@ -327,7 +327,7 @@ impl Cluster {
     }
 
     /// The directory with the files of a member.
-    pub fn folder(&self, member: usize) -> &Path {
+    pub fn work_dir(&self, member: usize) -> &Path {
         self.launch_of(member).folder.path()
     }
 
@@ -413,15 +413,15 @@ impl Cluster {
     pub async fn put_at(&self, member: usize, key: impl Into<Bytes>, value: impl Into<Bytes>) -> i64 {
         let request = PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() };
         let mut client = KvClient::new(channel(&self.urls[member]));
-        let answer = retry_until_answered(async || client.put(request.clone()).await).await;
-        answer.into_inner().header.expect("the response has a header").revision
+        let response = retry_until_ok(async || client.put(request.clone()).await).await;
+        response.into_inner().header.expect("the response has a header").revision
     }
 
     /// The number of pairs with this key, by a linearizable read.
     pub async fn count_at(&self, member: usize, key: &'static str) -> i64 {
         let request = RangeRequest { key: key.into(), ..RangeRequest::default() };
         let mut client = KvClient::new(channel(&self.urls[member]));
-        retry_until_answered(async || client.range(request.clone()).await).await.into_inner().count
+        retry_until_ok(async || client.range(request.clone()).await).await.into_inner().count
     }
 
     /// Checks that all members reach the same data, with all acknowledged writes.
@@ -437,10 +437,10 @@ impl Cluster {
             for (key, revision) in acknowledged {
                 let request = RangeRequest { key: key.clone().into(), ..RangeRequest::default() };
                 let mut client = KvClient::new(channel(url));
-                let answer =
-                    retry_until_answered(async || client.range(request.clone()).await).await.into_inner();
+                let response =
+                    retry_until_ok(async || client.range(request.clone()).await).await.into_inner();
                 let found =
-                    answer.kvs.first().map(|pair| pair.decode().expect("the pair is valid").mod_revision);
+                    response.kvs.first().map(|pair| pair.decode().expect("the pair is valid").mod_revision);
                 assert!(found >= Some(*revision), "{key}: acknowledged at {revision}, found {found:?}");
             }
         }
@@ -453,11 +453,11 @@ impl Cluster {
 }
 
 /// Repeats a request until it succeeds. Leaders and connections may be lost meanwhile.
-pub async fn retry_until_answered<T>(mut ask: impl AsyncFnMut() -> Result<T, Status>) -> T {
+pub async fn retry_until_ok<T>(mut request: impl AsyncFnMut() -> Result<T, Status>) -> T {
     let mut last_error = None;
-    let answer = wait_for(async || {
-        match tokio::time::timeout(RETRY_AFTER, ask()).await {
-            Ok(Ok(answer)) => return Some(answer),
+    let response = wait_for(async || {
+        match tokio::time::timeout(RETRY_AFTER, request()).await {
+            Ok(Ok(response)) => return Some(response),
             Ok(Err(status)) => {
                 // etcd drops proposals during a transfer of leadership.
                 let is_dropped = status.message() == "raft proposal dropped";
@@ -468,8 +468,8 @@ pub async fn retry_until_answered<T>(mut ask: impl AsyncFnMut() -> Result<T, Sta
         }
         None
     });
-    let answer = answer.await;
-    answer.unwrap_or_else(|| panic!("the request never succeeded: {last_error:?}"))
+    let response = response.await;
+    response.unwrap_or_else(|| panic!("the request never succeeded: {last_error:?}"))
 }
 
 async fn wait_until_equal(urls: &[&String]) {
@@ -479,10 +479,12 @@ async fn wait_until_equal(urls: &[&String]) {
         for url in urls {
             let mut client = MaintenanceClient::new(channel(url));
             // A member that was just promoted may not know it yet, and then returns an error.
-            let answer = client.hash_kv(HashKvRequest { revision: 0 }).await.ok();
+            let response = client.hash_kv(HashKvRequest { revision: 0 }).await.ok();
             // etcd 3.5 has the hashed revision only in the header.
-            let answer = answer.map(tonic::Response::into_inner);
-            seen.push(answer.map(|answer| (answer.hash, answer.header.map(|header| header.revision))));
+            let response = response.map(tonic::Response::into_inner);
+            seen.push(
+                response.map(|response| (response.hash, response.header.map(|header| header.revision))),
+            );
         }
         (seen[0].is_some() && seen.iter().collect::<BTreeSet<_>>().len() == 1).then_some(())
     });

@@ -8,7 +8,7 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use crate::cluster::elections::is_interrupted;
-use crate::cluster::members::{Cluster, channel, retry_until_answered};
+use crate::cluster::members::{Cluster, channel, retry_until_ok};
 use crate::support::until::wait_for;
 
 /// Ids depend on the URLs and the second, as in etcd. Two additions in one second need different URLs.
@@ -36,15 +36,15 @@ pub async fn add_despite_elections(
     url: &str,
     is_learner: bool,
 ) -> Result<Vec<pb::Member>, Status> {
-    let answer = wait_for(async || match add_member(cluster, member, url, is_learner).await {
+    let result = wait_for(async || match add_member(cluster, member, url, is_learner).await {
         Err(status) if is_interrupted(&status) => {
             let members = list_members(cluster, member).await;
             let is_added = members.iter().any(|listed| listed.peer_ur_ls == [url]);
             is_added.then_some(Ok(members))
         }
-        answer => Some(answer),
+        result => Some(result),
     });
-    answer.await.expect("the addition is answered")
+    result.await.expect("the addition is answered")
 }
 
 pub async fn remove_member(cluster: &Cluster, member: usize, id: u64) -> Result<Vec<pb::Member>, Status> {
@@ -57,29 +57,29 @@ pub async fn remove_member(cluster: &Cluster, member: usize, id: u64) -> Result<
 
 pub async fn list_members(cluster: &Cluster, member: usize) -> Vec<pb::Member> {
     let request = pb::MemberListRequest { linearizable: true };
-    retry_until_answered(async || cluster_client(cluster, member).member_list(request).await)
+    retry_until_ok(async || cluster_client(cluster, member).member_list(request).await)
         .await
         .into_inner()
         .members
 }
 
 /// The check for a healthy cluster counts connections only after five seconds.
-pub async fn retry_while_unhealthy<T>(ask: impl AsyncFnMut() -> Result<T, Status>) -> T {
-    retry_on_error("etcdserver: unhealthy cluster", ask).await
+pub async fn retry_while_unhealthy<T>(request: impl AsyncFnMut() -> Result<T, Status>) -> T {
+    retry_on_error("etcdserver: unhealthy cluster", request).await
 }
 
 /// Repeats a request while it fails with this error.
-async fn retry_on_error<T>(error: &str, mut ask: impl AsyncFnMut() -> Result<T, Status>) -> T {
-    let answer = wait_for(async || match ask().await {
+async fn retry_on_error<T>(error: &str, mut request: impl AsyncFnMut() -> Result<T, Status>) -> T {
+    let result = wait_for(async || match request().await {
         Err(status) if status.message() == error => None,
-        answer => Some(answer),
+        result => Some(result),
     });
-    let answer = answer.await.unwrap_or_else(|| panic!("the request still fails with {error:?}"));
-    answer.unwrap_or_else(|status| panic!("unexpected error: {status}"))
+    let result = result.await.unwrap_or_else(|| panic!("the request still fails with {error:?}"));
+    result.unwrap_or_else(|status| panic!("unexpected error: {status}"))
 }
 
-fn error_text<T>(answer: Result<T, Status>) -> String {
-    answer.err().expect("the request is refused").message().to_owned()
+fn error_text<T>(result: Result<T, Status>) -> String {
+    result.err().expect("the request is refused").message().to_owned()
 }
 
 #[tokio::test]
@@ -131,7 +131,7 @@ async fn concurrent_additions_respect_the_learner_limit() {
         remove_member(&cluster, 0, learner.id).await.expect("the learner is removed");
         let [left, right] = [100, 200].map(|port| format!("http://127.0.0.1:{}", port + round));
         let added = tokio::join!(add_member(&cluster, 1, &left, true), add_member(&cluster, 2, &right, true));
-        let successes = [&added.0, &added.1].iter().filter(|answer| answer.is_ok()).count();
+        let successes = [&added.0, &added.1].iter().filter(|result| result.is_ok()).count();
         let learners = list_members(&cluster, 0).await.iter().filter(|member| member.is_learner).count();
         assert_eq!((successes, learners), (1, 1), "expected one success: {added:?}");
     }

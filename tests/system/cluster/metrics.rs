@@ -43,9 +43,8 @@ fn is_positive(value: f64) -> bool {
 }
 
 impl MeasuredCluster {
-    async fn start(name: &'static str, program: &Path, flags: &[&str]) -> Self {
-        let options =
-            Options { program: program.to_owned(), ..Options::with_flags(&[&FLAGS, flags].concat()) };
+    async fn start(name: &'static str, binary: &Path, flags: &[&str]) -> Self {
+        let options = Options { binary: binary.to_owned(), ..Options::with_flags(&[&FLAGS, flags].concat()) };
         let mut cluster = Cluster::start_with(3, options.steady()).await;
         for _ in 0..30 {
             cluster.put_at(0, "key", "value").await;
@@ -92,7 +91,7 @@ impl MeasuredCluster {
         all
     }
 
-    fn own_metrics(&self, member: usize) -> Vec<Expected> {
+    fn local_metrics(&self, member: usize) -> Vec<Expected> {
         let is_leader = if member == self.leader { is_1 } else { is_0 };
         let is_learner: fn(f64) -> bool = match member == self.learner {
             // etcd 3.5 still reports 0 if a snapshot made the member a learner.
@@ -175,7 +174,7 @@ impl MeasuredCluster {
 
     async fn check(&mut self) {
         for member in 0..4 {
-            self.wait_for_metrics(member, &self.own_metrics(member)).await;
+            self.wait_for_metrics(member, &self.local_metrics(member)).await;
             self.wait_for_metrics(member, &self.peer_metrics(member)).await;
             self.wait_for_metrics(member, &self.snapshot_metrics(member)).await;
         }
@@ -250,9 +249,9 @@ const LEADER_CHANGES: &str = "etcd_server_leader_changes_seen_total";
 const NOT_IN_SYNC: &str = "etcdserver: can only promote a learner member which is in sync with leader";
 
 /// Whether the body has the length that the head names.
-fn is_whole(answer: &[u8]) -> bool {
-    let answer = String::from_utf8_lossy(answer).to_ascii_lowercase();
-    let Some((head, body)) = answer.split_once("\r\n\r\n") else { return false };
+fn is_complete(response: &[u8]) -> bool {
+    let response = String::from_utf8_lossy(response).to_ascii_lowercase();
+    let Some((head, body)) = response.split_once("\r\n\r\n") else { return false };
     let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
     length.is_some_and(|length: usize| body.len() >= length)
 }
@@ -262,11 +261,11 @@ async fn send_request(address: &str, method: &str, path: &str) -> (String, Strin
     let mut stream = TcpStream::connect(address).await.expect("the server listens");
     let request = format!("{method} {path} HTTP/1.0\r\nHost: {address}\r\nContent-Length: 0\r\n\r\n");
     stream.write_all(request.as_bytes()).await.expect("the request is sent");
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     // etcd's peer port closes the connection some seconds after the answer.
-    while !is_whole(&answer) && stream.read_buf(&mut answer).await.expect("the server answers") > 0 {}
-    let answer = String::from_utf8(answer).expect("the answer is UTF-8");
-    let (head, body) = answer.split_once("\r\n\r\n").expect("the answer has a head and a body");
+    while !is_complete(&response) && stream.read_buf(&mut response).await.expect("the server answers") > 0 {}
+    let response = String::from_utf8(response).expect("the answer is UTF-8");
+    let (head, body) = response.split_once("\r\n\r\n").expect("the answer has a head and a body");
     (head.to_ascii_lowercase().replacen("http/1.0 200 ok", "HTTP/1.0 200 OK", 1), body.to_owned())
 }
 
@@ -289,15 +288,20 @@ async fn check_peer_ports(etcd: &MeasuredCluster, decklog: &MeasuredCluster) {
         [("GET", "/members"), ("POST", "/members"), ("GET", "/version"), ("GET", "/health"), ("GET", "/none")]
     {
         for member in [etcd.leader, etcd.learner] {
-            let expected = peer_answer(etcd, member, method, path).await;
+            let expected = peer_port_response(etcd, member, method, path).await;
             let member = if member == etcd.learner { decklog.learner } else { decklog.leader };
-            assert_eq!(peer_answer(decklog, member, method, path).await, expected, "{method} {path}");
+            assert_eq!(peer_port_response(decklog, member, method, path).await, expected, "{method} {path}");
         }
     }
 }
 
 /// The answer of a peer port without ids, ports and versions.
-async fn peer_answer(measured: &MeasuredCluster, member: usize, method: &str, path: &str) -> Vec<String> {
+async fn peer_port_response(
+    measured: &MeasuredCluster,
+    member: usize,
+    method: &str,
+    path: &str,
+) -> Vec<String> {
     let address = format!("127.0.0.1:{}", measured.cluster.peer_port(member));
     let (head, body) = send_request(&address, method, path).await;
     let mut lines = vec![head.lines().next().unwrap_or_default().to_owned()];

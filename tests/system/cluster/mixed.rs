@@ -31,7 +31,7 @@ use tonic::Code;
 
 use crate::cluster::elections::STEADY;
 use crate::cluster::leases::grant;
-use crate::cluster::members::{Cluster, Options, channel, retry_until_answered};
+use crate::cluster::members::{Cluster, Options, channel, retry_until_ok};
 use crate::cluster::membership::list_members;
 use crate::cluster::tls::{authority, certificates, use_https};
 use crate::support::certificates::Authority;
@@ -63,7 +63,7 @@ impl Mixed {
 
     async fn start_unchecked(etcd: PathBuf, size: usize, flags: &[&str]) -> Self {
         let authority = authority();
-        let mut options = Options { program: etcd.clone(), ..Options::without_reconfig_check(0) };
+        let mut options = Options { binary: etcd.clone(), ..Options::without_reconfig_check(0) };
         options
             .flags
             .extend(certificates(&authority.1).into_iter().chain(flags.iter().map(ToString::to_string)));
@@ -84,7 +84,7 @@ impl Mixed {
     }
 
     /// Starts a stopped member of Decklog as etcd.
-    async fn give_back(&mut self, member: usize) {
+    async fn roll_back(&mut self, member: usize) {
         self.export(member).await;
         self.cluster.launch(member).await;
     }
@@ -98,19 +98,17 @@ impl Mixed {
     }
 
     /// Runs `decklog move` with these words.
-    async fn ask(&self, words: &str) -> (bool, String) {
+    async fn run_move(&self, args: &str) -> (bool, String) {
         let endpoints = self.cluster.urls().join(",");
-        decklog(
-            &[&["move"], &words.split(' ').collect::<Vec<_>>()[..], &["--endpoints", &endpoints]].concat(),
-        )
-        .await
+        decklog(&[&["move"], &args.split(' ').collect::<Vec<_>>()[..], &["--endpoints", &endpoints]].concat())
+            .await
     }
 
     /// Repeats `decklog move` at member 1 until it fails with these texts. An election may end an attempt earlier.
-    async fn wait_for_refusal(&self, words: &str, texts: &[&str]) {
-        let words = format!("move {words} --command-timeout=3s --endpoints {}", self.cluster.urls()[1]);
-        until(&format!("decklog {words} says {texts:?}"), async || {
-            let (succeeded, text) = decklog(&words.split(' ').collect::<Vec<_>>()).await;
+    async fn wait_for_refusal(&self, args: &str, texts: &[&str]) {
+        let args = format!("move {args} --command-timeout=3s --endpoints {}", self.cluster.urls()[1]);
+        until(&format!("decklog {args} says {texts:?}"), async || {
+            let (succeeded, text) = decklog(&args.split(' ').collect::<Vec<_>>()).await;
             assert!(!succeeded, "{text}");
             println!("{text}");
             texts.iter().all(|part| text.contains(part))
@@ -119,14 +117,14 @@ impl Mixed {
     }
 
     /// Repeats `decklog move`, as an operator does. Returns its output.
-    async fn insist(&self, words: &str) -> String {
+    async fn retry_move(&self, args: &str) -> String {
         let mut text = String::new();
-        let asked = crate::support::until::wait_for(async || {
+        let retried = crate::support::until::wait_for(async || {
             let succeeded;
-            (succeeded, text) = self.ask(words).await;
+            (succeeded, text) = self.run_move(args).await;
             succeeded.then_some(())
         });
-        assert!(asked.await.is_some(), "decklog move {words}: {text}");
+        assert!(retried.await.is_some(), "decklog move {args}: {text}");
         text
     }
 }
@@ -139,11 +137,11 @@ fn etcd_version(etcd: &Path) -> String {
 }
 
 /// A copy of real etcd 3.5 that reports another version of the same length.
-fn etcd_as(etcd: &Path, version: &str, folder: &Path) -> PathBuf {
+fn etcd_with_version(etcd: &Path, version: &str, dir: &Path) -> PathBuf {
     // Another process writes the copy. A file that this one had open could be busy in its other children.
-    let own = etcd_version(etcd).replace('.', "\\.");
+    let actual = etcd_version(etcd).replace('.', "\\.");
     let (script, copy) =
-        (format!("sed 's/{own}/{version}/g' \"$0\" >\"$1\" && chmod +x \"$1\""), folder.join("etcd"));
+        (format!("sed 's/{actual}/{version}/g' \"$0\" >\"$1\" && chmod +x \"$1\""), dir.join("etcd"));
     let copied = Command::new("sh").args(["-c", &script]).arg(etcd).arg(&copy).env("LC_ALL", "C").status();
     assert!(copied.expect("sh starts").success());
     copy
@@ -159,7 +157,7 @@ fn etcd_3_5_or_skip(test: &str) -> Option<PathBuf> {
 async fn renew(cluster: &Cluster, member: usize, ids: &[i64]) -> Vec<i64> {
     let mut ttls = Vec::new();
     for &id in ids {
-        let renewal = retry_until_answered(async || renew_at(&cluster.urls()[member], id).await).await;
+        let renewal = retry_until_ok(async || renew_at(&cluster.urls()[member], id).await).await;
         ttls.push(renewal.expect("the renewal is answered").ttl);
     }
     ttls
@@ -195,15 +193,13 @@ async fn check_reads_and_leases(mut mixed: Mixed) {
         cluster.transfer_leadership_to(leader).await;
         let lease = grant(cluster, follower, 600).await;
         let put = pb::PutRequest { key: "leased".into(), lease, ..Default::default() };
-        retry_until_answered(async || KvClient::new(channel(&cluster.urls()[leader])).put(put.clone()).await)
-            .await;
+        retry_until_ok(async || KvClient::new(channel(&cluster.urls()[leader])).put(put.clone()).await).await;
         assert_eq!(cluster.count_at(follower, "leased").await, 1);
         assert_eq!(renew(cluster, follower, &[lease, 7]).await, [600, 0]);
         let mut leases = LeaseClient::new(channel(&cluster.urls()[follower]));
         for (id, granted, keys) in [(lease, 600, 1), (7, 0, 0)] {
             let request = pb::LeaseTimeToLiveRequest { id, keys: true };
-            let left =
-                retry_until_answered(async || leases.lease_time_to_live(request).await).await.into_inner();
+            let left = retry_until_ok(async || leases.lease_time_to_live(request).await).await.into_inner();
             assert_eq!((left.granted_ttl, left.keys.len(), left.ttl > 0), (granted, keys, granted > 0));
         }
         until("the key gets a short lease", async || put_with_short_lease(cluster, follower).await).await;
@@ -216,15 +212,15 @@ async fn check_reads_and_leases(mut mixed: Mixed) {
 /// Returns false if the machine was so busy that the lease had expired before the put.
 async fn put_with_short_lease(cluster: &Cluster, member: usize) -> bool {
     const TTL: u32 = 3;
-    let began = Instant::now();
+    let started = Instant::now();
     let lease = grant(cluster, member, TTL.into()).await;
     let put = pb::PutRequest { key: "leased".into(), lease, ..Default::default() };
     let mut kv = KvClient::new(channel(&cluster.urls()[member]));
-    retry_until_answered(async || match kv.put(put.clone()).await {
-        Err(status) if status.code() == Code::NotFound && began.elapsed().as_secs() >= u64::from(TTL) => {
+    retry_until_ok(async || match kv.put(put.clone()).await {
+        Err(status) if status.code() == Code::NotFound && started.elapsed().as_secs() >= u64::from(TTL) => {
             Ok(false)
         }
-        answer => answer.map(|_| true),
+        result => result.map(|_| true),
     })
     .await
 }
@@ -253,7 +249,7 @@ async fn outrun_kept_entries(
             ..Default::default()
         };
         for _ in 0..55 {
-            retry_until_answered(async || kv.clone().put(put.clone()).await).await;
+            retry_until_ok(async || kv.clone().put(put.clone()).await).await;
         }
     });
     futures_util::future::join_all(writers).await;
@@ -261,13 +257,14 @@ async fn outrun_kept_entries(
 }
 
 /// Member `ours` moves to Decklog. It gets a snapshot from member 1, and sends one back.
-async fn check_snapshots(mut mixed: Mixed, ours: usize) {
-    mixed.cluster.stop(ours).await;
-    mixed.use_decklog(ours);
+async fn check_snapshots(mut mixed: Mixed, migrated: usize) {
+    mixed.cluster.stop(migrated).await;
+    mixed.use_decklog(migrated);
     // By default, Decklog would serve the laggard from its disk.
-    mixed.cluster.add_flags(ours, &["--snapshot-catchup-entries=4999"]);
-    mixed.cluster.launch(ours).await;
-    for (leader, laggard, line) in [(1, ours, "receiving a snapshot"), (ours, 1, "applied snapshot")] {
+    mixed.cluster.add_flags(migrated, &["--snapshot-catchup-entries=4999"]);
+    mixed.cluster.launch(migrated).await;
+    for (leader, laggard, line) in [(1, migrated, "receiving a snapshot"), (migrated, 1, "applied snapshot")]
+    {
         let cluster = &mut mixed.cluster;
         cluster.transfer_leadership_to(leader).await;
         cluster.kill(laggard);
@@ -305,27 +302,33 @@ async fn a_mixed_cluster_keeps_its_limits() {
     mixed.take_over(0).await;
     mixed.wait_for_refusal("finish", &["member m1 runs etcd"]).await;
 
-    let [ours, theirs] = [0, 1].map(|member| channel(&mixed.cluster.urls()[member]));
-    let refused = MoveClient::new(ours.clone()).set_mixed(SetMixedRequest::default()).await;
+    let [at_decklog, at_etcd] = [0, 1].map(|member| channel(&mixed.cluster.urls()[member]));
+    let refused = MoveClient::new(at_decklog.clone()).set_mixed(SetMixedRequest::default()).await;
     assert_eq!(refused.map(drop).map_err(|status| status.code()), Err(Code::FailedPrecondition));
     let old =
         Operation::RequestRange(pb::RangeRequest { key: "k".into(), revision: 1, ..Default::default() });
     let put = Operation::RequestPut(pb::PutRequest { key: "k".into(), ..Default::default() });
     let success = [old, put].map(|request| pb::RequestOp { request: Some(request) }).into();
-    let refused = KvClient::new(ours.clone()).txn(pb::TxnRequest { success, ..Default::default() }).await;
+    let refused =
+        KvClient::new(at_decklog.clone()).txn(pb::TxnRequest { success, ..Default::default() }).await;
     assert_eq!(refused.map(drop).map_err(|status| status.code()), Err(Code::FailedPrecondition));
 
     // A user that Decklog has added can log in at etcd.
-    let (mut ours, mut theirs, root) = (AuthClient::new(ours), AuthClient::new(theirs), || "root".to_owned());
-    ours.user_add(pb::AuthUserAddRequest { name: root(), password: root(), ..Default::default() })
+    let (mut at_decklog, mut at_etcd, root) =
+        (AuthClient::new(at_decklog), AuthClient::new(at_etcd), || "root".to_owned());
+    at_decklog
+        .user_add(pb::AuthUserAddRequest { name: root(), password: root(), ..Default::default() })
         .await
         .expect("added");
-    ours.user_grant_role(pb::AuthUserGrantRoleRequest { user: root(), role: root() }).await.expect("granted");
-    let refused = ours.auth_enable(pb::AuthEnableRequest {}).await.expect_err("the cluster is mixed");
+    at_decklog
+        .user_grant_role(pb::AuthUserGrantRoleRequest { user: root(), role: root() })
+        .await
+        .expect("granted");
+    let refused = at_decklog.auth_enable(pb::AuthEnableRequest {}).await.expect_err("the cluster is mixed");
     assert!(refused.message().contains("decklog move finish"), "{refused}");
     mixed.cluster.transfer_leadership_to(1).await;
-    theirs.auth_enable(pb::AuthEnableRequest {}).await.expect("etcd has no such limit");
-    theirs
+    at_etcd.auth_enable(pb::AuthEnableRequest {}).await.expect("etcd has no such limit");
+    at_etcd
         .authenticate(pb::AuthenticateRequest { name: root(), password: root() })
         .await
         .expect("the password is right");
@@ -339,11 +342,11 @@ async fn a_mixed_cluster_keeps_its_limits() {
 #[tokio::test]
 async fn only_root_changes_the_mode() {
     let cluster = Cluster::start_with(1, Options::with_flags(&["--bcrypt-cost=4"])).await;
-    let run = async |words: &str| {
-        decklog(&words.split(' ').chain(["--endpoints", &cluster.urls()[0]]).collect::<Vec<_>>()).await
+    let run = async |args: &str| {
+        decklog(&args.split(' ').chain(["--endpoints", &cluster.urls()[0]]).collect::<Vec<_>>()).await
     };
-    for words in ["user add root:root", "user add ann:ann", "user grant-role root root", "auth enable"] {
-        assert!(run(&format!("ctl {words}")).await.0, "{words}");
+    for args in ["user add root:root", "user add ann:ann", "user grant-role root root", "auth enable"] {
+        assert!(run(&format!("ctl {args}")).await.0, "{args}");
     }
     let mut auth = AuthClient::new(channel(&cluster.urls()[0]));
     let login =
@@ -357,8 +360,8 @@ async fn only_root_changes_the_mode() {
         let refused = MoveClient::new(channel(&cluster.urls()[0])).set_mixed(request).await;
         assert_eq!(refused.map(drop).map_err(|status| status.code()), Err(code));
     }
-    for words in ["move back --to 3.6", "ctl put key value", "move finish", "ctl get key"] {
-        let (succeeded, text) = run(&format!("{words} --user=root:root")).await;
-        assert!(succeeded, "{words}: {text}");
+    for args in ["move back --to 3.6", "ctl put key value", "move finish", "ctl get key"] {
+        let (succeeded, text) = run(&format!("{args} --user=root:root")).await;
+        assert!(succeeded, "{args}: {text}");
     }
 }

@@ -21,7 +21,7 @@ use tokio::task::JoinSet;
 use crate::cluster::sockets;
 
 /// The most bytes that pass at once. Messages are larger, so connections can break in the middle of one.
-const PIECE_BYTES: usize = 8 << 10;
+const CHUNK_BYTES: usize = 8 << 10;
 /// The longest random delay of a piece.
 const MAX_STALL_MS: u64 = 1500;
 
@@ -106,10 +106,10 @@ impl Shared {
         self.directions.lock().entry((from, to)).or_default().send_modify(change);
     }
 
-    fn passage(&self, from: usize, to: usize) -> Passage {
+    fn pipe(&self, from: usize, to: usize) -> Pipe {
         let direction = self.directions.lock().entry((from, to)).or_default().subscribe();
         let epoch = direction.borrow().epoch;
-        Passage { direction, epoch, random: SmallRng::from_rng(&mut *self.random.lock()) }
+        Pipe { direction, epoch, random: SmallRng::from_rng(&mut *self.random.lock()) }
     }
 
     /// The member that connected from one port to another. `None` if the connection is closed.
@@ -134,15 +134,15 @@ async fn serve(shared: Arc<Shared>, listener: TcpListener, to: usize, target: u1
             connections.spawn(forward_connection(
                 stream,
                 target,
-                shared.passage(from, to),
-                shared.passage(to, from),
+                shared.pipe(from, to),
+                shared.pipe(to, from),
             ));
         }
     }
 }
 
 /// Forwards both directions until both have ended, or until the connection breaks.
-async fn forward_connection(mut caller: TcpStream, target: u16, mut forward: Passage, mut backward: Passage) {
+async fn forward_connection(mut caller: TcpStream, target: u16, mut forward: Pipe, mut backward: Pipe) {
     if forward.direction.borrow().link.ignores_new_connections {
         return std::future::pending().await;
     }
@@ -166,13 +166,13 @@ async fn forward_connection(mut caller: TcpStream, target: u16, mut forward: Pas
 }
 
 /// One direction of one connection.
-struct Passage {
+struct Pipe {
     direction: watch::Receiver<Direction>,
     epoch: u64,
     random: SmallRng,
 }
 
-impl Passage {
+impl Pipe {
     /// Returns once bytes may pass. On a half-open connection it never returns.
     async fn wait_until_open(&mut self) -> Link {
         let is_open = |now: &Direction| !now.link.is_blocked && now.epoch == self.epoch;
@@ -185,7 +185,7 @@ impl Passage {
     }
 
     async fn pump(&mut self, mut from: ReadHalf<'_>, mut to: WriteHalf<'_>) -> io::Result<()> {
-        let mut buffer = vec![0; PIECE_BYTES];
+        let mut buffer = vec![0; CHUNK_BYTES];
         loop {
             let count = from.read(&mut buffer).await?;
             let link = self.wait_until_open().await;

@@ -5,9 +5,9 @@ use decklog::wire::etcdserverpb::auth_client::AuthClient;
 use decklog::wire::etcdserverpb::kv_client::KvClient;
 use decklog::wire::etcdserverpb::lease_client::LeaseClient;
 
-use crate::cluster::members::{Cluster, Options, channel, retry_until_answered};
+use crate::cluster::members::{Cluster, Options, channel, retry_until_ok};
 use crate::cluster::membership;
-use crate::cluster::releases::{first_release, go_back, released_program};
+use crate::cluster::releases::{first_release, released_binary, roll_back_member};
 use crate::support::until::until;
 
 const ALL_CHECKS: [&str; 5] = [
@@ -19,7 +19,7 @@ const ALL_CHECKS: [&str; 5] = [
 ];
 
 /// Requests may fail, because of an election, an earlier release, or an earlier round.
-async fn change_tables(cluster: &Cluster, round: usize) {
+async fn change_leases_and_roles(cluster: &Cluster, round: usize) {
     let channel = channel(&cluster.urls()[0]);
     let (mut leases, mut auth) = (LeaseClient::new(channel.clone()), AuthClient::new(channel));
     for (id, ttl) in [(0, 1), (0, 3600), (7, 100)] {
@@ -34,13 +34,13 @@ async fn change_tables(cluster: &Cluster, round: usize) {
 async fn churn(cluster: &Cluster) {
     let mut client = KvClient::new(channel(&cluster.urls()[0]));
     for round in 0..6 {
-        change_tables(cluster, round).await;
+        change_leases_and_roles(cluster, round).await;
         for key in ["a", "b", "a", "c"] {
             cluster.put_at(0, key, format!("{round}")).await;
         }
         let range_end = ["a", "b", "z"][round % 3].into();
         let delete = pb::DeleteRangeRequest { key: "a".into(), range_end, prev_kv: false };
-        let deleted = retry_until_answered(async || client.delete_range(delete.clone()).await).await;
+        let deleted = retry_until_ok(async || client.delete_range(delete.clone()).await).await;
         let revision = deleted.into_inner().header.expect("a header").revision - i64::from(round % 4 == 0);
         // An election may fail this. The next round compacts again.
         drop(client.compact(pb::CompactionRequest { revision, physical: round % 2 == 0 }).await);
@@ -84,11 +84,11 @@ async fn restarts_and_new_members_raise_no_alarm() {
 }
 
 #[tokio::test]
-async fn a_released_member_is_not_compared() {
+async fn a_member_of_the_first_release_is_not_compared() {
     let directory = tempfile::tempdir().expect("a temporary directory");
-    let Some(old_program) = first_release(directory.path()) else { return };
+    let Some(old_binary) = first_release(directory.path()) else { return };
     let mut cluster = Cluster::start_with(3, Options::with_flags(&ALL_CHECKS)).await;
-    go_back(&mut cluster, 2, &old_program).await;
+    roll_back_member(&mut cluster, 2, &old_binary).await;
     cluster.transfer_leadership_to(0).await;
     churn(&cluster).await;
     cluster.wait_for_log(0, "its version does not support this request").await;
@@ -98,12 +98,12 @@ async fn a_released_member_is_not_compared() {
 }
 
 #[tokio::test]
-async fn a_release_without_sums_is_compared_by_its_keys() {
+async fn a_release_without_table_checksums_is_compared_by_its_keys() {
     let directory = tempfile::tempdir().expect("a temporary directory");
-    let Some(old_program) = released_program("f7bf632", directory.path()) else { return };
+    let Some(old_binary) = released_binary("f7bf632", directory.path()) else { return };
     let mut cluster = Cluster::start_with(3, Options::with_flags(&ALL_CHECKS)).await;
     cluster.kill(2);
-    let new_program = std::mem::replace(&mut cluster.launch_of_stopped(2).program, old_program);
+    let new_binary = std::mem::replace(&mut cluster.launch_of_stopped(2).program, old_binary);
     cluster.launch(2).await;
     for leader in [2, 0] {
         cluster.transfer_leadership_to(leader).await;
@@ -112,7 +112,7 @@ async fn a_release_without_sums_is_compared_by_its_keys() {
     }
     cluster.wait_for_log(0, "its version does not support this request").await;
     cluster.kill(2);
-    cluster.launch_of_stopped(2).program = new_program;
+    cluster.launch_of_stopped(2).program = new_binary;
     cluster.launch(2).await;
     assert_no_difference(&cluster);
 }

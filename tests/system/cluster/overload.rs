@@ -29,13 +29,13 @@ fn data_key(number: usize) -> bytes::Bytes {
     format!("data/{number:06}").into()
 }
 
-fn port_of(cluster: &Cluster, member: usize) -> u16 {
+fn client_port(cluster: &Cluster, member: usize) -> u16 {
     let port = cluster.urls()[member].rsplit(':').next().and_then(|port| port.parse().ok());
     port.expect("the URL has a port")
 }
 
 fn scrape(cluster: &Cluster, member: usize) -> Scrape {
-    Scrape::parse(&http_client::get(port_of(cluster, member), "/metrics").body)
+    Scrape::parse(&http_client::get(client_port(cluster, member), "/metrics").body)
 }
 
 async fn start(size: usize) -> Cluster {
@@ -70,21 +70,21 @@ async fn check_floods(size: usize) {
     let mut cluster = start(size).await;
     fill(&cluster).await;
     assert_eq!(scrape(&cluster, 0).total("decklog_memory_limit_bytes"), limited::MEMORY_BYTES as f64);
-    let (leader, wanted) = (cluster.leader().await, std::env::var("DECKLOG_FLOODS").unwrap_or_default());
+    let (leader, filter) = (cluster.leader().await, std::env::var("DECKLOG_FLOODS").unwrap_or_default());
     let term = cluster.term(leader).await;
-    for (number, flood) in FLOODS.iter().enumerate().filter(|(_, flood)| flood.name.contains(&wanted)) {
+    for (number, flood) in FLOODS.iter().enumerate().filter(|(_, flood)| flood.name.contains(&filter)) {
         // The floods hit the leader and a follower in turn.
-        let (member, began) = ((leader + number % 2) % size, Instant::now());
+        let (member, started) = ((leader + number % 2) % size, Instant::now());
         println!("flood at member {member}: {}", flood.name);
-        let (url, port) = (&cluster.urls()[member], port_of(&cluster, member));
+        let (url, port) = (&cluster.urls()[member], client_port(&cluster, member));
         let closed = || scrape(&cluster, member).total("decklog_memory_closed_connections_total");
         let (closed_before, mut running) = (closed(), RunningFlood::prepare(flood, port).await);
         let mut clients = [
-            QuietClient::begin(channel(url), "own").await,
-            QuietClient::begin(running.channel(), "shared").await,
+            QuietClient::start(channel(url), "own").await,
+            QuietClient::start(running.channel(), "shared").await,
         ];
-        let mut operator = Operator::begin(channel(url), port, number as i64 + 1).await;
-        running.begin();
+        let mut operator = Operator::start(channel(url), port, number as i64 + 1).await;
+        running.start();
         let is_done = async || {
             for client in &mut clients {
                 client.work().await;
@@ -97,13 +97,13 @@ async fn check_floods(size: usize) {
         let scrapes: Vec<_> = (0..size).map(|member| scrape(&cluster, member)).collect();
         let memory: Vec<_> =
             scrapes.iter().map(|it| it.total("process_resident_memory_bytes") as usize >> 20).collect();
-        println!("  {:?}, resident MiB {memory:?}, slowest quiet steps {slowest:?}", began.elapsed());
+        println!("  {:?}, resident MiB {memory:?}, slowest quiet steps {slowest:?}", started.elapsed());
         assert!(memory.iter().all(|mebibytes| *mebibytes < limited::MEMORY_BYTES >> 20));
         assert_eq!(closed() > closed_before, flood.stalls, "only clients that stall lose their connections");
         wait_for_empty_pools(&cluster).await;
         assert_eq!(cluster.term(leader).await, term, "there was an election");
     }
-    if wanted.is_empty() {
+    if filter.is_empty() {
         assert!(scrape(&cluster, leader).total("decklog_memory_wait_seconds") > 0.0);
         let log = cluster.log(leader);
         assert!(
@@ -160,11 +160,11 @@ async fn impossible_requests_fail_with_their_cause() {
 }
 
 #[tokio::test]
-async fn a_stalled_client_is_told_the_cause() {
+async fn a_stalled_client_gets_the_reason_for_its_disconnection() {
     let cluster = Cluster::start_with(1, Options::with_flags(&["--memory-limit=64Mi"])).await;
     // The first bytes of requests of 1 MiB. Together, the connections fill the pool.
-    let begun = || ("/etcdserverpb.KV/Put", bytes::Bytes::from_static(&[0, 0, 16, 0, 0, 10]));
-    let clients = (0..4).map(|_| Box::pin(stalled::stall(port_of(&cluster, 0), 2, begun(), false)));
+    let partial_put = || ("/etcdserverpb.KV/Put", bytes::Bytes::from_static(&[0, 0, 16, 0, 0, 10]));
+    let clients = (0..4).map(|_| Box::pin(stalled::stall(client_port(&cluster, 0), 2, partial_put(), false)));
     let (cause, ..) = futures_util::future::select_all(clients).await;
     assert!(cause.contains("this connection stopped reading or sending"), "{cause}");
 }

@@ -13,15 +13,15 @@ use crate::support::until::until;
 
 const REMEDY: &str = "a peer URL must point to the peer port of a Decklog member";
 
-fn by_name(url: &str) -> String {
+fn with_hostname(url: &str) -> String {
     url.replace("127.0.0.1", "localhost")
 }
 
 /// Makes a stopped member call its own host by name.
-fn use_name(cluster: &mut Cluster, member: usize) {
+fn use_hostname(cluster: &mut Cluster, member: usize) {
     let url = cluster.peer_url(member);
     for flag in &mut cluster.launch_of_stopped(member).more_flags {
-        *flag = flag.replace(&url, &by_name(&url));
+        *flag = flag.replace(&url, &with_hostname(&url));
     }
 }
 
@@ -32,13 +32,13 @@ async fn a_new_member_finds_itself_by_its_address() {
     let log = cluster.start_until_failure(member).await;
     let refusal = format!("no member with the peer URLs {url}; its members have {}.", cluster.peer_url(0));
     assert!(log.contains(&refusal), "{log}");
-    add_member(&cluster, 0, &by_name(&url), false).await.expect("the member is added");
+    add_member(&cluster, 0, &with_hostname(&url), false).await.expect("the member is added");
     cluster.launch(member).await;
     check_write_and_read(&cluster, 0, member).await;
 
     let (member, url) = cluster.prepare_member().await;
     add_despite_elections(&cluster, 0, &url, false).await.expect("the member is added");
-    use_name(&mut cluster, member);
+    use_hostname(&mut cluster, member);
     cluster.launch(member).await;
     check_write_and_read(&cluster, 0, member).await;
 }
@@ -49,7 +49,7 @@ async fn rejoining_replaces_the_member_with_the_same_address() {
     let old_id = cluster.id(2);
     cluster.kill(2);
     cluster.delete_data(2);
-    use_name(&mut cluster, 2);
+    use_hostname(&mut cluster, 2);
     cluster.add_flags(2, &["--rejoin"]);
     cluster.launch(2).await;
     let ids: Vec<_> = list_members(&cluster, 0).await.iter().map(|member| member.id).collect();
@@ -57,13 +57,13 @@ async fn rejoining_replaces_the_member_with_the_same_address() {
 }
 
 /// The URL of a server that gives each connection this answer.
-async fn serve(answer: &'static [u8]) -> String {
+async fn serve(response: &'static [u8]) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
     let url = format!("http://{}", listener.local_addr().expect("the socket has an address"));
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
             tokio::spawn(async move {
-                stream.write_all(answer).await?;
+                stream.write_all(response).await?;
                 stream.shutdown().await?;
                 stream.read_to_end(&mut Vec::new()).await
             });
@@ -74,7 +74,7 @@ async fn serve(answer: &'static [u8]) -> String {
 
 /// A member of a new cluster and a member that joins both say what has answered.
 #[tokio::test]
-async fn other_programs_at_peer_urls_are_named() {
+async fn other_services_at_peer_urls_are_identified() {
     let other = Server::start(decklog_program(), &[]).await;
     for (url, cause) in [
         (other.launch.client_url(), "an HTTP server or proxy responded"),
@@ -86,7 +86,7 @@ async fn other_programs_at_peer_urls_are_named() {
         for state in ["new", "existing"] {
             let mut launch = Launch::new(decklog_program(), &[&format!("--initial-cluster-state={state}")]);
             launch.more_flags.push(format!("--initial-cluster=one={},two={url}", launch.peer_url()));
-            let mut member = Server::begin(launch);
+            let mut member = Server::spawn(launch);
             let has_remedy = member.wait_for_log(REMEDY).await;
             let log = member.launch.log();
             assert!(has_remedy && log.contains(cause), "{cause}, {state}: {log}");
@@ -101,7 +101,7 @@ async fn a_link_logs_each_kind_of_failure_once() {
     let url = format!("https://127.0.0.1:{port}");
     let mut launch = Launch::new(decklog_program(), &["--initial-cluster-state=new"]);
     launch.more_flags.push(format!("--initial-cluster=one={},two={url}", launch.peer_url()));
-    let member = Server::begin(launch);
+    let member = Server::spawn(launch);
     let warnings = || -> Vec<serde_json::Value> {
         let log = member.launch.log();
         let lines = log.lines().filter(|line| line.contains("a member cannot be reached"));

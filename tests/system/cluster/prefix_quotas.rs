@@ -11,7 +11,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde_json::Value;
 
-use crate::cluster::members::{Cluster, Options, channel, retry_until_answered};
+use crate::cluster::members::{Cluster, Options, channel, retry_until_ok};
 use crate::cluster::network::Link;
 use crate::prefix_quotas::{delete, du, full, put, txn, write};
 use crate::support::seeds::seed;
@@ -33,7 +33,7 @@ async fn scan(url: &str, prefix: &str) -> (usize, usize) {
     let (key, range_end) = (prefix.to_owned().into(), format!("{prefix}~").into());
     let (mut kv, range) =
         (KvClient::new(channel(url)), pb::RangeRequest { key, range_end, ..Default::default() });
-    let pairs = retry_until_answered(async || kv.range(range.clone()).await).await.into_inner().kvs;
+    let pairs = retry_until_ok(async || kv.range(range.clone()).await).await.into_inner().kvs;
     (pairs.len(), pairs.iter().map(|pair| pair.decode().expect("a pair").encoded_len()).sum())
 }
 
@@ -69,7 +69,7 @@ async fn a_flood_through_all_members_stops_only_its_own_prefix() {
 
 /// `du` blocks its thread, so the network between the members needs another.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_sums_match_a_scan_on_every_member() {
+async fn quota_usage_matches_a_scan_on_every_member() {
     let mut random = StdRng::seed_from_u64(seed());
     let mut cluster =
         start(&["--prefix-quota=/*/=1GB,/*/=99999keys,/=1GB", "--strict-reconfig-check=false"]).await;

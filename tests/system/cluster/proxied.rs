@@ -18,7 +18,7 @@ async fn histories_through_two_proxies_are_linearizable() {
     let mut random = SmallRng::seed_from_u64(seed);
     let mut cluster = Cluster::start_with(3, Options { seed, ..Options::default() }).await;
     let mut proxies = [Proxy::grpc(cluster.urls(), &[]).await, Proxy::grpc(cluster.urls(), &[]).await];
-    let load = Load::begin_at(&proxies.each_ref().map(Proxy::url), seed);
+    let load = Load::start_at(&proxies.each_ref().map(Proxy::url), seed);
     let faults = [Fault::KillLeader, Fault::Kill, Fault::RollingRestart, Fault::PauseLeader, Fault::KillAll];
     for (round, fault) in faults.into_iter().enumerate() {
         load.wait_for_writes(100).await;

@@ -32,14 +32,14 @@ const EFFECT_UNKNOWN: [&str; 5] = [
 ];
 
 pub struct Recorder {
-    began: Instant,
+    started: Instant,
     history: Mutex<History>,
     failures: Mutex<BTreeMap<String, u64>>,
     /// The number of acknowledged writes, by member.
     writes: Vec<AtomicU64>,
     /// The highest acknowledged revision.
     acknowledged: AtomicI64,
-    is_over: AtomicBool,
+    is_stopped: AtomicBool,
     /// Members run etcd, which passes on many errors of its parts.
     pub has_etcd: AtomicBool,
 }
@@ -52,14 +52,14 @@ pub struct Caller {
 }
 
 /// An answer that a history can hold.
-pub trait Answer {
+pub trait RecordableResponse {
     fn header(&self) -> Option<&pb::ResponseHeader>;
     fn response(&self) -> Response;
 }
 
-macro_rules! answers {
+macro_rules! impl_recordable {
     ($($answer:ident),*) => {
-        $(impl Answer for pb::$answer {
+        $(impl RecordableResponse for pb::$answer {
             fn header(&self) -> Option<&pb::ResponseHeader> {
                 self.header.as_ref()
             }
@@ -71,7 +71,7 @@ macro_rules! answers {
     };
 }
 
-answers!(
+impl_recordable!(
     PutResponse,
     DeleteRangeResponse,
     RangeResponse,
@@ -80,7 +80,7 @@ answers!(
     LeaseKeepAliveResponse
 );
 
-impl Answer for pb::LeaseRevokeResponse {
+impl RecordableResponse for pb::LeaseRevokeResponse {
     fn header(&self) -> Option<&pb::ResponseHeader> {
         self.header.as_ref()
     }
@@ -93,27 +93,27 @@ impl Answer for pb::LeaseRevokeResponse {
 impl Recorder {
     pub fn new(members: usize) -> Self {
         Self {
-            began: Instant::now(),
+            started: Instant::now(),
             history: Mutex::default(),
             failures: Mutex::default(),
             writes: (0..members).map(|_| AtomicU64::new(0)).collect(),
             acknowledged: AtomicI64::new(1),
-            is_over: AtomicBool::new(false),
+            is_stopped: AtomicBool::new(false),
             has_etcd: AtomicBool::new(false),
         }
     }
 
     pub fn now_ns(&self) -> u64 {
-        u64::try_from(self.began.elapsed().as_nanos()).expect("a run takes less than centuries")
+        u64::try_from(self.started.elapsed().as_nanos()).expect("a run takes less than centuries")
     }
 
     /// Whether clients must stop.
-    pub fn is_over(&self) -> bool {
-        self.is_over.load(Ordering::Relaxed)
+    pub fn is_stopped(&self) -> bool {
+        self.is_stopped.load(Ordering::Relaxed)
     }
 
-    pub fn end(&self) {
-        self.is_over.store(true, Ordering::Relaxed);
+    pub fn stop(&self) {
+        self.is_stopped.store(true, Ordering::Relaxed);
     }
 
     pub fn members(&self) -> usize {
@@ -136,20 +136,20 @@ impl Recorder {
     }
 
     /// Records a request and its result. Panics on an error that no fault explains.
-    pub async fn record<A: Answer>(
+    pub async fn record<A: RecordableResponse>(
         &self,
         caller: Caller,
         request: Request,
-        answer: impl Future<Output = Result<tonic::Response<A>, Status>>,
+        response: impl Future<Output = Result<tonic::Response<A>, Status>>,
     ) -> Result<A, Status> {
         let start_ns = self.now_ns();
-        let result = match tokio::time::timeout(TIMEOUT, answer).await {
-            Ok(answer) => answer.map(tonic::Response::into_inner),
+        let result = match tokio::time::timeout(TIMEOUT, response).await {
+            Ok(response) => response.map(tonic::Response::into_inner),
             Err(_elapsed) => Err(Status::cancelled("the client gave up")),
         };
         let end_ns = self.now_ns();
         let outcome = match &result {
-            Ok(answer) => self.record_answer(caller, &request, answer),
+            Ok(response) => self.record_response(caller, &request, response),
             Err(status) => self.record_failure(status),
         };
         let Caller { client, member } = caller;
@@ -158,20 +158,25 @@ impl Recorder {
         result
     }
 
-    fn record_answer(&self, caller: Caller, request: &Request, answer: &impl Answer) -> Outcome {
-        let revision = answer.header().expect("the response has a header").revision;
+    fn record_response(
+        &self,
+        caller: Caller,
+        request: &Request,
+        response: &impl RecordableResponse,
+    ) -> Outcome {
+        let revision = response.header().expect("the response has a header").revision;
         if !matches!(request, Request::Range(_)) {
             self.acknowledged.fetch_max(revision, Ordering::Relaxed);
             self.writes[caller.member].fetch_add(1, Ordering::Relaxed);
         }
-        Outcome::Ok { revision, response: answer.response() }
+        Outcome::Ok { revision, response: response.response() }
     }
 
     fn record_failure(&self, status: &Status) -> Outcome {
         let has_no_effect = WITHOUT_EFFECT.contains(&status.message());
-        let may_be_etcds =
+        let may_be_etcd_error =
             self.has_etcd.load(Ordering::Relaxed) && !status.message().starts_with("decklog: ");
-        assert!(has_no_effect || may_be_etcds || is_expected(status), "unexpected error: {status}");
+        assert!(has_no_effect || may_be_etcd_error || is_expected(status), "unexpected error: {status}");
         *self.failures.lock().entry(status.message().to_owned()).or_default() += 1;
         if has_no_effect { Outcome::Failed } else { Outcome::Unknown }
     }
@@ -188,11 +193,11 @@ impl Recorder {
 impl fmt::Display for Recorder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let history = self.history.lock();
-        let answered = |operation: &&Operation| matches!(operation.outcome, Outcome::Ok { .. });
-        let answered = history.operations.iter().filter(answered).count();
+        let succeeded = |operation: &&Operation| matches!(operation.outcome, Outcome::Ok { .. });
+        let succeeded = history.operations.iter().filter(succeeded).count();
         write!(
             f,
-            "{} operations, {answered} answered; revision {}; failed: {:?}",
+            "{} operations, {succeeded} answered; revision {}; failed: {:?}",
             history.operations.len(),
             self.acknowledged(),
             self.failures.lock()
@@ -234,9 +239,9 @@ fn only_errors_caused_by_faults_are_expected() {
 #[tokio::test]
 async fn a_request_is_repeated_after_a_leader_change() {
     let mut attempts = 0;
-    let answer = crate::cluster::members::retry_until_answered(async || {
+    let response = crate::cluster::members::retry_until_ok(async || {
         attempts += 1;
         if attempts == 3 { Ok(attempts) } else { Err(Status::unavailable("etcdserver: leader changed")) }
     });
-    assert_eq!(answer.await, 3);
+    assert_eq!(response.await, 3);
 }

@@ -57,7 +57,7 @@ async fn a_restarted_follower_reports_its_raft_index() {
 
 /// Bitnami's scripts start a member with data once, and wait for this line of etcd.
 #[tokio::test]
-async fn a_restarted_member_logs_etcds_line_for_connections() {
+async fn a_restarted_member_logs_etcds_peer_connection_message() {
     let mut cluster = Cluster::start(2).await;
     cluster.stop(1).await;
     cluster.launch(1).await;

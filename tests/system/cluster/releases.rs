@@ -11,12 +11,12 @@ use tonic::{Code, Status};
 use crate::cluster::leases::{Renewals, grant};
 use crate::cluster::members::{Cluster, Options, channel};
 use crate::cluster::membership;
+use crate::support::binaries::write_executable;
 use crate::support::peers::{peers_directory, skip_on_this_machine};
-use crate::support::programs::write_program;
 
 /// The program of the first release, if this machine has it.
 pub fn first_release(directory: &Path) -> Option<PathBuf> {
-    released_program("f862fe8", directory)
+    released_binary("f862fe8", directory)
 }
 
 /// The directory with `COMMIT/decklog.xz` for each release. `tests/support/fetch.sh released` builds these.
@@ -25,7 +25,7 @@ pub fn releases_directory() -> PathBuf {
 }
 
 /// Unpacks the program that was released from this commit.
-pub fn released_program(commit: &str, directory: &Path) -> Option<PathBuf> {
+pub fn released_binary(commit: &str, directory: &Path) -> Option<PathBuf> {
     let archive = releases_directory().join(commit).join("decklog.xz");
     if !archive.exists() {
         let reason =
@@ -33,36 +33,35 @@ pub fn released_program(commit: &str, directory: &Path) -> Option<PathBuf> {
         skip_on_this_machine("members of an earlier release", &reason);
         return None;
     }
-    let program = directory.join("decklog");
+    let binary = directory.join("decklog");
     let unpacked = Command::new("xz").arg("-dc").arg(archive).output().expect("xz is installed");
     assert!(unpacked.status.success(), "the released program could not be unpacked");
-    write_program(&program, unpacked.stdout);
-    Some(program)
+    write_executable(&binary, unpacked.stdout);
+    Some(binary)
 }
 
 /// Restarts a member with the old program, as the manual says. Returns the new program.
-pub async fn go_back(cluster: &mut Cluster, member: usize, old_program: &Path) -> PathBuf {
+pub async fn roll_back_member(cluster: &mut Cluster, member: usize, old_binary: &Path) -> PathBuf {
     let flag = format!("--data-dir={}", cluster.data_dir(member).join("member").display());
     cluster.kill(member);
     cluster.add_flags(member, &[&flag]);
-    let new_program =
-        std::mem::replace(&mut cluster.launch_of_stopped(member).program, old_program.to_owned());
+    let new_binary = std::mem::replace(&mut cluster.launch_of_stopped(member).program, old_binary.to_owned());
     cluster.launch(member).await;
-    new_program
+    new_binary
 }
 
 pub async fn downgrade(cluster: &Cluster, member: usize, action: DowngradeAction) -> Result<String, Status> {
     let request = DowngradeRequest { action: action.into(), version: "3.6".to_owned() };
-    let answer = MaintenanceClient::new(channel(&cluster.urls()[member])).downgrade(request).await;
-    answer.map(|answer| answer.into_inner().version)
+    let response = MaintenanceClient::new(channel(&cluster.urls()[member])).downgrade(request).await;
+    response.map(|response| response.into_inner().version)
 }
 
 #[tokio::test]
 async fn an_older_member_blocks_a_downgrade() {
     let directory = tempfile::tempdir().expect("a temporary directory");
-    let Some(old_program) = first_release(directory.path()) else { return };
+    let Some(old_binary) = first_release(directory.path()) else { return };
     let mut cluster = Cluster::start_with(3, Options::without_reconfig_check(0).steady()).await;
-    let new_program = go_back(&mut cluster, 2, &old_program).await;
+    let new_binary = roll_back_member(&mut cluster, 2, &old_binary).await;
     cluster.put_at(2, "key", "value").await;
     assert_eq!(
         downgrade(&cluster, 0, DowngradeAction::Validate).await.expect("a downgrade is possible"),
@@ -75,7 +74,7 @@ async fn an_older_member_blocks_a_downgrade() {
         refused.message().contains("(m2) does not support this request"),
         "the error does not name the older member: {refused}"
     );
-    cluster.replace_program(2, &new_program).await;
+    cluster.replace_binary(2, &new_binary).await;
     assert_eq!(
         downgrade(&cluster, 1, DowngradeAction::Enable).await.expect("all members have the new release"),
         "3.7"
@@ -88,18 +87,18 @@ async fn an_older_member_blocks_a_downgrade() {
     }
     // The old program cannot read data that it does not know, so the member cannot return to it.
     cluster.kill(2);
-    cluster.launch_of_stopped(2).program.clone_from(&old_program);
+    cluster.launch_of_stopped(2).program.clone_from(&old_binary);
     let log = cluster.start_until_failure(2).await;
     assert!(
         log.contains("has the format 6, and this version knows 5"),
         "the start did not report the format: {log}"
     );
-    cluster.launch_of_stopped(2).program.clone_from(&new_program);
+    cluster.launch_of_stopped(2).program.clone_from(&new_binary);
     cluster.launch(2).await;
     // The others refuse a new member with the old release.
     let (member, url) = cluster.prepare_member().await;
     membership::add_member(&cluster, 0, &url, true).await.expect("the member is added");
-    cluster.launch_of_stopped(member).program.clone_from(&old_program);
+    cluster.launch_of_stopped(member).program.clone_from(&old_binary);
     let process = cluster.spawn(member);
     cluster.wait_for_log(member, "this member's release of Decklog does not support").await;
     drop(process);
@@ -115,9 +114,9 @@ async fn an_older_member_blocks_a_downgrade() {
 #[tokio::test]
 async fn leases_are_renewed_between_releases() {
     let directory = tempfile::tempdir().expect("a temporary directory");
-    let Some(old_program) = first_release(directory.path()) else { return };
+    let Some(old_binary) = first_release(directory.path()) else { return };
     let mut cluster = Cluster::start(3).await;
-    go_back(&mut cluster, 2, &old_program).await;
+    roll_back_member(&mut cluster, 2, &old_binary).await;
     let id = grant(&cluster, 0, 600).await;
     for (leader, follower) in [(2, 0), (0, 2)] {
         cluster.transfer_leadership_to(leader).await;

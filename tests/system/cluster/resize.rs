@@ -9,21 +9,21 @@ use std::process::Command;
 
 use crate::cluster::members::{Acknowledged, Cluster, Options};
 use crate::cluster::membership::{add_despite_elections, add_member, list_members};
-use crate::cluster::releases::released_program;
+use crate::cluster::releases::released_binary;
 use crate::support::captured::CapturedProcess;
 use crate::support::peers::peer_or_skip;
 use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::{LIMIT, until};
 
 /// Runs the program with these words, and checks its exit code and a part of its output.
-pub async fn expect(words: &str, code: i32, part: &str) -> String {
+pub async fn expect(args: &str, code: i32, part: &str) -> String {
     let mut command = Command::new(decklog_program());
-    command.args(words.split(' '));
+    command.args(args.split(' '));
     // The network between the members runs on this thread.
     let output = tokio::task::spawn_blocking(move || CapturedProcess::run(&mut command, "", LIMIT)).await;
     let output = output.expect("no panic").expect("the command ends");
     let text = output.stdout_text() + &output.stderr_text();
-    assert!(output.code == Some(code) && text.contains(part), "{words}: {:?}: {text}", output.code);
+    assert!(output.code == Some(code) && text.contains(part), "{args}: {:?}: {text}", output.code);
     text
 }
 
@@ -34,8 +34,8 @@ async fn names(cluster: &Cluster, member: usize) -> String {
 }
 
 /// A single member with this name.
-fn named(program: &Path, name: &str) -> Launch {
-    let mut launch = Launch::new(program, &[]);
+fn launch_named(binary: &Path, name: &str) -> Launch {
+    let mut launch = Launch::new(binary, &[]);
     launch.more_flags =
         vec![format!("--name={name}"), format!("--initial-cluster={name}={}", launch.peer_url())];
     launch
@@ -56,8 +56,8 @@ async fn a_busy_cluster_shrinks_and_its_leader_goes_last() {
 
     // The first endpoint that answers is removed.
     cluster.transfer_leadership_to(1).await;
-    let words = format!("resize 1 {all}");
-    let resize = tokio::spawn(async move { expect(&words, 0, "Voters: m0.").await });
+    let args = format!("resize 1 {all}");
+    let resize = tokio::spawn(async move { expect(&args, 0, "Voters: m0.").await });
     while !resize.is_finished() {
         let key = format!("key {}", acknowledged.len() % 20);
         acknowledged.insert(key.clone(), cluster.put_at(0, key, "").await);
@@ -83,7 +83,7 @@ async fn shrinking_waits_until_the_quorum_is_safe() {
 }
 
 #[tokio::test]
-async fn the_first_size_drops_dead_members() {
+async fn the_first_resize_removes_dead_members() {
     let mut cluster = Cluster::start(3).await;
     until("all members have names", async || names(&cluster, 0).await == "m0 m1 m2").await;
     cluster.kill(2);
@@ -96,7 +96,7 @@ async fn the_first_size_drops_dead_members() {
 }
 
 #[tokio::test]
-async fn growing_waits_for_voters_and_passes_the_size_on() {
+async fn growing_waits_for_voters_and_replicates_the_size() {
     let options = Options::with_flags(&["--strict-reconfig-check=false", "--promote-when-ready"]);
     let mut cluster = Cluster::start_with(1, options).await;
     let at = format!("--endpoints={}", cluster.urls()[0]);
@@ -128,11 +128,11 @@ async fn growing_waits_for_voters_and_passes_the_size_on() {
 
 #[tokio::test]
 async fn only_root_may_resize() {
-    let mut launch = named(decklog_program(), "db-0");
-    let (folder, at) = (launch.folder.path().to_owned(), format!("--endpoints={}", launch.client_url()));
+    let mut launch = launch_named(decklog_program(), "db-0");
+    let (dir, at) = (launch.folder.path().to_owned(), format!("--endpoints={}", launch.client_url()));
     let file = |name: &str, text: &str| {
-        fs::write(folder.join(name), text).expect("written");
-        format!("password-file={}", folder.join(name).display())
+        fs::write(dir.join(name), text).expect("written");
+        format!("password-file={}", dir.join(name).display())
     };
     let (right, wrong) = (file("right", "secret\n"), file("wrong", "guess\n"));
     launch.more_flags.extend([format!("--initial-root-{right}"), "--bcrypt-cost=4".to_owned()]);
@@ -168,7 +168,7 @@ async fn only_root_may_resize() {
 #[tokio::test]
 async fn names_must_count_from_0() {
     for (name, cause) in [("main", "main does not end in a number"), ("db-1", "no member has the number 0")] {
-        let server = Server::launch(named(decklog_program(), name)).await;
+        let server = Server::launch(launch_named(decklog_program(), name)).await;
         expect(&format!("resize 1 --timeout=2s --endpoints={}", server.launch.client_url()), 1, cause).await;
         assert!(!server.stop().await.inspect().contains("desired size"));
     }
@@ -177,19 +177,19 @@ async fn names_must_count_from_0() {
 #[tokio::test]
 async fn earlier_releases_block_a_size_and_are_refused_later() {
     let directory = tempfile::tempdir().expect("a temporary directory");
-    let Some(old_program) = released_program("db0c534", directory.path()) else { return };
+    let Some(old_binary) = released_binary("db0c534", directory.path()) else { return };
     let mut cluster = Cluster::start(3).await;
-    let new_program = cluster.replace_program(2, &old_program).await;
+    let new_binary = cluster.replace_binary(2, &old_binary).await;
     // A leader has certainly heard from the member since its start.
     cluster.transfer_leadership_to(0).await;
     cluster.put_at(2, "key", "value").await;
     let [at_new, at_old] = [0, 2].map(|member| format!("resize 3 --endpoints={}", cluster.urls()[member]));
     expect(&at_new, 1, "(m2) does not support this request: upgrade it").await;
     expect(&at_old, 1, "upgrade all members").await;
-    cluster.replace_program(2, &new_program).await;
+    cluster.replace_binary(2, &new_binary).await;
     expect(&at_old, 0, "The desired size is 3.").await;
     cluster.stop(2).await;
-    cluster.launch_of_stopped(2).program = old_program;
+    cluster.launch_of_stopped(2).program = old_binary;
     let log = cluster.start_until_failure(2).await;
     assert!(log.contains("has format 8"), "{log}");
 }
@@ -198,17 +198,17 @@ async fn earlier_releases_block_a_size_and_are_refused_later() {
 #[tokio::test]
 async fn snapshots_and_exports_have_no_size() {
     let Some(etcd) = peer_or_skip("snapshots_and_exports_have_no_size", "etcd") else { return };
-    let server = Server::launch(named(decklog_program(), "db-0")).await;
+    let server = Server::launch(launch_named(decklog_program(), "db-0")).await;
     let at = format!("--endpoints={}", server.launch.client_url());
     expect(&format!("resize 1 {at}"), 0, "The desired size is 1.").await;
     expect(&format!("ctl put key value {at}"), 0, "OK").await;
-    let folder = server.launch.folder.path().display().to_string();
-    expect(&format!("ctl snapshot save {folder}/saved {at}"), 0, "").await;
-    expect(&format!("snapshot restore {folder}/saved --data-dir={folder}/restored"), 0, "").await;
-    assert!(!expect(&format!("inspect {folder}/restored"), 0, "1 keys").await.contains("desired size"));
+    let dir = server.launch.folder.path().display().to_string();
+    expect(&format!("ctl snapshot save {dir}/saved {at}"), 0, "").await;
+    expect(&format!("snapshot restore {dir}/saved --data-dir={dir}/restored"), 0, "").await;
+    assert!(!expect(&format!("inspect {dir}/restored"), 0, "1 keys").await.contains("desired size"));
 
     let mut launch = server.stop().await;
-    expect(&format!("export {folder}/data"), 0, "").await;
+    expect(&format!("export {dir}/data"), 0, "").await;
     launch.program = etcd;
     let server = Server::launch(launch).await;
     expect(&format!("ctl get key {at}"), 0, "value").await;
@@ -226,7 +226,7 @@ async fn snapshots_and_exports_have_no_size() {
 /// The fixture is the directory of a member `db-0` with one key and the size 1.
 #[tokio::test]
 async fn a_directory_of_format_8_opens() {
-    let launch = named(decklog_program(), "db-0");
+    let launch = launch_named(decklog_program(), "db-0");
     let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/system/cluster/resize/format-8.tar.xz");
     fs::create_dir(launch.data_dir()).expect("the folder is created");
     let mut unpack = Command::new("tar");

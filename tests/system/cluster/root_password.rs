@@ -35,12 +35,12 @@ fn with_file(content: &[u8]) -> Launch {
     launch
 }
 
-async fn ctl(server: &Server, words: &str, code: i32, part: &str) {
-    expect(&format!("ctl {words} --endpoints={}", server.launch.client_url()), code, part).await;
+async fn ctl(server: &Server, args: &str, code: i32, part: &str) {
+    expect(&format!("ctl {args} --endpoints={}", server.launch.client_url()), code, part).await;
 }
 
 /// Writes without a login until the server answers. Returns that first answer.
-async fn first_grpc_answer(url: String) -> String {
+async fn first_grpc_response(url: String) -> String {
     let put = PutRequest { key: "key".into(), ..PutRequest::default() };
     let mut attempts = tokio::time::interval(ATTEMPT_INTERVAL);
     attempts.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -54,21 +54,21 @@ async fn first_grpc_answer(url: String) -> String {
 }
 
 /// The same for a route of HTTP. It ends without an answer when the test has failed.
-fn first_http_status(port: u16, route: &str, body: &str, is_over: &AtomicBool) -> Option<u16> {
+fn first_http_status(port: u16, route: &str, body: &str, is_stopped: &AtomicBool) -> Option<u16> {
     while std::net::TcpStream::connect(("127.0.0.1", port)).is_err() {
-        if is_over.load(Ordering::Relaxed) {
+        if is_stopped.load(Ordering::Relaxed) {
             return None;
         }
         std::thread::park_timeout(ATTEMPT_INTERVAL);
     }
     let head = "HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close";
     let request = format!("{route} {head}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
-    http_client::raw(port, request.as_bytes()).ok().map(|answer| answer.status)
+    http_client::raw(port, request.as_bytes()).ok().map(|response| response.status)
 }
 
-struct EndsClients(Arc<AtomicBool>);
+struct StopClientsOnDrop(Arc<AtomicBool>);
 
-impl Drop for EndsClients {
+impl Drop for StopClientsOnDrop {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -77,11 +77,12 @@ impl Drop for EndsClients {
 /// The console has no routes for data: it uses the JSON gateway.
 #[tokio::test]
 async fn no_route_serves_a_client_before_authentication() {
-    let (mut grpc, mut http, end) = (JoinSet::new(), JoinSet::new(), EndsClients(Arc::default()));
+    let (mut grpc, mut http, stop_guard) =
+        (JoinSet::new(), JoinSet::new(), StopClientsOnDrop(Arc::default()));
     let options = Options::with_flags(&["--enable-v2", "--enable-ui", "--bcrypt-cost=6"]);
     let prepare = |_, launch: &mut Launch| {
         add_file(launch, b"secret\n");
-        grpc.spawn(first_grpc_answer(launch.client_url()));
+        grpc.spawn(first_grpc_response(launch.client_url()));
         let routes = [
             ("POST /v3/kv/put", r#"{"key":"YQ=="}"#, 400),
             ("POST /v3/kv/range", r#"{"key":"YQ==","serializable":true}"#, 400),
@@ -89,26 +90,26 @@ async fn no_route_serves_a_client_before_authentication() {
             ("PUT /v2/keys/a?value=b", "", 401),
         ];
         for (route, body, status) in routes {
-            let (port, is_over) = (launch.client_port, end.0.clone());
-            http.spawn_blocking(move || (route, first_http_status(port, route, body, &is_over), status));
+            let (port, is_stopped) = (launch.client_port, stop_guard.0.clone());
+            http.spawn_blocking(move || (route, first_http_status(port, route, body, &is_stopped), status));
         }
     };
     let cluster = Cluster::prepare(3, options, prepare).await;
     let _processes = [0, 1, 2].map(|member| cluster.spawn(member));
-    let answers = tokio::time::timeout(LIMIT, grpc.join_all()).await;
-    assert_eq!(answers.expect("all members answer"), [NO_USER; 3]);
+    let responses = tokio::time::timeout(LIMIT, grpc.join_all()).await;
+    assert_eq!(responses.expect("all members answer"), [NO_USER; 3]);
     for (route, found, expected) in http.join_all().await {
         assert_eq!(found, Some(expected), "{route}");
     }
     for url in cluster.urls() {
-        let words =
+        let args =
             format!("ctl get --from-key a --count-only -w=fields --user=root:secret --endpoints={url}");
-        expect(&words, 0, "\"Count\" : 0").await;
+        expect(&args, 0, "\"Count\" : 0").await;
     }
 }
 
 #[tokio::test]
-async fn later_decisions_outlast_the_file() {
+async fn the_file_does_not_override_later_auth_changes() {
     let server = Server::launch(with_file(b"\xef\xbb\xbffirst\r\n \r\n")).await;
     ctl(&server, "put a b", 1, NO_USER).await;
     let mut change = Command::new(decklog_program());
@@ -152,7 +153,7 @@ async fn a_quorum_is_enough_for_the_setup() {
     let cluster = Cluster::prepare(3, options, |_, launch| add_file(launch, b"secret")).await;
     let _processes = [0, 1].map(|member| cluster.spawn(member));
     until("the member serves", async || cluster.log(0).contains("ready to serve")).await;
-    assert_eq!(first_grpc_answer(cluster.urls()[0].clone()).await, NO_USER);
+    assert_eq!(first_grpc_response(cluster.urls()[0].clone()).await, NO_USER);
 }
 
 #[tokio::test]
@@ -169,7 +170,7 @@ async fn bad_files_are_refused_before_any_change() {
     let missing = Launch::new(decklog_program(), &["--initial-root-password-file=missing"]);
     let launches = files.map(|(content, cause)| (with_file(content), cause));
     for (launch, cause) in launches.into_iter().chain([(missing, "No such file")]) {
-        let (status, launch) = Server::begin(launch).ended().await;
+        let (status, launch) = Server::spawn(launch).ended().await;
         let log = launch.log();
         assert!(status.code() == Some(1) && log.contains(cause) && !log.contains("secret"), "{cause}: {log}");
         assert!(!launch.data_dir().exists(), "{cause}");
@@ -201,7 +202,7 @@ async fn a_mixed_cluster_refuses_the_setup() {
     expect(&format!("move back --to=3.6 --endpoints={}", server.launch.client_url()), 0, "").await;
     let mut launch = server.stop().await;
     add_file(&mut launch, b"secret");
-    let (status, launch) = Server::begin(launch).ended().await;
+    let (status, launch) = Server::spawn(launch).ended().await;
     let log = launch.log();
     assert!(status.code() == Some(1) && log.contains("run decklog move finish first"), "{log}");
 }

@@ -31,11 +31,11 @@ const NOT_CALLED: &str = "not called";
 const FLAGS: [&str; 2] = ["--strict-reconfig-check=false", "--election-timeout=3000"];
 
 /// Without a leader, etcd never answers these calls. Decklog refuses them after a time.
-const UNANSWERED_BY_ETCD: [Call; 3] =
+const HANGING_IN_ETCD: [Call; 3] =
     [Call::MemberAddExisting, Call::MemberRemoveUnknown, Call::MemberUpdateUnknown];
 
 /// A learner of Decklog answers these calls, and one of etcd refuses them. `learners.rs` tests them.
-const OWN_STORE_CALLS: [Call; 3] = [Call::Defragment, Call::Hash, Call::HashKv];
+const LOCAL_STORE_CALLS: [Call; 3] = [Call::Defragment, Call::Hash, Call::HashKv];
 
 /// Three voters and a learner.
 struct Matrix {
@@ -48,9 +48,8 @@ struct Matrix {
 }
 
 impl Matrix {
-    async fn start(program: &Path, flags: &[&str], not_called: &'static [Call]) -> Self {
-        let options =
-            Options { program: program.to_owned(), ..Options::with_flags(&[&FLAGS, flags].concat()) };
+    async fn start(binary: &Path, flags: &[&str], not_called: &'static [Call]) -> Self {
+        let options = Options { binary: binary.to_owned(), ..Options::with_flags(&[&FLAGS, flags].concat()) };
         let mut cluster = Cluster::start_with(3, options).await;
         let (learner, url) = cluster.prepare_member().await;
         let request = pb::MemberAddRequest { peer_ur_ls: vec![url], is_learner: true };
@@ -100,31 +99,31 @@ impl Matrix {
         for member in [self.follower, self.learner] {
             until("the member has applied all writes", async || {
                 let request = pb::RangeRequest { key: KEY.into(), serializable: true, ..Default::default() };
-                let answer = KvClient::new(channel(&self.cluster.urls()[member])).range(request).await;
-                answer.is_ok_and(|it| it.into_inner().header.is_some_and(|it| it.revision >= wanted))
+                let response = KvClient::new(channel(&self.cluster.urls()[member])).range(request).await;
+                response.is_ok_and(|it| it.into_inner().header.is_some_and(|it| it.revision >= wanted))
             })
             .await;
         }
     }
 
     /// Makes each call at each member, one after the other.
-    async fn call_in_turn(&self, members: [(&'static str, usize); 3]) -> Vec<Answer> {
-        let mut answers = Vec::new();
+    async fn call_sequentially(&self, members: [(&'static str, usize); 3]) -> Vec<CallResult> {
+        let mut results = Vec::new();
         for (role, member) in members {
             for call in CALLS {
                 self.wait_for_replication().await;
-                answers.push(Answer {
+                results.push(CallResult {
                     role: role.to_owned(),
                     call,
                     text: self.target(member, true).call(call).await,
                 });
             }
         }
-        answers
+        results
     }
 
     /// Makes all calls at all members at once, with and without `hasleader`.
-    async fn call_at_once(&self, members: [(&'static str, usize); 2]) -> Vec<Answer> {
+    async fn call_concurrently(&self, members: [(&'static str, usize); 2]) -> Vec<CallResult> {
         let all = members.iter().flat_map(|(role, member)| {
             CALLS.iter().flat_map(move |call| {
                 [false, true].map(|requires_leader| (*role, *member, *call, requires_leader))
@@ -135,9 +134,9 @@ impl Matrix {
                 member == self.follower && !requires_leader && self.not_called.contains(&call);
             let role = if requires_leader { format!("{role}, hasleader") } else { role.to_owned() };
             if is_not_called {
-                return Answer { role, call, text: NOT_CALLED.to_owned() };
+                return CallResult { role, call, text: NOT_CALLED.to_owned() };
             }
-            Answer { role, call, text: self.target(member, requires_leader).call(call).await }
+            CallResult { role, call, text: self.target(member, requires_leader).call(call).await }
         };
         join_all(all.map(call_member)).await
     }
@@ -181,9 +180,9 @@ impl Matrix {
         let stream = KvClient::new(channel(&self.cluster.urls()[member])).range_stream(request).await;
         let error_text = |status: Status| format!("{:?}: {}", status.code(), status.message());
         let message = stream.map_err(error_text)?.into_inner().message().await.map_err(error_text)?;
-        let answer =
+        let response =
             message.expect("the stream has a message").range_response.expect("the message has a range");
-        Ok(answer.kvs[0].decode().expect("the pair is valid").value)
+        Ok(response.kvs[0].decode().expect("the pair is valid").value)
     }
 
     /// Opens a watch at the follower.
@@ -193,35 +192,36 @@ impl Matrix {
         let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         let requests = tokio_stream::once(create).chain(tokio_stream::pending());
         let opened = WatchClient::new(target.channel.clone()).watch(target.request(requests)).await;
-        let mut answers = opened.expect("the watch opens").into_inner();
-        let created = answers.message().await.expect("the watch has no error").expect("the watch is open");
+        let mut responses = opened.expect("the watch opens").into_inner();
+        let created = responses.message().await.expect("the watch has no error").expect("the watch is open");
         assert!(created.created, "the first response does not create the watch: {created:?}");
-        answers
+        responses
     }
 }
 
-struct Answer {
+struct CallResult {
     role: String,
     call: Call,
     text: String,
 }
 
 /// Describes the answers that differ.
-fn describe_differences(state: &str, etcd: &[Answer], decklog: &[Answer]) -> Vec<String> {
+fn describe_differences(state: &str, etcd: &[CallResult], decklog: &[CallResult]) -> Vec<String> {
     let mut lines = Vec::new();
-    for (theirs, ours) in etcd.iter().zip(decklog) {
-        let is_unanswered_by_etcd =
-            theirs.text == NOT_CALLED && ours.text == "Unavailable: etcdserver: no leader";
-        if theirs.text == ETCD_35_LEARNER_ERROR && OWN_STORE_CALLS.contains(&ours.call) {
+    for (from_etcd, from_decklog) in etcd.iter().zip(decklog) {
+        let hangs_in_etcd =
+            from_etcd.text == NOT_CALLED && from_decklog.text == "Unavailable: etcdserver: no leader";
+        if from_etcd.text == ETCD_35_LEARNER_ERROR && LOCAL_STORE_CALLS.contains(&from_decklog.call) {
             continue;
         }
         // etcd 3.5 has another code for this error.
-        let expected = theirs.text.replace(ETCD_35_LEARNER_ERROR, LEARNER_ERROR);
+        let expected = from_etcd.text.replace(ETCD_35_LEARNER_ERROR, LEARNER_ERROR);
         let is_timeout_in_both =
-            ours.text == TIMEOUT_ERROR && ETCD_35_TIMEOUT_ERRORS.contains(&expected.as_str());
-        if expected != ours.text && !is_unanswered_by_etcd && !is_timeout_in_both {
-            let Answer { role, call, text } = ours;
-            lines.push(format!("{state}, {role}, {call:?}\n  etcd:    {}\n  decklog: {text}", theirs.text));
+            from_decklog.text == TIMEOUT_ERROR && ETCD_35_TIMEOUT_ERRORS.contains(&expected.as_str());
+        if expected != from_decklog.text && !hangs_in_etcd && !is_timeout_in_both {
+            let CallResult { role, call, text } = from_decklog;
+            lines
+                .push(format!("{state}, {role}, {call:?}\n  etcd:    {}\n  decklog: {text}", from_etcd.text));
         }
     }
     lines
@@ -242,16 +242,16 @@ async fn final_status(mut watch: Streaming<pb::WatchResponse>) -> Status {
 
 /// The number of events in the next response.
 async fn next_event_count(watch: &mut Streaming<pb::WatchResponse>) -> usize {
-    let answer = tokio::time::timeout(LIMIT, watch.message()).await.expect("an event arrives");
-    answer.expect("the watch has no error").expect("the watch is open").events.len()
+    let response = tokio::time::timeout(LIMIT, watch.message()).await.expect("an event arrives");
+    response.expect("the watch has no error").expect("the watch is open").events.len()
 }
 
 #[tokio::test]
-async fn every_rpc_answers_as_in_etcd() {
-    let test = "every_rpc_answers_as_in_etcd";
+async fn every_rpc_responds_as_in_etcd() {
+    let test = "every_rpc_responds_as_in_etcd";
     let Some(etcd) = peer_or_skip(test, "etcd") else { return };
     let (mut etcd, mut decklog) = tokio::join!(
-        Matrix::start(&etcd, &["--unsafe-no-fsync"], &UNANSWERED_BY_ETCD),
+        Matrix::start(&etcd, &["--unsafe-no-fsync"], &HANGING_IN_ETCD),
         Matrix::start(decklog_program(), &[], &[])
     );
     let roles = |matrix: &Matrix| {
@@ -259,8 +259,9 @@ async fn every_rpc_answers_as_in_etcd() {
     };
     let mut differences = Vec::new();
     for state in ["at first", "after MoveLeader"] {
-        let answers = tokio::join!(etcd.call_in_turn(roles(&etcd)), decklog.call_in_turn(roles(&decklog)));
-        differences.extend(describe_differences(state, &answers.0, &answers.1));
+        let results =
+            tokio::join!(etcd.call_sequentially(roles(&etcd)), decklog.call_sequentially(roles(&decklog)));
+        differences.extend(describe_differences(state, &results.0, &results.1));
         if state == "at first" {
             tokio::join!(etcd.transfer_leadership(), decklog.transfer_leadership());
         }
@@ -269,8 +270,9 @@ async fn every_rpc_answers_as_in_etcd() {
     let leader_watches = [etcd.watch(true).await, decklog.watch(true).await];
     tokio::join!(etcd.lose_leader(), decklog.lose_leader());
     let running = |matrix: &Matrix| [("follower", matrix.follower), ("learner", matrix.learner)];
-    let answers = tokio::join!(etcd.call_at_once(running(&etcd)), decklog.call_at_once(running(&decklog)));
-    differences.extend(describe_differences("without a leader", &answers.0, &answers.1));
+    let results =
+        tokio::join!(etcd.call_concurrently(running(&etcd)), decklog.call_concurrently(running(&decklog)));
+    differences.extend(describe_differences("without a leader", &results.0, &results.1));
     for (name, watch) in ["etcd", "decklog"].into_iter().zip(leader_watches) {
         let ended = final_status(watch).await;
         assert_eq!(ended.message(), "etcdserver: no leader", "{name}: {ended}");

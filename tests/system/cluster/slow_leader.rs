@@ -4,14 +4,14 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::cluster::members::{Cluster, Options};
-use crate::cluster::releases::released_program;
+use crate::cluster::releases::released_binary;
 use crate::support::bad_disk;
 use crate::support::libraries::library_or_skip;
 use crate::support::until::until;
 
-const HANDOVER: &str = "this leader's disk is much slower than a follower's";
+const TRANSFER_LOG: &str = "this leader's disk is much slower than a follower's";
 /// The leader must be slow for ten election timeouts.
-const PATIENCE: Duration = Duration::from_secs(6);
+const TRANSFER_DELAY: Duration = Duration::from_secs(6);
 
 async fn start_cluster(library: &Path) -> Cluster {
     Cluster::start_customized(3, Options::with_flags(&["--election-timeout=600"]), |_, launch| {
@@ -21,31 +21,31 @@ async fn start_cluster(library: &Path) -> Cluster {
 }
 
 fn slow_down(cluster: &Cluster, member: usize) {
-    bad_disk::begin(cluster.folder(member), "slow-sync", "data");
+    bad_disk::inject(cluster.work_dir(member), "slow-sync", "data");
 }
 
 /// Writes while member 0 leads, until it hands over. Returns the log line. A busy machine may elect another member.
-async fn write_until_handover(cluster: &Cluster) -> String {
+async fn write_until_transfer(cluster: &Cluster) -> String {
     until("the slow leader hands over", async || {
         cluster.transfer_leadership_to(0).await;
         cluster.put_at(0, "key", "value").await;
-        cluster.log(0).contains(HANDOVER)
+        cluster.log(0).contains(TRANSFER_LOG)
     })
     .await;
-    cluster.log(0).lines().find(|line| line.contains(HANDOVER)).expect("it was found").to_owned()
+    cluster.log(0).lines().find(|line| line.contains(TRANSFER_LOG)).expect("it was found").to_owned()
 }
 
 #[tokio::test]
-async fn a_slow_leader_hands_over_to_the_fast_follower() {
+async fn a_slow_leader_transfers_to_the_fast_follower() {
     let directory = tempfile::tempdir().expect("a temporary directory");
-    let test = "a_slow_leader_hands_over_to_the_fast_follower";
+    let test = "a_slow_leader_transfers_to_the_fast_follower";
     let Some(library) = library_or_skip(test, "bad_disk", directory.path()) else { return };
     let cluster = start_cluster(&library).await;
     cluster.transfer_leadership_to(0).await;
     (0..2).for_each(|member| slow_down(&cluster, member));
-    let began = Instant::now();
-    let line = write_until_handover(&cluster).await;
-    assert!(began.elapsed() > PATIENCE * 3 / 4, "the leader gave up after {:?}", began.elapsed());
+    let started = Instant::now();
+    let line = write_until_transfer(&cluster).await;
+    assert!(started.elapsed() > TRANSFER_DELAY * 3 / 4, "the leader gave up after {:?}", started.elapsed());
     assert!(line.contains(&format!("{:x}", cluster.id(2))), "{line}");
     until("the fast member leads", async || {
         cluster.put_at(2, "key", "value").await;
@@ -57,15 +57,15 @@ async fn a_slow_leader_hands_over_to_the_fast_follower() {
 
 /// The earlier release reports nothing, and ignores the reports of others.
 #[tokio::test]
-async fn a_slow_leader_hands_over_beside_an_earlier_release() {
+async fn a_slow_leader_transfers_beside_an_earlier_release() {
     let directory = tempfile::tempdir().expect("a temporary directory");
-    let test = "a_slow_leader_hands_over_beside_an_earlier_release";
+    let test = "a_slow_leader_transfers_beside_an_earlier_release";
     let Some(library) = library_or_skip(test, "bad_disk", directory.path()) else { return };
-    let Some(old_program) = released_program("db0c534", directory.path()) else { return };
+    let Some(old_binary) = released_binary("db0c534", directory.path()) else { return };
     let mut cluster = start_cluster(&library).await;
-    cluster.replace_program(2, &old_program).await;
+    cluster.replace_binary(2, &old_binary).await;
     slow_down(&cluster, 0);
-    let line = write_until_handover(&cluster).await;
+    let line = write_until_transfer(&cluster).await;
     assert!(line.contains(&format!("{:x}", cluster.id(1))), "{line}");
     // A request to the old leader would wait for ever, because its own transfer wins.
     cluster.transfer_leadership_to(1).await;

@@ -29,7 +29,7 @@ async fn little_memory_shrinks_only_the_window_of_clients() {
 
 /// A whole window takes seven seconds on this link, and the sender's pings wait behind it.
 #[tokio::test]
-async fn a_snapshot_passes_a_slow_link_at_once() {
+async fn a_snapshot_crosses_a_slow_link_on_the_first_attempt() {
     let mut cluster = Cluster::start_with(1, Options::with_flags(&[LITTLE_MEMORY])).await;
     for key in ["one", "two"] {
         cluster.put_at(0, key, vec![b'v'; 1 << 20]).await;

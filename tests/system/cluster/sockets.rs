@@ -30,9 +30,9 @@ pub fn inode(from: u16, to: u16) -> Option<u32> {
     request.extend([0; 4]);
     request.extend([0xff; 8]);
 
-    let answer = query_kernel(&request).expect("the kernel answers requests for sockets");
-    let word = |at: usize| u32::from_ne_bytes(answer[at..at + 4].try_into().expect("four bytes"));
-    if u16::from_ne_bytes([answer[4], answer[5]]) == SOCK_DIAG_BY_FAMILY {
+    let response = query_kernel(&request).expect("the kernel answers requests for sockets");
+    let word = |at: usize| u32::from_ne_bytes(response[at..at + 4].try_into().expect("four bytes"));
+    if u16::from_ne_bytes([response[4], response[5]]) == SOCK_DIAG_BY_FAMILY {
         // The last field of `struct inet_diag_msg`.
         return Some(word(84));
     }
@@ -45,9 +45,9 @@ fn query_kernel(request: &[u8]) -> rustix::io::Result<[u8; 512]> {
     let socket =
         socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, Some(netlink::SOCK_DIAG))?;
     send(&socket, request, SendFlags::empty())?;
-    let mut answer = [0; 512];
-    recv(&socket, &mut answer, RecvFlags::empty())?;
-    Ok(answer)
+    let mut response = [0; 512];
+    recv(&socket, &mut response, RecvFlags::empty())?;
+    Ok(response)
 }
 
 #[test]

@@ -10,9 +10,9 @@ use decklog::wire::etcdserverpb::kv_client::KvClient;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::cluster::doctor::{ctl, programs};
+use crate::cluster::doctor::{ctl, server_binaries};
 use crate::cluster::elections::STEADY;
-use crate::cluster::members::retry_until_answered;
+use crate::cluster::members::retry_until_ok;
 use crate::cluster::membership::retry_while_unhealthy;
 use crate::cluster::tls::{authority, certificates};
 use crate::support::captured::CapturedProcess;
@@ -24,13 +24,13 @@ use crate::support::until::{LIMIT, until};
 pub const LAG: &str = "decklog_standby_lag_seconds";
 
 /// Starts voters with peer TLS. The directory holds their certificates.
-pub async fn start_voters(program: &Path, count: usize, flags: &[&str]) -> (Vec<Server>, TempDir) {
+pub async fn start_voters(binary: &Path, count: usize, flags: &[&str]) -> (Vec<Server>, TempDir) {
     let (directory, authority) = authority();
     let flags = [&[STEADY, "--strict-reconfig-check=false"], flags].concat();
-    let mut launches: Vec<_> = (0..count).map(|_| Launch::new(program, &flags)).collect();
+    let mut launches: Vec<_> = (0..count).map(|_| Launch::new(binary, &flags)).collect();
     launches.iter_mut().for_each(|launch| launch.more_flags.extend(certificates(&authority)));
     Launch::form_cluster(&mut launches, "https");
-    let mut voters: Vec<_> = launches.into_iter().map(Server::begin).collect();
+    let mut voters: Vec<_> = launches.into_iter().map(Server::spawn).collect();
     for voter in &mut voters {
         voter.wait_until_it_serves().await;
     }
@@ -75,15 +75,15 @@ pub fn probe(server: &Server, path: &str) -> u16 {
     http_client::get(server.launch.client_port, path).status
 }
 
-async fn listed(voter: &Server) -> pb::Member {
+async fn listed_standby(voter: &Server) -> pb::Member {
     let (mut client, request) =
         (ClusterClient::new(voter.channel.clone()), pb::MemberListRequest { linearizable: true });
-    let members = retry_until_answered(async || client.member_list(request).await).await.into_inner().members;
+    let members = retry_until_ok(async || client.member_list(request).await).await.into_inner().members;
     members.into_iter().find(|member| member.name == "dr").expect("the standby has published its name")
 }
 
 async fn promote(voter: &Server) -> Result<(), tonic::Status> {
-    let request = pb::MemberPromoteRequest { id: listed(voter).await.id };
+    let request = pb::MemberPromoteRequest { id: listed_standby(voter).await.id };
     ClusterClient::new(voter.channel.clone()).member_promote(request).await.map(drop)
 }
 
@@ -102,17 +102,17 @@ fn contradictory_flags_change_no_file() {
 
 #[tokio::test]
 async fn a_standby_is_ready_without_client_urls_and_shows_its_lag() {
-    for program in programs() {
-        let (voters, _certificates) = start_voters(&program, 1, &[]).await;
+    for binary in server_binaries() {
+        let (voters, _certificates) = start_voters(&binary, 1, &[]).await;
         let standby = Server::launch(add_standby(&voters[0], &[]).await).await;
-        let member = listed(&voters[0]).await;
+        let member = listed_standby(&voters[0]).await;
         assert!(member.is_learner && member.client_ur_ls.is_empty(), "{member:?}");
         assert_eq!([probe(&standby, "/readyz"), probe(&standby, "/readyz/non_learner")], [200, 503]);
         assert_eq!(standby.metric("decklog_standby"), 1.0);
         voters[0].signal("STOP");
         until("the lag grows without a leader", async || standby.metric(LAG) > 2.0).await;
         until("it reports the lost leader", async || standby.metric("etcd_server_has_leader") == 0.0).await;
-        let mut standby = Server::begin(standby.kill());
+        let mut standby = Server::spawn(standby.kill());
         assert!(standby.wait_for_log("this standby has no leader").await);
         until("the lag grows during a start", async || standby.metric(LAG) > 2.0).await;
         assert_eq!(standby.metric("decklog_standby"), 1.0);
@@ -153,7 +153,8 @@ async fn a_standby_that_etcd_promotes_becomes_an_ordinary_voter() {
 async fn check_ignores_the_flag(voter: &Server, mut promoted: Server) {
     assert!(promoted.wait_for_log("ignoring --standby").await, "{}", promoted.launch.log());
     let url = promoted.launch.client_url();
-    until("it publishes its client URL", async || listed(voter).await.client_ur_ls == [url.as_str()]).await;
+    until("it publishes its client URL", async || listed_standby(voter).await.client_ur_ls == [url.as_str()])
+        .await;
     ctl(&url, "put key value").await;
     assert_eq!([promoted.metric("decklog_standby"), promoted.metric(LAG)], [0.0; 2]);
 }
@@ -185,7 +186,7 @@ async fn a_standby_proposes_neither_a_root_user_nor_a_write() {
     assert!(standby.wait_for_log("a standby cannot enable it").await);
     // Unlike gRPC, the v2 API of an ordinary learner forwards writes.
     let create = |server: &Server| {
-        http_client::ask(server.launch.client_port, "PUT", "/v2/keys/key?value=1&prevExist=false").status
+        http_client::send(server.launch.client_port, "PUT", "/v2/keys/key?value=1&prevExist=false").status
     };
     assert!(create(&standby) >= 400);
     assert_eq!(create(&voter), 201, "the key is new, and needs no login");

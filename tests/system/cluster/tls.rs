@@ -6,7 +6,7 @@ use tempfile::TempDir;
 use decklog::wire::etcdserverpb::MemberUpdateRequest;
 use decklog::wire::etcdserverpb::cluster_client::ClusterClient;
 
-use crate::cluster::members::{Cluster, Options, channel, retry_until_answered};
+use crate::cluster::members::{Cluster, Options, channel, retry_until_ok};
 use crate::support::certificates::{Authority, CertificateOptions};
 use crate::support::server::Launch;
 use crate::support::until::until;
@@ -15,14 +15,14 @@ const REFUSED: &str = "rejected a connection";
 
 /// A CA with one certificate only for servers, and one only for clients.
 pub fn authority() -> (TempDir, Authority) {
-    let folder = tempfile::tempdir().expect("a temporary directory");
-    let authority = Authority::new(folder.path());
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let authority = Authority::new(dir.path());
     for (name, usage) in
         [("serves", ExtendedKeyUsagePurpose::ServerAuth), ("calls", ExtendedKeyUsagePurpose::ClientAuth)]
     {
         authority.sign(name, &CertificateOptions { usages: &[usage], ..CertificateOptions::default() });
     }
-    (folder, authority)
+    (dir, authority)
 }
 
 pub fn certificates(authority: &Authority) -> Vec<String> {
@@ -45,7 +45,7 @@ pub fn use_https(launch: &mut Launch) {
 
 #[tokio::test]
 async fn members_replicate_over_tls() {
-    let (_folder, authority) = authority();
+    let (_dir, authority) = authority();
     let options = Options { flags: certificates(&authority), ..Options::default() };
     let mut cluster = Cluster::start_customized(3, options, |_, launch| use_https(launch)).await;
     for round in 0..20 {
@@ -60,19 +60,19 @@ async fn members_replicate_over_tls() {
 
 #[tokio::test]
 async fn a_certificate_with_another_name_is_refused() {
-    let (_folder, authority) = authority();
+    let (_dir, authority) = authority();
     authority.sign("stranger", &CertificateOptions::default());
     let mut flags = certificates(&authority);
     flags.push("--peer-cert-allowed-cn=serves,calls".to_owned());
     let options = Options { flags, ..Options::default() };
     let mut cluster = Cluster::start_customized(3, options, |_, launch| use_https(launch)).await;
     cluster.kill(2);
-    let stranger = ["cert", "key"].map(|kind| {
-        let end = if kind == "cert" { "crt" } else { "key" };
-        format!("--peer-client-{kind}-file={}", authority.file(&format!("stranger.{end}")))
+    let cert_flags = ["cert", "key"].map(|kind| {
+        let extension = if kind == "cert" { "crt" } else { "key" };
+        format!("--peer-client-{kind}-file={}", authority.file(&format!("stranger.{extension}")))
     });
-    cluster.add_flags(2, &stranger.each_ref().map(String::as_str));
-    let _stranger = cluster.spawn(2);
+    cluster.add_flags(2, &cert_flags.each_ref().map(String::as_str));
+    let _rejected = cluster.spawn(2);
     until("the others refuse the certificate", async || {
         let log = cluster.log(0) + &cluster.log(1);
         log.contains(REFUSED) && log.contains("its Common Name is not one of")
@@ -83,14 +83,14 @@ async fn a_certificate_with_another_name_is_refused() {
 /// A certificate from another machine is refused, unless the members skip this check.
 #[tokio::test]
 async fn a_certificate_for_another_address_is_refused() {
-    let (_folder, authority) = authority();
+    let (_dir, authority) = authority();
     authority
         .sign("elsewhere", &CertificateOptions { hosts: &["192.0.2.1"], ..CertificateOptions::default() });
     let options = Options { flags: certificates(&authority), ..Options::default() };
     let mut cluster = Cluster::start_customized(3, options, |_, launch| use_https(launch)).await;
     cluster.kill(2);
-    let elsewhere = [("cert", "crt"), ("key", "key")].map(|(kind, end)| {
-        format!("--peer-client-{kind}-file={}", authority.file(&format!("elsewhere.{end}")))
+    let elsewhere = [("cert", "crt"), ("key", "key")].map(|(kind, extension)| {
+        format!("--peer-client-{kind}-file={}", authority.file(&format!("elsewhere.{extension}")))
     });
     cluster.add_flags(2, &elsewhere.each_ref().map(String::as_str));
     let refused = cluster.spawn(2);
@@ -115,8 +115,8 @@ async fn a_certificate_for_another_address_is_refused() {
 }
 
 #[tokio::test]
-async fn a_refused_member_names_its_certificate() {
-    let (_folder, authority) = authority();
+async fn a_refused_member_logs_its_certificate_as_the_cause() {
+    let (_dir, authority) = authority();
     authority
         .sign("elsewhere", &CertificateOptions { hosts: &["192.0.2.1"], ..CertificateOptions::default() });
     let options = Options { flags: certificates(&authority), ..Options::default() };
@@ -158,7 +158,7 @@ async fn members_may_crash_during_the_change_to_tls() {
 
 /// Follows the steps of docs/tls.md, and writes during each restart. Returns the logs once all members have the same data.
 async fn change_to_tls(shut_down: impl AsyncFn(&mut Cluster, usize)) -> [String; 3] {
-    let (_folder, authority) = authority();
+    let (_dir, authority) = authority();
     let mut cluster = Cluster::start(3).await;
     let mut written = 0;
     let flags = certificates(&authority);
@@ -179,7 +179,7 @@ async fn change_to_tls(shut_down: impl AsyncFn(&mut Cluster, usize)) -> [String;
         let url = cluster.peer_url(member).replace("http", "https");
         let update = MemberUpdateRequest { id: cluster.id(member), peer_ur_ls: vec![url] };
         let mut client = ClusterClient::new(channel(&cluster.urls()[member]));
-        retry_until_answered(async || client.member_update(update.clone()).await).await;
+        retry_until_ok(async || client.member_update(update.clone()).await).await;
     }
     for member in 0..3 {
         let port = cluster.peer_port(member);

@@ -23,7 +23,7 @@ use tonic::client::Grpc;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-use crate::cluster::members::{Cluster, Options, channel, retry_until_answered};
+use crate::cluster::members::{Cluster, Options, channel, retry_until_ok};
 use crate::support::peers::peer_or_skip;
 use crate::support::server::{Server, decklog_program};
 use crate::support::until::wait_for_within;
@@ -112,30 +112,30 @@ async fn prepare(endpoint: &Channel) -> Result<(), Status> {
 }
 
 /// Makes a call. Returns the answer as text.
-async fn answer_text(endpoint: &Channel, token: &str, call: &Call) -> String {
-    let answer = wait_for_within(TIMEOUT, async || {
-        let text = first_answer_text(endpoint, token, call).await;
+async fn response_text(endpoint: &Channel, token: &str, call: &Call) -> String {
+    let response = wait_for_within(TIMEOUT, async || {
+        let text = response_text_once(endpoint, token, call).await;
         (text != UNHEALTHY).then_some(text)
     });
-    answer.await.unwrap_or_else(|| "no answer".to_owned())
+    response.await.unwrap_or_else(|| "no answer".to_owned())
 }
 
-async fn first_answer_text(endpoint: &Channel, token: &str, call: &Call) -> String {
+async fn response_text_once(endpoint: &Channel, token: &str, call: &Call) -> String {
     let mut client = Grpc::new(endpoint.clone());
     client.ready().await.expect("the channel is connected");
     let path = call.path.parse().expect("the path is valid");
     let message = tokio_stream::once(call.message.clone());
-    let answer = if call.stays_open {
+    let response = if call.stays_open {
         client.streaming(with_token(message.chain(tokio_stream::pending()), token), path, RawCodec).await
     } else {
         client.streaming(with_token(message, token), path, RawCodec).await
     };
-    let first = match answer {
-        Ok(mut answers) => answers.get_mut().message().await,
+    let first = match response {
+        Ok(mut responses) => responses.get_mut().message().await,
         Err(status) => Err(status),
     };
     match first {
-        Ok(Some(answer)) => (call.describe)(answer),
+        Ok(Some(response)) => (call.describe)(response),
         Ok(None) => "the stream ended".to_owned(),
         Err(status) => format!("{:?}: {}", status.code(), status.message()),
     }
@@ -159,8 +159,8 @@ async fn callers(endpoint: &Channel) -> Vec<(&'static str, String)> {
 }
 
 /// The answers to all calls of all callers, each with a description.
-async fn answer_table(program: &Path, flags: &[&str]) -> Vec<(String, String)> {
-    let options = Options { program: program.to_owned(), ..Options::with_flags(flags) };
+async fn response_table(binary: &Path, flags: &[&str]) -> Vec<(String, String)> {
+    let options = Options { binary: binary.to_owned(), ..Options::with_flags(flags) };
     let cluster = Cluster::start_with(3, options.steady()).await;
     let leader = cluster.leader().await;
     prepare(&channel(&cluster.urls()[leader])).await.expect("users and keys are created");
@@ -170,8 +170,8 @@ async fn answer_table(program: &Path, flags: &[&str]) -> Vec<(String, String)> {
         for (caller, token) in callers(&endpoint).await {
             for call in calls::all(&format!("{role}-{}", caller.replace(' ', "-")), &cluster.peer_url(member))
             {
-                let answer = answer_text(&endpoint, &token, &call).await;
-                lines.push((format!("{caller} at the {role}: {}", call.name), answer));
+                let response = response_text(&endpoint, &token, &call).await;
+                lines.push((format!("{caller} at the {role}: {}", call.name), response));
             }
         }
     }
@@ -179,11 +179,11 @@ async fn answer_table(program: &Path, flags: &[&str]) -> Vec<(String, String)> {
 }
 
 #[tokio::test]
-async fn access_rights_match_etcd() {
-    let Some(etcd) = peer_or_skip("access_rights_match_etcd", "etcd") else { return };
+async fn permissions_match_etcd() {
+    let Some(etcd) = peer_or_skip("permissions_match_etcd", "etcd") else { return };
     let decklog = decklog_program();
     let flags = ["--bcrypt-cost=4", "--unsafe-no-fsync"];
-    let (expected, found) = tokio::join!(answer_table(&etcd, &flags), answer_table(decklog, &flags[..1]));
+    let (expected, found) = tokio::join!(response_table(&etcd, &flags), response_table(decklog, &flags[..1]));
     let mut differences = Vec::new();
     for ((description, expected), (_, found)) in expected.iter().zip(&found) {
         if expected != found && !calls::is_intended(description, expected, found) {
@@ -202,24 +202,24 @@ async fn access_rights_match_etcd() {
 /// A stream needs the same rights as Range. The comparison with etcd leaves it out, because etcd 3.5 has no
 /// RangeStream.
 #[tokio::test]
-async fn a_range_stream_needs_the_rights_of_range() {
+async fn a_range_stream_needs_the_permissions_of_range() {
     let cluster = Cluster::start_with(3, Options::with_flags(&["--bcrypt-cost=4"]).steady()).await;
     let leader = cluster.leader().await;
     prepare(&channel(&cluster.urls()[leader])).await.expect("users and keys are created");
-    let mut answers = BTreeSet::new();
+    let mut responses = BTreeSet::new();
     for member in [leader, (leader + 1) % 3] {
         let endpoint = channel(&cluster.urls()[member]);
         for (caller, token) in callers(&endpoint).await {
             for range in calls::ranges() {
                 let stream = Call { path: "/etcdserverpb.KV/RangeStream", ..range.clone() };
-                let expected = answer_text(&endpoint, &token, &range).await;
+                let expected = response_text(&endpoint, &token, &range).await;
                 assert_eq!(
-                    answer_text(&endpoint, &token, &stream).await,
+                    response_text(&endpoint, &token, &stream).await,
                     expected,
                     "{caller}: {}",
                     range.name
                 );
-                answers.insert(expected);
+                responses.insert(expected);
             }
         }
     }
@@ -230,7 +230,7 @@ async fn a_range_stream_needs_the_rights_of_range() {
         "Unauthenticated: etcdserver: invalid auth token",
         "allowed",
     ];
-    assert_eq!(answers, expected.map(str::to_owned).into());
+    assert_eq!(responses, expected.map(str::to_owned).into());
 }
 
 async fn read(endpoint: &Channel, token: &str) -> Result<i64, Status> {
@@ -252,7 +252,7 @@ async fn a_token_outlives_the_member_that_issued_it() {
     cluster.kill(leader);
     for member in [(leader + 1) % 3, (leader + 2) % 3] {
         let endpoint = channel(&cluster.urls()[member]);
-        assert_eq!(retry_until_answered(async || read(&endpoint, &token).await).await, 1);
+        assert_eq!(retry_until_ok(async || read(&endpoint, &token).await).await, 1);
     }
 }
 
@@ -266,15 +266,16 @@ async fn etcd_and_decklog_accept_each_others_tokens() {
     let jwt = format!("--auth-token=jwt,sign-method=HS256,priv-key={},ttl=10m", key.display());
     let flags = ["--bcrypt-cost=4", jwt.as_str()];
     let decklog = decklog_program();
-    let (theirs, ours) = tokio::join!(Server::start(&etcd, &flags), Server::start(decklog, &flags));
+    let (etcd_server, decklog_server) =
+        tokio::join!(Server::start(&etcd, &flags), Server::start(decklog, &flags));
     let mut tokens = Vec::new();
-    for server in [&theirs, &ours] {
+    for server in [&etcd_server, &decklog_server] {
         prepare(&server.channel).await.expect("users and keys are created");
         tokens.push(log_in(&server.channel, "part").await.expect("the password is correct"));
     }
-    let Server { process, launch, .. } = ours;
+    let Server { process, launch, .. } = decklog_server;
     drop(process);
-    for server in [theirs, Server::launch(launch).await] {
+    for server in [etcd_server, Server::launch(launch).await] {
         for token in &tokens {
             assert_eq!(read(&server.channel, token).await.expect("the server accepts the token"), 1);
         }

@@ -16,7 +16,7 @@ fn help_of(line: &str) -> String {
     }
     let words = line.trim_start_matches("ETCDCTL_API=2 ").split('"').enumerate();
     let words = words.flat_map(
-        |(place, part)| if place % 2 == 1 { vec![part] } else { part.split_whitespace().collect() },
+        |(index, part)| if index % 2 == 1 { vec![part] } else { part.split_whitespace().collect() },
     );
     command.args(words.skip(1).take_while(|word| !["--", "<"].contains(word)));
     // A flag that is missing its value could consume the first one.
@@ -40,8 +40,8 @@ fn all_commands() -> Vec<(String, String)> {
     while let Some(listed) = pending.pop() {
         let name = listed.trim_end_matches(" [flags]");
         let help = help_of(name);
-        let verbs = section(&help, "Commands:").into_iter().filter_map(|line| line.split(' ').next());
-        pending.extend(verbs.filter(|verb| *verb != "help").map(|verb| format!("{name} {verb}")));
+        let subcommands = section(&help, "Commands:").into_iter().filter_map(|line| line.split(' ').next());
+        pending.extend(subcommands.filter(|verb| *verb != "help").map(|verb| format!("{name} {verb}")));
         found.push((name.to_owned(), help));
     }
     assert!(found.iter().any(|(name, _)| name == "decklog ctl lease grant"), "subcommands were not found");

@@ -10,10 +10,10 @@ use crate::support::until::LIMIT;
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
 #[test]
-fn the_page_is_up_to_date() {
+fn commands_page_is_up_to_date() {
     let others = ["[flags]", "ctl", "utl", "gateway", "grpc-proxy", "help"];
     let own = listed_commands().into_iter().filter(|(name, _)| !others.contains(&name.as_str()));
-    let mut commands: Vec<_> = own.flat_map(|(name, purpose)| with_verbs(&name, &purpose)).collect();
+    let mut commands: Vec<_> = own.flat_map(|(name, purpose)| with_subcommands(&name, &purpose)).collect();
     // It has a parser of its own, so the help of `bench` lists it as no verb.
     commands.push(("bench kube".to_owned(), "generate a synthetic Kubernetes load".to_owned()));
     commands.sort();
@@ -21,10 +21,10 @@ fn the_page_is_up_to_date() {
     let rows: String = commands.iter().map(|(name, purpose)| row(name, purpose, &flags)).collect();
     let flags: String =
         flags.iter().map(|(flag, variable)| format!("| `{flag}` | `{variable}` |\n")).collect();
-    let frame =
+    let template =
         fs::read_to_string(format!("{ROOT}/tests/system/commands/page.md")).expect("the frame exists");
     let (page, path) = (
-        frame.replace("{commands}\n", &rows).replace("{flags}\n", &flags),
+        template.replace("{commands}\n", &rows).replace("{flags}\n", &flags),
         format!("{ROOT}/docs/commands.md"),
     );
     if std::env::var_os("DECKLOG_WRITE_DOCS").is_some() {
@@ -35,10 +35,10 @@ fn the_page_is_up_to_date() {
 }
 
 /// The exit code and the standard output.
-pub(super) fn run(words: &str) -> (i32, String) {
+pub(super) fn run(args: &str) -> (i32, String) {
     let mut command = Command::new(decklog_program());
-    let output = CapturedProcess::run(command.env_clear().args(words.split(' ')), "", LIMIT)
-        .expect("the command ends");
+    let output =
+        CapturedProcess::run(command.env_clear().args(args.split(' ')), "", LIMIT).expect("the command ends");
     (output.code.expect("no signal"), output.stdout_text())
 }
 
@@ -51,14 +51,18 @@ pub(super) fn listed_commands() -> Vec<(String, String)> {
 }
 
 /// A command with its purpose, or its verbs with theirs.
-fn with_verbs(name: &str, purpose: &str) -> Vec<(String, String)> {
+fn with_subcommands(name: &str, purpose: &str) -> Vec<(String, String)> {
     let help = run(&format!("{name} -h")).1;
-    let Some((_, verbs)) = help.split_once("\nCommands:\n") else {
+    let Some((_, subcommands)) = help.split_once("\nCommands:\n") else {
         return vec![(name.to_owned(), purpose.to_owned())];
     };
-    let verbs =
-        verbs.lines().map_while(|line| line.trim().split_once(' ')).filter(|(verb, _)| *verb != "help");
-    verbs.map(|(verb, purpose)| (format!("{name} {verb}"), purpose.trim().to_owned())).collect()
+    let subcommands = subcommands
+        .lines()
+        .map_while(|line| line.trim().split_once(' '))
+        .filter(|(subcommand, _)| *subcommand != "help");
+    subcommands
+        .map(|(subcommand, purpose)| (format!("{name} {subcommand}"), purpose.trim().to_owned()))
+        .collect()
 }
 
 /// The flags of `health` that have a variable, each with that variable.
@@ -81,6 +85,6 @@ fn row(name: &str, purpose: &str, flags: &[(String, String)]) -> String {
     }
     let [connects, has_json] =
         ["--cacert", "--write-out"].map(|flag| if help.contains(flag) { "yes" } else { "" });
-    let (refusal, (first, rest)) = (run(&format!("{name} --no-such-flag")).0, purpose.split_at(1));
-    format!("| `{name}` | {}{rest} | {connects} | {has_json} | {refusal} |\n", first.to_uppercase())
+    let (usage_error_code, (first, rest)) = (run(&format!("{name} --no-such-flag")).0, purpose.split_at(1));
+    format!("| `{name}` | {}{rest} | {connects} | {has_json} | {usage_error_code} |\n", first.to_uppercase())
 }

@@ -11,10 +11,10 @@ use decklog::wire::etcdserverpb::{
 };
 use tonic::Code;
 
-use crate::compat::answer::Answer;
 use crate::compat::compare::Comparison;
-use crate::compat::programs::Step;
+use crate::compat::response::StepResponse;
 use crate::compat::run::ServerPair;
+use crate::compat::sequences::Step;
 use crate::compat::side::Side;
 
 /// A request that the servers must refuse.
@@ -58,7 +58,7 @@ impl Row {
 }
 
 /// Sends every row to both servers. Returns a text for each wrong answer.
-pub async fn wrong_answers(servers: &mut ServerPair) -> Vec<String> {
+pub async fn wrong_responses(servers: &mut ServerPair) -> Vec<String> {
     prepare(&mut servers.etcd).await;
     prepare(&mut servers.decklog).await;
     let mut wrong = Vec::new();
@@ -79,10 +79,10 @@ pub async fn wrong_answers(servers: &mut ServerPair) -> Vec<String> {
             if !is_sent {
                 continue;
             }
-            let answer = call(side, &row.call).await;
-            let expected = Answer::Failed { code: row.code, text: row.text.to_owned() };
-            if answer != expected {
-                wrong.push(format!("{name}: {}\n  expected {expected:?}\n  answered {answer:?}", row.name));
+            let response = call(side, &row.call).await;
+            let expected = StepResponse::Failed { code: row.code, text: row.text.to_owned() };
+            if response != expected {
+                wrong.push(format!("{name}: {}\n  expected {expected:?}\n  answered {response:?}", row.name));
             }
         }
     }
@@ -92,12 +92,12 @@ pub async fn wrong_answers(servers: &mut ServerPair) -> Vec<String> {
 /// Creates the keys, the lease and the compacted revisions that the table assumes.
 async fn prepare(side: &mut Side) {
     for step in kv::preparation() {
-        let answer = side.call(&step).await;
-        assert!(!matches!(answer, Answer::Failed { .. }), "the preparation failed: {answer:?}");
+        let response = side.call(&step).await;
+        assert!(!matches!(response, StepResponse::Failed { .. }), "the preparation failed: {response:?}");
     }
 }
 
-async fn call(side: &mut Side, call: &Call) -> Answer {
+async fn call(side: &mut Side, call: &Call) -> StepResponse {
     match call {
         Call::Step(step) => side.call(step).await,
         Call::Downgrade(request) => refusal(side.any_member().maintenance.downgrade(request.clone()).await),
@@ -113,11 +113,11 @@ async fn call(side: &mut Side, call: &Call) -> Answer {
 }
 
 /// The error of a call. A successful answer becomes an error with the code `Ok`, which no row expects.
-fn refusal<T: std::fmt::Debug>(result: Result<tonic::Response<T>, tonic::Status>) -> Answer {
+fn refusal<T: std::fmt::Debug>(result: Result<tonic::Response<T>, tonic::Status>) -> StepResponse {
     match result {
         Ok(response) => {
-            Answer::Failed { code: Code::Ok, text: format!("answered {:?}", response.into_inner()) }
+            StepResponse::Failed { code: Code::Ok, text: format!("answered {:?}", response.into_inner()) }
         }
-        Err(status) => Answer::Failed { code: status.code(), text: status.message().to_owned() },
+        Err(status) => StepResponse::Failed { code: status.code(), text: status.message().to_owned() },
     }
 }

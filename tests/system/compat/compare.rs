@@ -1,8 +1,8 @@
 //! The expected answers of Decklog, derived from those of etcd.
 
-use crate::compat::answer::Answer;
 use crate::compat::differences;
-use crate::compat::programs::Step;
+use crate::compat::response::StepResponse;
+use crate::compat::sequences::Step;
 
 /// The two servers under comparison.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,7 +15,7 @@ pub enum Comparison {
 
 impl Comparison {
     /// The expected answer to `step`: that of `etcd`, adapted to the known differences between the versions.
-    pub fn expected(self, step: &Step, etcd: Answer) -> Answer {
+    pub fn expected(self, step: &Step, etcd: StepResponse) -> StepResponse {
         match self {
             Self::EtcdWithItself => etcd,
             Self::EtcdWithDecklog => differences::convert_to_37(step, etcd),

@@ -10,7 +10,7 @@ use decklog::wire::etcdserverpb::{LeaseKeepAliveRequest, RangeRequest};
 use futures_util::future::join_all;
 use tonic::{Response, Status};
 
-use crate::compat::answer::Answer;
+use crate::compat::response::StepResponse;
 use crate::compat::transport::{Gateway, Transport};
 use crate::support::proxy::Proxy;
 use crate::support::server::{Launch, Server};
@@ -25,8 +25,8 @@ pub struct Member {
 }
 
 /// Starts a new cluster with `count` members. Their clients use gRPC or JSON.
-pub async fn start(program: &Path, flags: &[&str], (count, uses_json): (usize, bool)) -> Vec<Member> {
-    let mut launches: Vec<Launch> = (0..count).map(|_| Launch::new(program, flags)).collect();
+pub async fn start(binary: &Path, flags: &[&str], (count, uses_json): (usize, bool)) -> Vec<Member> {
+    let mut launches: Vec<Launch> = (0..count).map(|_| Launch::new(binary, flags)).collect();
     let name = |(index, launch): (usize, &Launch)| format!("m{index}=http://127.0.0.1:{}", launch.peer_port);
     let all: Vec<String> = launches.iter().enumerate().map(name).collect();
     for (index, launch) in launches.iter_mut().enumerate() {
@@ -68,16 +68,16 @@ impl Member {
         self.kv.range(request).await.map(drop)
     }
 
-    pub async fn keep_alive_once(&mut self, request: LeaseKeepAliveRequest) -> Answer {
-        let answers = self.lease.lease_keep_alive(tokio_stream::once(request)).await;
-        let first = match answers {
-            Ok(mut answers) => answers.get_mut().message().await,
+    pub async fn keep_alive_once(&mut self, request: LeaseKeepAliveRequest) -> StepResponse {
+        let responses = self.lease.lease_keep_alive(tokio_stream::once(request)).await;
+        let first = match responses {
+            Ok(mut responses) => responses.get_mut().message().await,
             Err(status) => Err(status),
         };
         let missing = || Status::internal("the stream ended without an answer");
-        Answer::of(
-            first.and_then(|answer| answer.ok_or_else(missing)).map(Response::new),
-            Answer::LeaseKeepAlive,
+        StepResponse::from_result(
+            first.and_then(|response| response.ok_or_else(missing)).map(Response::new),
+            StepResponse::LeaseKeepAlive,
         )
     }
 }

@@ -6,10 +6,10 @@ use decklog::wire::etcdserverpb::{PutRequest, RangeRequest, TxnRequest};
 use tonic::transport::Channel;
 
 use super::compare::Comparison;
-use super::programs::{self, Step};
 use super::run::ServerPair;
+use super::sequences::{self, Step};
 use super::side::Side;
-use super::{PROGRAMS, STEPS, Setup, bad_requests, member, run_programs};
+use super::{SEQUENCES, STEPS, Setup, bad_requests, member, run_sequences};
 use crate::support::seeds::{cases, scale, seed};
 use crate::support::server::decklog_program;
 
@@ -17,11 +17,11 @@ use crate::support::server::decklog_program;
 const OUTSIDE: [&str; 8] = ["\0", "p0/a", "p1/b", "shop", "shop/", "shop0", "shop0a", "z"];
 
 #[tokio::test]
-async fn answers_through_the_proxy_match_etcd() {
-    let Some(setup) = Setup::find("answers_through_the_proxy_match_etcd") else { return };
+async fn responses_through_the_proxy_match_etcd() {
+    let Some(setup) = Setup::find("responses_through_the_proxy_match_etcd") else { return };
     let setup = Setup { has_proxy: true, ..setup };
-    run_programs(&setup, 1, seed(), cases(PROGRAMS)).await;
-    let wrong = bad_requests::wrong_answers(&mut setup.start().await).await;
+    run_sequences(&setup, 1, seed(), cases(SEQUENCES)).await;
+    let wrong = bad_requests::wrong_responses(&mut setup.start().await).await;
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
@@ -43,7 +43,7 @@ async fn a_namespace_behaves_like_an_empty_store() {
         etcd: Side::new(empty, seed),
         decklog: Side::new(vec![shared], seed),
         comparison: Comparison::EtcdWithItself,
-        answer_counts: Default::default(),
+        response_counts: Default::default(),
     };
     let inside = PutRequest { key: "a".into(), ..Default::default() };
     let before = all_pairs(&direct).await;
@@ -51,22 +51,22 @@ async fn a_namespace_behaves_like_an_empty_store() {
         side.any_member().kv.put(inside.clone()).await.expect("written");
         side.clean_up().await.expect("the side is emptied");
     }
-    for index in 0..cases(PROGRAMS) {
-        let mut program = programs::program(seed, index, STEPS);
+    for index in 0..cases(SEQUENCES) {
+        let mut sequence = sequences::generate(seed, index, STEPS);
         // The hash covers the whole store.
-        program.retain(|step| !matches!(step, Step::HashKv(_)));
-        for step in &mut program {
+        sequence.retain(|step| !matches!(step, Step::HashKv(_)));
+        for step in &mut sequence {
             if let Step::Txn(txn) = step {
                 close_deletions(txn);
             }
         }
-        if let Err(difference) = servers.run(&program).await {
-            panic!("program {index}: {difference}\n  step: {:?}", program.get(difference.step));
+        if let Err(difference) = servers.run(&sequence).await {
+            panic!("program {index}: {difference}\n  step: {:?}", sequence.get(difference.step));
         }
     }
     assert_eq!((before.len(), all_pairs(&direct).await), (OUTSIDE.len(), before));
     if scale() >= 1.0 {
-        assert!(servers.answer_counts.contains_key("Txn"), "{:?}", servers.answer_counts);
+        assert!(servers.response_counts.contains_key("Txn"), "{:?}", servers.response_counts);
     }
 }
 

@@ -7,14 +7,14 @@ use decklog::wire::etcdserverpb::response_op::Response;
 use decklog::wire::etcdserverpb::{RangeRequest, ResponseHeader, TxnRequest, TxnResponse};
 use decklog::wire::{EncodedKeyValue, Event};
 
-use crate::compat::answer::Answer;
-use crate::compat::programs::{FIRST_LITERAL_REVISION, SERVER_CHOSEN, Step};
+use crate::compat::response::StepResponse;
+use crate::compat::sequences::{FIRST_LITERAL_REVISION, SERVER_CHOSEN, Step};
 
 /// Resolves a program's numbers for one server.
 #[derive(Clone, Debug, Default)]
 pub struct Resolver {
     /// The store's revision when the program started.
-    pub base_revision: i64,
+    pub start_revision: i64,
     /// The lease ids that the server chose, in order.
     pub chosen_leases: Vec<i64>,
 }
@@ -43,30 +43,33 @@ impl Resolver {
     }
 
     /// The answer without the values that differ between any two clusters.
-    pub fn normalize(&self, mut answer: Answer) -> Answer {
-        if let Some(header) = answer.header() {
+    pub fn normalize(&self, mut response: StepResponse) -> StepResponse {
+        if let Some(header) = response.header() {
             normalize_header(header);
         }
-        match &mut answer {
-            Answer::Range(answer) => self.normalize_pairs(&mut answer.kvs),
-            Answer::Put(answer) => self.normalize_pairs(answer.prev_kv.as_mut_slice()),
-            Answer::DeleteRange(answer) => self.normalize_pairs(&mut answer.prev_kvs),
-            Answer::Txn(answer) => self.normalize_txn(answer),
-            Answer::LeaseGrant(answer) => self.normalize_lease(&mut answer.id),
-            Answer::LeaseTimeToLive(answer) => {
-                self.normalize_lease(&mut answer.id);
+        match &mut response {
+            StepResponse::Range(response) => self.normalize_pairs(&mut response.kvs),
+            StepResponse::Put(response) => self.normalize_pairs(response.prev_kv.as_mut_slice()),
+            StepResponse::DeleteRange(response) => self.normalize_pairs(&mut response.prev_kvs),
+            StepResponse::Txn(response) => self.normalize_txn(response),
+            StepResponse::LeaseGrant(response) => self.normalize_lease(&mut response.id),
+            StepResponse::LeaseTimeToLive(response) => {
+                self.normalize_lease(&mut response.id);
                 // etcd returns them in the random order of a hash map.
-                answer.keys.sort();
+                response.keys.sort();
             }
-            Answer::LeaseKeepAlive(answer) => self.normalize_lease(&mut answer.id),
-            Answer::LeaseLeases(answer) => {
-                answer.leases.iter_mut().for_each(|lease| self.normalize_lease(&mut lease.id));
+            StepResponse::LeaseKeepAlive(response) => self.normalize_lease(&mut response.id),
+            StepResponse::LeaseLeases(response) => {
+                response.leases.iter_mut().for_each(|lease| self.normalize_lease(&mut lease.id));
             }
             // The hash covers the lease ids of the stored pairs.
-            Answer::HashKv(answer) if !self.chosen_leases.is_empty() => answer.hash = 0,
-            Answer::Compact(_) | Answer::HashKv(_) | Answer::LeaseRevoke(_) | Answer::Failed { .. } => {}
+            StepResponse::HashKv(response) if !self.chosen_leases.is_empty() => response.hash = 0,
+            StepResponse::Compact(_)
+            | StepResponse::HashKv(_)
+            | StepResponse::LeaseRevoke(_)
+            | StepResponse::Failed { .. } => {}
         }
-        answer
+        response
     }
 
     /// The event with the program's lease ids.
@@ -78,7 +81,7 @@ impl Resolver {
 
     fn resolve_revision(&self, revision: &mut i64) {
         if (1..FIRST_LITERAL_REVISION).contains(revision) {
-            *revision += self.base_revision;
+            *revision += self.start_revision;
         }
     }
 
@@ -134,13 +137,15 @@ impl Resolver {
         }
     }
 
-    fn normalize_txn(&self, answer: &mut TxnResponse) {
-        for op in &mut answer.responses {
+    fn normalize_txn(&self, response: &mut TxnResponse) {
+        for op in &mut response.responses {
             match &mut op.response {
-                Some(Response::ResponseRange(answer)) => self.normalize_pairs(&mut answer.kvs),
-                Some(Response::ResponsePut(answer)) => self.normalize_pairs(answer.prev_kv.as_mut_slice()),
-                Some(Response::ResponseDeleteRange(answer)) => self.normalize_pairs(&mut answer.prev_kvs),
-                Some(Response::ResponseTxn(answer)) => self.normalize_txn(answer),
+                Some(Response::ResponseRange(response)) => self.normalize_pairs(&mut response.kvs),
+                Some(Response::ResponsePut(response)) => {
+                    self.normalize_pairs(response.prev_kv.as_mut_slice())
+                }
+                Some(Response::ResponseDeleteRange(response)) => self.normalize_pairs(&mut response.prev_kvs),
+                Some(Response::ResponseTxn(response)) => self.normalize_txn(response),
                 None => {}
             }
         }

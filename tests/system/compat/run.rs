@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use tonic::Status;
 
-use crate::compat::answer::Answer;
 use crate::compat::compare::Comparison;
-use crate::compat::programs::Step;
+use crate::compat::response::StepResponse;
+use crate::compat::sequences::Step;
 use crate::compat::side::Side;
 use crate::compat::watching::first_difference;
 use crate::support::server::Server;
@@ -23,7 +23,7 @@ pub struct ServerPair {
     pub decklog: Side,
     pub comparison: Comparison,
     /// The number of answers of each kind. It shows how much of the API the programs reach.
-    pub answer_counts: BTreeMap<String, usize>,
+    pub response_counts: BTreeMap<String, usize>,
 }
 
 /// The last log lines of the servers that have ended.
@@ -67,14 +67,14 @@ impl fmt::Display for Difference {
 impl ServerPair {
     /// # Errors
     /// The first difference. The servers cannot be compared after it.
-    pub async fn run(&mut self, program: &[Step]) -> Result<(), Difference> {
-        self.begin(0).await?;
-        for (index, step) in program.iter().enumerate() {
+    pub async fn run(&mut self, sequence: &[Step]) -> Result<(), Difference> {
+        self.start_sequence(0).await?;
+        for (index, step) in sequence.iter().enumerate() {
             self.run_step(step).await.map_err(|[etcd, decklog]| Difference { step: index, etcd, decklog })?;
         }
         let cleaned = tokio::join!(self.etcd.clean_up(), self.decklog.clean_up());
-        both_succeeded(program.len(), cleaned)?;
-        self.begin(program.len()).await
+        both_succeeded(sequence.len(), cleaned)?;
+        self.start_sequence(sequence.len()).await
     }
 
     /// Prepares two new servers for programs.
@@ -92,7 +92,7 @@ impl ServerPair {
         loop {
             poll.tick().await;
             let [etcd, decklog] = [&mut self.etcd, &mut self.decklog]
-                .map(|side| side.servers().filter_map(Server::end).collect::<Vec<_>>());
+                .map(|side| side.servers().filter_map(Server::exit_report).collect::<Vec<_>>());
             if !etcd.is_empty() || !decklog.is_empty() || Instant::now() > deadline {
                 return Exits { etcd, decklog };
             }
@@ -100,10 +100,10 @@ impl ServerPair {
     }
 
     /// Begins a program. Both servers must be at the same revision.
-    async fn begin(&mut self, step: usize) -> Result<(), Difference> {
-        let began = tokio::join!(self.etcd.begin(), self.decklog.begin());
-        both_succeeded(step, began)?;
-        let [etcd, decklog] = [&self.etcd, &self.decklog].map(|side| side.resolver.base_revision);
+    async fn start_sequence(&mut self, step: usize) -> Result<(), Difference> {
+        let started = tokio::join!(self.etcd.start_sequence(), self.decklog.start_sequence());
+        both_succeeded(step, started)?;
+        let [etcd, decklog] = [&self.etcd, &self.decklog].map(|side| side.resolver.start_revision);
         if etcd == decklog {
             return Ok(());
         }
@@ -117,7 +117,7 @@ impl ServerPair {
                 etcd.sort_leases();
                 decklog.sort_leases();
             }
-            *self.answer_counts.entry(etcd.kind()).or_default() += 1;
+            *self.response_counts.entry(etcd.kind()).or_default() += 1;
             self.compare(step, etcd, decklog)?;
         }
         let (etcd, decklog) = tokio::join!(self.etcd.watch(step), self.decklog.watch(step));
@@ -127,7 +127,7 @@ impl ServerPair {
         }
     }
 
-    fn compare(&self, step: &Step, etcd: Answer, decklog: Answer) -> Result<(), [String; 2]> {
+    fn compare(&self, step: &Step, etcd: StepResponse, decklog: StepResponse) -> Result<(), [String; 2]> {
         let step = self.etcd.resolver.resolve(step);
         let expected = self.comparison.expected(&step, etcd.clone());
         if expected.matches(&decklog) { Ok(()) } else { Err([format!("{etcd:?}"), format!("{decklog:?}")]) }

@@ -12,10 +12,10 @@ use rand::rngs::SmallRng;
 use rand::seq::{IndexedMutRandom, IndexedRandom};
 use tonic::{Code, Request, Response, Status};
 
-use crate::compat::answer::Answer;
 use crate::compat::member::Member;
-use crate::compat::programs::Step;
 use crate::compat::resolve::Resolver;
+use crate::compat::response::StepResponse;
+use crate::compat::sequences::Step;
 use crate::compat::watching::{Deliveries, STREAMS, WatchStreams};
 use crate::support::server::Server;
 
@@ -64,57 +64,66 @@ impl Side {
     }
 
     /// Sends a request other than a watch, and normalizes the answer.
-    pub async fn call(&mut self, step: &Step) -> Answer {
+    pub async fn call(&mut self, step: &Step) -> StepResponse {
         let step = self.resolver.resolve(step);
         if step.is_local()
             && let Err(status) = self.catch_up().await
         {
-            return Answer::of(Err(status), Answer::Range);
+            return StepResponse::from_result(Err(status), StepResponse::Range);
         }
         let member = self.members.choose_mut(&mut self.random).expect("there is a member");
-        let mut answer = match step {
-            Step::Range(request) => Answer::of(member.kv.range(request).await, Answer::Range),
-            Step::Put(request) => Answer::of(member.kv.put(request).await, Answer::Put),
-            Step::DeleteRange(request) => {
-                Answer::of(member.kv.delete_range(request).await, Answer::DeleteRange)
+        let mut response = match step {
+            Step::Range(request) => {
+                StepResponse::from_result(member.kv.range(request).await, StepResponse::Range)
             }
-            Step::Txn(request) => Answer::of(member.kv.txn(request).await, Answer::Txn),
+            Step::Put(request) => StepResponse::from_result(member.kv.put(request).await, StepResponse::Put),
+            Step::DeleteRange(request) => {
+                StepResponse::from_result(member.kv.delete_range(request).await, StepResponse::DeleteRange)
+            }
+            Step::Txn(request) => StepResponse::from_result(member.kv.txn(request).await, StepResponse::Txn),
             Step::Compact(request) => {
-                let answer = Answer::of(member.kv.compact(request).await, Answer::Compact);
-                if matches!(answer, Answer::Compact(_)) {
+                let response =
+                    StepResponse::from_result(member.kv.compact(request).await, StepResponse::Compact);
+                if matches!(response, StepResponse::Compact(_)) {
                     self.compacted = request.revision;
                     // etcd has the hash of a compaction only if it finishes before the next one begins. The refusal of
                     // a second compaction shows that the first has finished.
                     let again = CompactionRequest { physical: true, ..request };
                     member.kv.compact(again).await.expect_err("the revision is already compacted");
                 }
-                answer
+                response
             }
-            Step::HashKv(request) => Answer::of(member.maintenance.hash_kv(request).await, Answer::HashKv),
+            Step::HashKv(request) => {
+                StepResponse::from_result(member.maintenance.hash_kv(request).await, StepResponse::HashKv)
+            }
             Step::LeaseGrant(request) => {
                 let is_server_chosen = request.id == 0;
-                let answer = Answer::of(member.lease.lease_grant(request).await, Answer::LeaseGrant);
-                if let (true, Answer::LeaseGrant(granted)) = (is_server_chosen, &answer) {
+                let response = StepResponse::from_result(
+                    member.lease.lease_grant(request).await,
+                    StepResponse::LeaseGrant,
+                );
+                if let (true, StepResponse::LeaseGrant(granted)) = (is_server_chosen, &response) {
                     self.resolver.chosen_leases.push(granted.id);
                 }
-                answer
+                response
             }
             Step::LeaseRevoke(request) => {
-                Answer::of(member.lease.lease_revoke(request).await, Answer::LeaseRevoke)
+                StepResponse::from_result(member.lease.lease_revoke(request).await, StepResponse::LeaseRevoke)
             }
-            Step::LeaseTimeToLive(request) => {
-                Answer::of(member.lease.lease_time_to_live(request).await, Answer::LeaseTimeToLive)
-            }
+            Step::LeaseTimeToLive(request) => StepResponse::from_result(
+                member.lease.lease_time_to_live(request).await,
+                StepResponse::LeaseTimeToLive,
+            ),
             Step::LeaseLeases(request) => {
-                Answer::of(member.lease.lease_leases(request).await, Answer::LeaseLeases)
+                StepResponse::from_result(member.lease.lease_leases(request).await, StepResponse::LeaseLeases)
             }
             Step::LeaseKeepAlive(request) => member.keep_alive_once(request).await,
             Step::WatchCreate(_) | Step::WatchCancel { .. } | Step::WatchProgress { .. } => {
                 unreachable!("`watch` runs the watch steps")
             }
         };
-        self.revision = answer.header().map_or(self.revision, |header| header.revision.max(self.revision));
-        self.resolver.normalize(answer)
+        self.revision = response.header().map_or(self.revision, |header| header.revision.max(self.revision));
+        self.resolver.normalize(response)
     }
 
     /// Runs a step if it is for watches, and waits for all events of open watches. The streams open with the first
@@ -130,7 +139,7 @@ impl Side {
             (Some(streams), _) => streams,
             (closed, Step::WatchCreate(_)) => {
                 // Watches can only request revisions that are not compacted.
-                let start = compacted.max(self.resolver.base_revision + 1);
+                let start = compacted.max(self.resolver.start_revision + 1);
                 let channels = [(); STREAMS].map(|()| {
                     let member = self.members.choose(&mut self.random).expect("there is a member");
                     member.server.channel.clone()
@@ -156,10 +165,10 @@ impl Side {
     }
 
     /// Begins a program, whose revisions count from the current one.
-    pub async fn begin(&mut self) -> Result<(), Status> {
+    pub async fn start_sequence(&mut self) -> Result<(), Status> {
         let request = RangeRequest { key: "x".into(), ..Default::default() };
         let header = self.any_member().kv.range(request).await?.into_inner().header.unwrap_or_default();
-        self.resolver = Resolver { base_revision: header.revision, chosen_leases: Vec::new() };
+        self.resolver = Resolver { start_revision: header.revision, chosen_leases: Vec::new() };
         (self.revision, self.compacted) = (header.revision, header.revision);
         self.streams = None;
         Ok(())

@@ -46,8 +46,8 @@ impl Service<Request<Body>> for Transport {
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         match self {
             Self::Grpc(channel) => {
-                let answer = channel.call(request);
-                Box::pin(async move { Ok(answer.await?) })
+                let response = channel.call(request);
+                Box::pin(async move { Ok(response.await?) })
             }
             Self::Json(gateway) => {
                 let gateway = gateway.clone();
@@ -98,9 +98,9 @@ impl Gateway {
             tokio::spawn(connection);
             *sender = Some(opened);
         }
-        let answer = sender.as_mut().expect("the connection is open").send_request(post).await?;
-        let text = answer.into_body().collect().await?.to_bytes();
-        Ok(match decode_answer(&method, &text) {
+        let response = sender.as_mut().expect("the connection is open").send_request(post).await?;
+        let text = response.into_body().collect().await?.to_bytes();
+        Ok(match decode_response(&method, &text) {
             Ok(messages) => {
                 let end = HeaderMap::from_iter([(Status::GRPC_STATUS, 0.into())]);
                 let frames = messages.into_iter().map(Frame::data).chain([Frame::trailers(end)]);
@@ -112,7 +112,7 @@ impl Gateway {
 }
 
 /// The messages of a JSON answer, framed for gRPC.
-pub fn decode_answer(method: &MethodDescriptor, text: &[u8]) -> Result<Vec<Bytes>, Status> {
+pub fn decode_response(method: &MethodDescriptor, text: &[u8]) -> Result<Vec<Bytes>, Status> {
     let mut messages = Vec::new();
     for value in serde_json::Deserializer::from_slice(text).into_iter::<Value>() {
         let mut value = value.expect("the gateway writes JSON");

@@ -148,7 +148,7 @@ impl Stream {
 
     async fn progress(&mut self, revision: i64) -> Result<(), Status> {
         self.send(RequestUnion::ProgressRequest(WatchProgressRequest {})).await?;
-        if !self.log.answers_progress(revision) {
+        if !self.log.expects_progress_response(revision) {
             return Ok(());
         }
         let seen = self.log.progress_revisions().len();

@@ -13,7 +13,7 @@ const SENT_AS_UNKNOWN: [&str; 2] = ["RequestTooManyRequests", "MemberNotEnoughSt
 fn errors_have_etcds_codes_and_texts() {
     let table = table("errors.json");
     let rows = table.as_array().expect("errors.json is a list");
-    let theirs: BTreeSet<String> = rows
+    let in_etcd: BTreeSet<String> = rows
         .iter()
         .map(|row| {
             let name = text(row, "name");
@@ -25,10 +25,10 @@ fn errors_have_etcds_codes_and_texts() {
             format!("{name}: {code} {:?}", text(row, "message"))
         })
         .collect();
-    let ours: BTreeSet<String> = ClientError::ALL
+    let in_decklog: BTreeSet<String> = ClientError::ALL
         .iter()
         .map(|error| format!("{}: {:?} {:?}", error.name(), error.code(), error.text()))
         .collect();
-    assert_eq!(ours.len(), ClientError::ALL.len(), "ClientError::ALL has duplicates");
-    assert_same("errors", &theirs, &ours);
+    assert_eq!(in_decklog.len(), ClientError::ALL.len(), "ClientError::ALL has duplicates");
+    assert_same("errors", &in_etcd, &in_decklog);
 }

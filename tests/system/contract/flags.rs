@@ -17,10 +17,10 @@ use crate::support::server::decklog_program;
 use sample::Sample;
 
 /// Defaults that differ from etcd's on purpose.
-const OUR_DEFAULTS: [(&str, &str); 1] = [("data-dir", "${name}.decklog")];
+const DECKLOG_DEFAULTS: [(&str, &str); 1] = [("data-dir", "${name}.decklog")];
 
 /// Flags that etcd does not have.
-const OUR_FLAGS: &[(&str, &str)] = &[
+const DECKLOG_FLAGS: &[(&str, &str)] = &[
     ("promote-when-ready", "false"),
     ("rejoin", "false"),
     ("initial-cluster-service", ""),
@@ -73,28 +73,28 @@ fn flags_groups_and_defaults_match_etcd() {
     let table = table("flags.json");
     let rows = table.as_array().expect("flags.json is a list");
     let line = |group: &str, name: &str, default: &str| format!("{group}: --{name} '{default}'");
-    let theirs = |row: &Value| {
+    let etcd_line = |row: &Value| {
         let name = text(row, "flag");
-        let other = OUR_DEFAULTS.iter().chain(&UNDOCUMENTED_DEFAULTS).find(|(flag, _)| *flag == name);
+        let other = DECKLOG_DEFAULTS.iter().chain(&UNDOCUMENTED_DEFAULTS).find(|(flag, _)| *flag == name);
         line(text(row, "group"), name, other.map_or(text(row, "default"), |(_, default)| default))
     };
-    let mut ours = BTreeSet::new();
+    let mut decklog_flags = BTreeSet::new();
     for group in flags::GROUPS.iter().filter(|group| !group.is_own()) {
-        ours.extend(group.flags.iter().map(|flag| line(group.name, flag.name, flag.default)));
+        decklog_flags.extend(group.flags.iter().map(|flag| line(group.name, flag.name, flag.default)));
     }
-    assert_same("flags", &rows.iter().map(theirs).collect(), &ours);
+    assert_same("flags", &rows.iter().map(etcd_line).collect(), &decklog_flags);
 }
 
 /// Additional flags form their own groups and reuse no name of etcd's.
 #[test]
 fn additional_flags_are_off_by_default() {
-    let ours = flags::GROUPS.iter().filter(|group| group.is_own()).flat_map(|group| group.flags);
-    let ours: Vec<_> = ours.map(|flag| (flag.name, flag.default)).collect();
-    assert_eq!(ours, OUR_FLAGS);
+    let decklog_flags = flags::GROUPS.iter().filter(|group| group.is_own()).flat_map(|group| group.flags);
+    let decklog_flags: Vec<_> = decklog_flags.map(|flag| (flag.name, flag.default)).collect();
+    assert_eq!(decklog_flags, DECKLOG_FLAGS);
     let table = table("flags.json");
-    let theirs: Vec<_> =
+    let etcd_flags: Vec<_> =
         table.as_array().expect("flags.json is a list").iter().map(|row| text(row, "flag")).collect();
-    assert!(OUR_FLAGS.iter().all(|(name, _)| !theirs.contains(name)));
+    assert!(DECKLOG_FLAGS.iter().all(|(name, _)| !etcd_flags.contains(name)));
 }
 
 #[test]
@@ -146,7 +146,7 @@ fn zero_means_the_default_as_in_etcd() {
 
 #[test]
 fn all_forms_of_a_flag_are_equivalent() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+    let temp_dir = tempfile::tempdir().expect("a temporary folder");
     for flag in flags::all() {
         let sample = Sample::of(flag);
         let usual = [format!("--{}={}", flag.name, sample.value)];
@@ -159,7 +159,7 @@ fn all_forms_of_a_flag_are_equivalent() {
         let by_variable = outcome(&sample.with_companions(&[]), &[(&variable, &sample.value)]);
         assert_eq!(plain(by_variable), expected, "{variable}={}", sample.value);
         // Next to a file, a setting is obeyed, or a warning names it.
-        let other_file = folder.path().join("other");
+        let other_file = temp_dir.path().join("other");
         std::fs::write(&other_file, "name: default").expect("the file can be written");
         let file_flag = format!("--config-file={}", other_file.display());
         let (only_file, both) = ([file_flag.clone()], [&usual[..], &[file_flag]].concat());
@@ -173,7 +173,7 @@ fn all_forms_of_a_flag_are_equivalent() {
         let guessed = variable.replacen("ETCD_", "DECKLOG_", 1);
         assert!(outcome(&[], &[(&guessed, &sample.value)]).contains(&variable), "{guessed}");
         for (number, file) in sample.files().iter().enumerate() {
-            let path = folder.path().join(format!("{}-{number}", flag.name));
+            let path = temp_dir.path().join(format!("{}-{number}", flag.name));
             std::fs::write(&path, file).expect("the file can be written");
             let by_file = outcome(&[format!("--config-file={}", path.display())], &[]);
             assert_eq!(plain(by_file), expected, "{file}");
@@ -183,9 +183,9 @@ fn all_forms_of_a_flag_are_equivalent() {
 
 #[test]
 fn blocks_in_a_file_set_flags() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+    let temp_dir = tempfile::tempdir().expect("a temporary folder");
     let file = |text: &str| {
-        let path = folder.path().join("config");
+        let path = temp_dir.path().join("config");
         std::fs::write(&path, text).expect("the file can be written");
         outcome(&[format!("--config-file={}", path.display())], &[])
     };
@@ -225,7 +225,7 @@ fn blocks_in_a_file_set_flags() {
         "{skipping}"
     );
     assert!(file("discovery-config: {tokn: a}").contains("line 1 has no effect"));
-    let second = [format!("--config-file={}", folder.path().join("config").display())];
+    let second = [format!("--config-file={}", temp_dir.path().join("config").display())];
     assert!(outcome(&second, &[("ETCD_CONFIG_FILE", "first")]).contains("is ignored: only the last"));
     for (block, refused) in [
         (
@@ -241,8 +241,8 @@ fn blocks_in_a_file_set_flags() {
             "line 1: endpoints is set without discovery-token: the discovery service requires both",
         ),
     ] {
-        let answer = file(block);
-        assert!(answer.contains(&format!("config: {refused}")), "{block}: {answer}");
+        let message = file(block);
+        assert!(message.contains(&format!("config: {refused}")), "{block}: {message}");
     }
 }
 
@@ -280,11 +280,11 @@ fn every_flag_conflicts_with_its_variable() {
         let sample = Sample::of(flag);
         let variable = variable(flag);
         let args = sample.with_companions(&[format!("--{}={}", flag.name, sample.value)]);
-        let answer = outcome(&args, &[(&variable, &sample.value)]);
+        let message = outcome(&args, &[(&variable, &sample.value)]);
         let expected = format!(
             "conflicting environment variable {variable:?} is shadowed by corresponding command-line flag"
         );
-        assert!(answer.starts_with(&expected), "--{}: {answer}", flag.name);
+        assert!(message.starts_with(&expected), "--{}: {message}", flag.name);
     }
 }
 
@@ -292,22 +292,22 @@ fn every_flag_conflicts_with_its_variable() {
 fn flag_and_variable_conflict_as_in_etcd() {
     let decklog = decklog_program().into();
     let etcd = crate::support::peers::peer_or_skip("flag_and_variable_conflict_as_in_etcd", "etcd");
-    for program in [Some(decklog), etcd].into_iter().flatten() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let mut command = Command::new(&program);
-        command.current_dir(folder.path()).arg("--name=same").env("ETCD_NAME", "same");
+    for binary in [Some(decklog), etcd].into_iter().flatten() {
+        let temp_dir = tempfile::tempdir().expect("a temporary folder");
+        let mut command = Command::new(&binary);
+        command.current_dir(temp_dir.path()).arg("--name=same").env("ETCD_NAME", "same");
         let output = command.output().expect("the program runs");
         let stderr = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(output.status.code(), Some(1), "{}: {stderr}", program.display());
+        assert_eq!(output.status.code(), Some(1), "{}: {stderr}", binary.display());
         for part in [
             "conflicting environment variable",
             "is shadowed by corresponding command-line flag",
             "ETCD_NAME",
         ] {
-            assert!(stderr.contains(part), "the output of {} lacks {part:?}: {stderr}", program.display());
+            assert!(stderr.contains(part), "the output of {} lacks {part:?}: {stderr}", binary.display());
         }
-        let files = std::fs::read_dir(folder.path()).expect("the folder is there").count();
-        assert_eq!(files, 0, "{} has created files", program.display());
+        let files = std::fs::read_dir(temp_dir.path()).expect("the folder is there").count();
+        assert_eq!(files, 0, "{} has created files", binary.display());
     }
 }
 
@@ -319,7 +319,7 @@ fn variable(flag: &Flag) -> String {
 fn as_message_about_flag(outcome: String, flag: &Flag) -> String {
     let outcome =
         outcome.strip_prefix("cannot use the configuration file ").map_or(outcome.clone(), |message| {
-            let (_place, reason) = message.split_once(": line ").expect("the error names a line");
+            let (_path, reason) = message.split_once(": line ").expect("the error names a line");
             format!("--{}", reason.split_once(": ").expect("the error names a reason").1)
         });
     let named = |name: &str| format!("{name} has no effect");
@@ -367,7 +367,7 @@ fn repeated_gates_add_up_and_other_repeats_warn() {
 
 /// Each sample is tried without the flags that it needs.
 #[test]
-fn no_flag_is_silent_without_its_companions() {
+fn no_flag_is_silently_ignored_without_its_companions() {
     for flag in flags::all() {
         let alone = format!("--{}={}", flag.name, Sample::of(flag).value);
         let is_invisible = WITHOUT_VISIBLE_EFFECT.iter().any(|(name, _)| *name == flag.name);

@@ -43,7 +43,7 @@ const WITHOUT_SERIES: [&str; 23] = [
 ];
 
 /// Prefixes of metrics of etcd 3.5 that Decklog does not have, with the reason.
-const NOT_OURS: [(&str, &str); 7] = [
+const NOT_IN_DECKLOG: [(&str, &str); 7] = [
     (PROXY, "only etcd's proxy has them"),
     ("go_", "Go's runtime"),
     ("promhttp_", "Go's HTTP handler for metrics"),
@@ -60,12 +60,12 @@ async fn metric_definitions_match_etcd() {
     drop(work::send_all_requests(&server).await);
     let scrape = Scrape::of(&server).await;
     let rows = table.as_array().expect("metrics.json is a list");
-    let is_of_server = |row: &&Value| !text(row, "name").starts_with(PROXY);
+    let is_server_metric = |row: &&Value| !text(row, "name").starts_with(PROXY);
     let shown = |row: &&Value| !WITHOUT_SERIES.contains(&text(row, "name"));
-    let theirs = rows.iter().filter(is_of_server).filter(shown).map(line_of_row).collect();
+    let in_etcd = rows.iter().filter(is_server_metric).filter(shown).map(line_of_row).collect();
     let is_etcds = |name: &&String| name.starts_with("etcd_") || name.starts_with("os_");
-    let ours = scrape.metrics.iter().filter(|(name, _)| is_etcds(name)).map(line_of_metric).collect();
-    assert_same("metrics", &theirs, &ours);
+    let in_decklog = scrape.metrics.iter().filter(|(name, _)| is_etcds(name)).map(line_of_metric).collect();
+    assert_same("metrics", &in_etcd, &in_decklog);
 }
 
 /// These metrics come from Go's gRPC middleware. Every RPC and code has a time series from the start.
@@ -110,14 +110,14 @@ async fn no_metric_of_etcd_is_missing() {
     let etcd = MeasuredServer::start(&etcd, &["--unsafe-no-fsync"]).await;
     drop(work::send_all_requests(&decklog).await);
     drop(work::send_all_requests(&etcd).await);
-    let (ours, theirs) = (Scrape::of(&decklog).await, Scrape::of(&etcd).await);
+    let (in_decklog, in_etcd) = (Scrape::of(&decklog).await, Scrape::of(&etcd).await);
     let mut missing = BTreeSet::new();
-    for (name, metric) in &theirs.metrics {
-        let same = ours
+    for (name, metric) in &in_etcd.metrics {
+        let same = in_decklog
             .metrics
             .get(name)
-            .is_some_and(|own| own.kind == metric.kind && own.labels() == metric.labels());
-        if !same && !NOT_OURS.iter().any(|(prefix, _)| name.starts_with(prefix)) {
+            .is_some_and(|found| found.kind == metric.kind && found.labels() == metric.labels());
+        if !same && !NOT_IN_DECKLOG.iter().any(|(prefix, _)| name.starts_with(prefix)) {
             missing.insert(format!("{name}: {} {:?}", metric.kind, metric.labels()));
         }
     }

@@ -28,9 +28,10 @@ async fn every_rpc_is_implemented() {
     let locks = Server::start(decklog_program(), &[]).await;
     for (service, method, ..) in RPCS {
         let server = if *service == "v3lockpb.Lock" { &locks } else { &server };
-        let answer = call(&server.channel, &format!("/{service}/{method}")).await;
-        let is_implemented = answer.as_ref().err().is_none_or(|status| status.code() != Code::Unimplemented);
-        assert!(is_implemented, "{service}/{method} is not implemented: {answer:?}");
+        let response = call(&server.channel, &format!("/{service}/{method}")).await;
+        let is_implemented =
+            response.as_ref().err().is_none_or(|status| status.code() != Code::Unimplemented);
+        assert!(is_implemented, "{service}/{method} is not implemented: {response:?}");
     }
 }
 
@@ -49,35 +50,36 @@ async fn unknown_rpcs_fail_as_in_etcd() {
 #[tokio::test]
 async fn health_service_matches_etcd() {
     let server = Server::start(decklog_program(), &[]).await;
-    let ours = health_answers(&server.channel).await;
-    assert_eq!(ours[0], "serving");
+    let from_decklog = health_responses(&server.channel).await;
+    assert_eq!(from_decklog[0], "serving");
     let Some(etcd) = crate::support::peers::peer_or_skip("health_service_matches_etcd", "etcd") else {
         return;
     };
     let server = Server::start(&etcd, &["--unsafe-no-fsync"]).await;
-    assert_eq!(ours, health_answers(&server.channel).await, "decklog, then etcd");
+    assert_eq!(from_decklog, health_responses(&server.channel).await, "decklog, then etcd");
 }
 
 /// The answers of `Check`, the first answers of `Watch`, and the answer of `List`.
-async fn health_answers(channel: &Channel) -> Vec<String> {
+async fn health_responses(channel: &Channel) -> Vec<String> {
     let mut client = HealthClient::new(channel.clone());
     let status =
         |code: i32| ServingStatus::try_from(code).map_or("?", |status| status.as_str_name()).to_lowercase();
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     for service in ["", "etcdserverpb.KV", "nothing"] {
         let request = HealthCheckRequest { service: service.to_owned() };
-        answers.push(match client.check(request.clone()).await {
-            Ok(answer) => status(answer.get_ref().status),
+        responses.push(match client.check(request.clone()).await {
+            Ok(response) => status(response.get_ref().status),
             Err(status) => format!("{:?} {:?}", status.code(), status.message()),
         });
         let mut watch = client.watch(request).await.expect("the stream opens").into_inner();
         let first = watch.message().await.expect("no error").expect("the stream is open");
-        answers.push(format!("watch of {service:?}: {}", status(first.status)));
+        responses.push(format!("watch of {service:?}: {}", status(first.status)));
     }
     let all = client.list(HealthListRequest {}).await.expect("the services are listed").into_inner().statuses;
-    answers
-        .extend(all.iter().map(|(service, answer)| format!("list: {service:?} {}", status(answer.status))));
-    answers
+    responses.extend(
+        all.iter().map(|(service, response)| format!("list: {service:?} {}", status(response.status))),
+    );
+    responses
 }
 
 async fn assert_unknown_paths(channel: &Channel, name: &str) {

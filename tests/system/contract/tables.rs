@@ -20,10 +20,10 @@ pub fn text<'a>(row: &'a Value, field: &str) -> &'a str {
 }
 
 /// Panics with every line that only one side has.
-pub fn assert_same(subject: &str, theirs: &BTreeSet<String>, ours: &BTreeSet<String>) {
+pub fn assert_same(subject: &str, etcd: &BTreeSet<String>, decklog: &BTreeSet<String>) {
     let lines = |from: &BTreeSet<String>, other: &BTreeSet<String>, mark: &str| {
         from.difference(other).map(|line| format!("{mark} {line}\n")).collect::<String>()
     };
-    let (missing, additional) = (lines(theirs, ours, "missing: "), lines(ours, theirs, "not etcd's:"));
+    let (missing, additional) = (lines(etcd, decklog, "missing: "), lines(decklog, etcd, "not etcd's:"));
     assert!(missing.is_empty() && additional.is_empty(), "{subject} differ:\n{missing}{additional}");
 }

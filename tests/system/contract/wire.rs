@@ -24,9 +24,9 @@ const OTHER_PACKAGES: [&str; 7] = [
 
 #[test]
 fn wire_format_matches_etcd() {
-    let theirs = theirs(&table("wire.json"));
-    assert!(theirs.len() > 400, "only {} lines: the table has an unexpected form", theirs.len());
-    assert_same("messages, enums and services", &theirs, &ours(&descriptors()));
+    let expected = etcd_definitions(&table("wire.json"));
+    assert!(expected.len() > 400, "only {} lines: the table has an unexpected form", expected.len());
+    assert_same("messages, enums and services", &expected, &decklog_definitions(&descriptors()));
 }
 
 /// The build does not generate these messages from `proto/`. Each field, encoded by its descriptor, must survive them.
@@ -43,8 +43,9 @@ fn handwritten_messages_match_their_descriptors() {
     }
     let types = pool.get_enum_by_name("mvccpb.Event.EventType").expect("proto/kv.proto has it");
     for value in types.values() {
-        let ours = wire::EventType::try_from(value.number()).map(|ours| format!("{ours:?}").to_uppercase());
-        assert_eq!(ours.as_deref(), Ok(value.name()));
+        let variant =
+            wire::EventType::try_from(value.number()).map(|variant| format!("{variant:?}").to_uppercase());
+        assert_eq!(variant.as_deref(), Ok(value.name()));
     }
 }
 
@@ -53,7 +54,7 @@ fn descriptors() -> DescriptorPool {
 }
 
 /// One line for each definition in wire.json.
-fn theirs(table: &Value) -> BTreeSet<String> {
+fn etcd_definitions(table: &Value) -> BTreeSet<String> {
     let object = |value: &Value| value.as_object().expect("the value is a JSON object").clone();
     let mut lines = BTreeSet::new();
     for (message, body) in object(&table["messages"]) {
@@ -77,7 +78,7 @@ fn theirs(table: &Value) -> BTreeSet<String> {
 }
 
 /// One line for each definition in `proto/`.
-fn ours(pool: &DescriptorPool) -> BTreeSet<String> {
+fn decklog_definitions(pool: &DescriptorPool) -> BTreeSet<String> {
     let is_etcds = |package: &str| !OTHER_PACKAGES.contains(&package);
     let mut lines = BTreeSet::new();
     for message in pool.all_messages().filter(|message| is_etcds(message.package_name())) {

@@ -9,7 +9,7 @@ use crate::support::server::{Launch, Server};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 
-pub fn three(etcd: &Etcd, flags: &[&str]) -> [Launch; 3] {
+pub fn three_members(etcd: &Etcd, flags: &[&str]) -> [Launch; 3] {
     let mut members = NAMES.map(|_| etcd.launch(flags));
     let all: Vec<_> =
         NAMES.iter().zip(&members).map(|(name, member)| format!("{name}={}", member.peer_url())).collect();
@@ -21,7 +21,7 @@ pub fn three(etcd: &Etcd, flags: &[&str]) -> [Launch; 3] {
 }
 
 pub async fn start(members: [Launch; 3]) -> [Server; 3] {
-    let mut servers = members.map(Server::begin);
+    let mut servers = members.map(Server::spawn);
     for server in &mut servers {
         server.wait_until_it_serves().await;
     }
@@ -41,10 +41,10 @@ pub fn common_contents(etcd: &Etcd, members: &[Launch; 3]) -> Vec<String> {
 
 /// Kills the members in turn, so that their logs end with different entries.
 async fn kill_under_load(servers: [Server; 3]) -> Vec<String> {
-    let load = Load::begin(&servers.each_ref(), 100);
+    let load = Load::start(&servers.each_ref(), 100);
     load.wait_for_more(300).await;
     drop(servers);
-    load.end().await
+    load.finish().await
 }
 
 fn convert_all(words: &str, members: &[Launch; 3]) {
@@ -52,9 +52,9 @@ fn convert_all(words: &str, members: &[Launch; 3]) {
 }
 
 #[tokio::test]
-async fn members_with_unequal_logs_move_and_return() {
-    let Some(etcd) = Etcd::or_skip("members_with_unequal_logs_move_and_return") else { return };
-    let members = three(&etcd, &["--snapshot-count=200", "--strict-reconfig-check=false"]);
+async fn members_with_unequal_logs_migrate_and_roll_back() {
+    let Some(etcd) = Etcd::or_skip("members_with_unequal_logs_migrate_and_roll_back") else { return };
+    let members = three_members(&etcd, &["--snapshot-count=200", "--strict-reconfig-check=false"]);
     let servers = start(members.clone()).await;
     let late = etcd.launch(&[]).peer_url();
     let list = etcd.ctl(&members[0], &format!("member add late --learner --peer-urls={late}"));
@@ -92,7 +92,7 @@ async fn restored_members_need_no_flag() {
     let saved = source.launch.folder.path().join("saved");
     etcd.ctl(&source.launch, "put saved 1");
     etcd.ctl(&source.launch, &format!("snapshot save {}", saved.display()));
-    let members = three(&etcd, &[]);
+    let members = three_members(&etcd, &[]);
     for member in &members {
         let is_known =
             |flag: &String| ["--name", "--data-dir", "--initial"].iter().any(|name| flag.starts_with(name));

@@ -10,7 +10,7 @@ use decklog::wire::etcdserverpb::kv_client::KvClient;
 use decklog::wire::etcdserverpb::lease_client::LeaseClient;
 use decklog::wire::etcdserverpb::request_op::Request as Operation;
 
-use super::cluster::{common_contents, start, three};
+use super::cluster::{common_contents, start, three_members};
 use super::{Etcd, as_decklog, convert, copy_of, names_in, run, tool, use_database_of, use_jwt};
 use crate::support::http_client;
 use crate::support::server::{Launch, Server};
@@ -40,8 +40,8 @@ fn nested_put(put: pb::PutRequest, depth: usize) -> pb::TxnRequest {
 }
 
 #[tokio::test]
-async fn entry_in_doubt_needs_the_patch_version() {
-    let Some(mut etcd) = Etcd::or_skip("entry_in_doubt_needs_the_patch_version") else { return };
+async fn ambiguous_entry_needs_the_patch_version() {
+    let Some(mut etcd) = Etcd::or_skip("ambiguous_entry_needs_the_patch_version") else { return };
     let server = Server::launch(etcd.launch(&[])).await;
     let writer =
         "user add ann:ann, role add own, user grant-role ann own, role grant-permission own write written";
@@ -126,7 +126,7 @@ async fn empty_range_of_an_anonymous_client_is_imported() {
 #[tokio::test]
 async fn lagging_member_gets_a_revocation_with_old_token() {
     let Some(mut etcd) = Etcd::or_skip("lagging_member_gets_a_revocation_with_old_token") else { return };
-    let mut members = three(&etcd, &[]);
+    let mut members = three_members(&etcd, &[]);
     members.iter_mut().for_each(use_jwt);
     let [first, second, lagging] = start(members.clone()).await;
     let mut leases = LeaseClient::new(first.channel.clone());
@@ -136,7 +136,7 @@ async fn lagging_member_gets_a_revocation_with_old_token() {
     let revocation = as_user(&first, "root", pb::LeaseRevokeRequest { id: 7 }).await;
     etcd.ctl(&members[0], "user add ann:ann");
     lagging.stop().await;
-    until_it_answers(&etcd, &members[0]).await;
+    wait_until_readable(&etcd, &members[0]).await;
     leases.lease_revoke(revocation).await.expect("etcd does not check the token's revision");
     let expected = etcd.contents(&members[1]);
     first.stop().await;
@@ -147,7 +147,7 @@ async fn lagging_member_gets_a_revocation_with_old_token() {
     assert_eq!(etcd.contents(&members[1]), expected);
 }
 
-async fn until_it_answers(etcd: &Etcd, launch: &Launch) {
+async fn wait_until_readable(etcd: &Etcd, launch: &Launch) {
     crate::support::until::until("a leader is elected", async || {
         etcd.try_ctl(launch, "get k").code == Some(0)
     })
@@ -155,8 +155,8 @@ async fn until_it_answers(etcd: &Etcd, launch: &Launch) {
 }
 
 #[tokio::test]
-async fn names_that_are_not_text_return_to_etcd() {
-    let Some(etcd) = Etcd::or_skip("names_that_are_not_text_return_to_etcd") else { return };
+async fn non_utf8_names_survive_import_and_export() {
+    let Some(etcd) = Etcd::or_skip("non_utf8_names_survive_import_and_export") else { return };
     let ctl = |launch: &Launch, words: &[u8]| {
         let words = words.split(|byte| *byte == b' ').map(OsStr::from_bytes);
         let output =
@@ -188,16 +188,16 @@ async fn names_that_are_not_text_return_to_etcd() {
 #[tokio::test]
 async fn export_leaves_an_unreadable_entry_to_etcd() {
     let Some(etcd) = Etcd::or_skip("export_leaves_an_unreadable_entry_to_etcd") else { return };
-    let members = three(&etcd, &["--max-txn-ops=1000"]);
+    let members = three_members(&etcd, &["--max-txn-ops=1000"]);
     let [first, second, _third] = start(members.clone()).await;
     etcd.ctl(&members[0], "put before 1");
-    let ours =
+    let decklog =
         Server::launch(as_decklog(&first.stop().await, &["--take-over", "--mix-with-untested-etcd"])).await;
-    until_it_answers(&etcd, &members[0]).await;
+    wait_until_readable(&etcd, &members[0]).await;
     let txn = nested_put(pb::PutRequest { key: "deep".into(), ..Default::default() }, 300);
     // The answer is too deep for this client.
     drop(KvClient::new(second.channel.clone()).txn(txn).await);
-    let (status, launch) = ours.ended().await;
+    let (status, launch) = decklog.ended().await;
     assert!(!status.success() && launch.log().contains("decklog export"), "{}", launch.log());
     convert("export", &launch);
     let _first = Server::launch(members[0].clone()).await;
@@ -234,8 +234,8 @@ async fn missing_lease_stays_missing_for_etcds_entries() {
     let earlier = server.stop().await;
     let path = earlier.data_dir().join("member/snap/db");
     let mut bytes = std::fs::read(&path).expect("the database exists");
-    while let Some(place) = bytes.windows(5).position(|row| row == b"\x08\x77\x10\xff\x7f") {
-        bytes[place + 1] = 0x78;
+    while let Some(offset) = bytes.windows(5).position(|row| row == b"\x08\x77\x10\xff\x7f") {
+        bytes[offset + 1] = 0x78;
     }
     std::fs::write(&path, bytes).expect("the database can be changed");
 
@@ -260,13 +260,13 @@ async fn missing_lease_stays_missing_for_etcds_entries() {
 }
 
 #[tokio::test]
-async fn export_names_the_quota_and_v2_data() {
+async fn export_reports_the_quota_and_v2_data() {
     const VALUES: u64 = 300;
     const BYTES: u64 = 2100;
-    let Some(etcd) = Etcd::or_skip("export_names_the_quota_and_v2_data") else { return };
+    let Some(etcd) = Etcd::or_skip("export_reports_the_quota_and_v2_data") else { return };
     let launch = etcd.launch(&[]);
     let server = Server::launch(as_decklog(&launch, &["--enable-v2"])).await;
-    assert_eq!(http_client::ask(launch.client_port, "PUT", "/v2/keys/old?value=1").status, 201);
+    assert_eq!(http_client::send(launch.client_port, "PUT", "/v2/keys/old?value=1").status, 201);
     let put = pb::PutRequest { key: "k".into(), value: vec![7; BYTES as usize].into(), ..Default::default() };
     let puts = (0..VALUES).map(async |_| KvClient::new(server.channel.clone()).put(put.clone()).await);
     futures_util::future::try_join_all(puts).await.expect("the puts succeed");

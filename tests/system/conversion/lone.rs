@@ -15,7 +15,7 @@ use crate::support::server::{Launch, Server, decklog_program};
 const LATE_DATABASE: [&str; 2] = ["--backend-batch-interval=1h", "--backend-batch-limit=1000000"];
 
 /// Checks that Decklog serves what etcd would, and that etcd serves Decklog's later writes. Returns the first contents.
-async fn there_and_back(etcd: &Etcd, launch: &Launch, change: &str) -> Vec<String> {
+async fn round_trip(etcd: &Etcd, launch: &Launch, change: &str) -> Vec<String> {
     let expected = etcd.contents_after_start(&copy_of(launch)).await;
     let server = Server::launch(as_decklog(launch, &["--take-over"])).await;
     assert_eq!(etcd.contents(launch), expected);
@@ -35,17 +35,17 @@ async fn there_and_back(etcd: &Etcd, launch: &Launch, change: &str) -> Vec<Strin
 async fn member_killed_under_load_keeps_acknowledged_writes() {
     let Some(etcd) = Etcd::or_skip("member_killed_under_load_keeps_acknowledged_writes") else { return };
     let server = Server::launch(etcd.launch(&["--snapshot-count=150", "--wal-dir=log-disk"])).await;
-    let (launch, load) = (server.launch.clone(), Load::begin(&[&server], 700));
+    let (launch, load) = (server.launch.clone(), Load::start(&[&server], 700));
     load.wait_for_more(200).await;
     let lease = etcd.ctl(&launch, "lease grant 9000");
     etcd.ctl(&launch, &format!("put leased 1 --lease={}", lease.split(' ').nth(1).expect("an id")));
     etcd.ctl(&launch, "compact 100");
     load.wait_for_more(200).await;
     server.kill();
-    let keys = load.end().await;
-    assert_has_keys(&there_and_back(&etcd, &launch, "del leased").await, &keys);
+    let keys = load.finish().await;
+    assert_has_keys(&round_trip(&etcd, &launch, "del leased").await, &keys);
     // The second import finds the folders of the first one.
-    there_and_back(&etcd, &launch, "put again 1").await;
+    round_trip(&etcd, &launch, "put again 1").await;
     let kept = ["member", "member.decklog-1", "member.decklog-2", "member.etcd-1", "member.etcd-2"];
     assert_eq!(names_in(&launch.data_dir()), kept);
     let log = names_in(&launch.folder.path().join("log-disk"));
@@ -89,7 +89,7 @@ async fn refused_writes_in_the_log_stay_refused() {
     }
     server.kill();
     etcd.login = vec!["--user=root:r"];
-    let contents = there_and_back(&etcd, &launch, "user add bob:b").await;
+    let contents = round_trip(&etcd, &launch, "user add bob:b").await;
     let has = |key: &str| contents.iter().any(|line| line == key);
     assert!(has("ann/allowed") && !has("forbidden") && !has("no-lease"), "{contents:?}");
     let _server = Server::launch(as_decklog(&launch, &["--take-over"])).await;
@@ -102,10 +102,10 @@ async fn refused_writes_in_the_log_stay_refused() {
 async fn full_member_keeps_its_alarm() {
     let Some(etcd) = Etcd::or_skip("full_member_keeps_its_alarm") else { return };
     let server = Server::launch(etcd.launch(&["--quota-backend-bytes=1000000"])).await;
-    let keys = Load::begin(&[&server], 20_000).end().await;
+    let keys = Load::start(&[&server], 20_000).finish().await;
     let mut launch = server.kill();
     launch.more_flags.push("--quota-backend-bytes=100000000".to_owned());
-    let contents = there_and_back(&etcd, &launch, "alarm disarm").await;
+    let contents = round_trip(&etcd, &launch, "alarm disarm").await;
     assert_has_keys(&contents, &keys);
     assert!(contents.iter().any(|line| line.contains("NOSPACE")), "{contents:?}");
 }
@@ -143,28 +143,28 @@ async fn restored_directory_needs_no_flag() {
     let Some(etcd) = Etcd::or_skip("restored_directory_needs_no_flag") else { return };
     let Some(etcdutl) = peer_or_skip("restored_directory_needs_no_flag", "etcdutl") else { return };
     let server = Server::launch(etcd.launch(&["--data-dir="])).await;
-    let (launch, folder) = (server.launch.clone(), server.launch.folder.path().to_owned());
+    let (launch, directory) = (server.launch.clone(), server.launch.folder.path().to_owned());
     etcd.ctl(&launch, "put a 1");
-    etcd.ctl(&launch, &format!("snapshot save {}", folder.join("saved").display()));
+    etcd.ctl(&launch, &format!("snapshot save {}", directory.join("saved").display()));
     server.kill();
-    let (_, decklog) = Server::begin(as_decklog(&launch, &[])).ended().await;
+    let (_, decklog) = Server::spawn(as_decklog(&launch, &[])).ended().await;
     assert!(
         decklog.log().contains("one.etcd holds data of etcd; start with --take-over"),
         "{}",
         decklog.log()
     );
 
-    fs::remove_dir_all(folder.join("one.etcd")).expect("etcd has made this directory");
+    fs::remove_dir_all(directory.join("one.etcd")).expect("etcd has made this directory");
     let words = "snapshot restore saved --name=one --data-dir=one.etcd --bump-revision=1000 --mark-compacted";
     let url = launch.peer_url();
     let urls = [format!("--initial-cluster=one={url}"), format!("--initial-advertise-peer-urls={url}")];
     assert_eq!(
-        run(Command::new(etcdutl).args(words.split(' ')).args(urls).current_dir(&folder)).code,
+        run(Command::new(etcdutl).args(words.split(' ')).args(urls).current_dir(&directory)).code,
         Some(0)
     );
     let expected = etcd.contents_after_start(&copy_of(&launch)).await;
     assert_eq!(etcd.contents_after_start(&decklog).await, expected);
-    assert!(expected.contains(&"\"Revision\" : 1002".to_owned()) && !folder.join("one.decklog").exists());
+    assert!(expected.contains(&"\"Revision\" : 1002".to_owned()) && !directory.join("one.decklog").exists());
 }
 
 /// The first release with format 7 imported this member of etcd 3.5. Its cluster also has a learner, which never ran.
@@ -177,10 +177,11 @@ async fn stored_directory_with_entries_of_etcd_opens() {
         Some(0)
     );
     let server = Server::launch(launch).await;
-    let answer = MaintenanceClient::new(server.channel.clone()).hash_kv(HashKvRequest { revision: 0 }).await;
-    let answer = answer.expect("a hash").into_inner();
+    let response =
+        MaintenanceClient::new(server.channel.clone()).hash_kv(HashKvRequest { revision: 0 }).await;
+    let response = response.expect("a hash").into_inner();
     // The values of etcd before the import.
-    assert_eq!((answer.hash_revision, answer.hash), (4, 1_562_576_432));
+    assert_eq!((response.hash_revision, response.hash), (4, 1_562_576_432));
     assert!(convert("export", &server.stop().await).contains("members: 2"));
 }
 
@@ -188,7 +189,7 @@ async fn stored_directory_with_entries_of_etcd_opens() {
 #[tokio::test]
 async fn directory_of_a_first_release_is_exported() {
     let Some(etcd) = Etcd::or_skip("directory_of_a_first_release_is_exported") else { return };
-    let server = Server::start(decklog_program(), &super::QUICK).await;
+    let server = Server::start(decklog_program(), &super::FAST_FLAGS).await;
     etcd.ctl(&server.launch, "put a 1");
     let expected = etcd.contents(&server.launch);
     let launch: Launch = server.kill();
@@ -211,7 +212,7 @@ async fn directory_of_a_first_release_is_exported() {
 }
 
 #[tokio::test]
-async fn mistaken_conversions_name_their_remedy() {
+async fn mistaken_conversions_report_their_remedy() {
     let launch = Server::start(decklog_program(), &[]).await.stop().await;
     let run = |words: &[&str], directory: &std::path::Path| {
         let output = std::process::Command::new(decklog_program()).args(words).arg(directory).output();
@@ -230,8 +231,8 @@ async fn mistaken_conversions_name_their_remedy() {
 }
 
 #[tokio::test]
-async fn a_dry_run_names_the_calls_that_need_a_login() {
-    let Some(etcd) = Etcd::or_skip("a_dry_run_names_the_calls_that_need_a_login") else { return };
+async fn dry_run_reports_calls_that_need_a_login() {
+    let Some(etcd) = Etcd::or_skip("dry_run_reports_calls_that_need_a_login") else { return };
     let launch = etcd.launch(&[]);
     for words in ["user add root:r", "auth enable"] {
         let server = Server::launch(launch.clone()).await;

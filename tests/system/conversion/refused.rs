@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::{Etcd, as_decklog, convert, copy_of, names_in, run, tool};
-use crate::support::folders::copy_tree;
+use crate::support::directories::copy_tree;
 use crate::support::http_client;
 use crate::support::server::{Launch, Server};
 use crate::support::small_disk::SmallDisk;
@@ -117,7 +117,7 @@ async fn v2_writes_that_leave_no_key_are_ignored() {
     let server = Server::launch(etcd.launch(&["--enable-v2"])).await;
     let send = |requests: &[(&str, &str)]| {
         for (method, path) in requests {
-            http_client::ask(server.launch.client_port, method, &format!("/v2/keys/{path}"));
+            http_client::send(server.launch.client_port, method, &format!("/v2/keys/{path}"));
         }
     };
     send(&[("DELETE", "missing"), ("PUT", "missing?value=1&prevExist=true"), ("PUT", "caf%E9?value=%E9")]);
@@ -174,8 +174,8 @@ async fn unfinished_last_write_is_dropped() {
 }
 
 #[tokio::test]
-async fn keys_of_v2_are_named() {
-    let Some(etcd) = Etcd::or_skip("keys_of_v2_are_named") else { return };
+async fn v2_keys_are_reported() {
+    let Some(etcd) = Etcd::or_skip("v2_keys_are_reported") else { return };
     // The key is in the log first, and later in a snapshot.
     let server = Server::launch(etcd.launch(&["--enable-v2", "--snapshot-count=10"])).await;
     let request = "PUT /v2/keys/old/key?value=1 HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";

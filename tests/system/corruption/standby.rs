@@ -27,7 +27,7 @@ async fn restart_with_other_value(voters: Vec<Server>) -> Vec<Server> {
             .arg(launch.data_dir().join("member/snap/db")));
         launches.push(with_flag(
             &launch,
-            if is_old { "--experimental-initial-corrupt-check=true" } else { AT_START },
+            if is_old { "--experimental-initial-corrupt-check=true" } else { STARTUP_CHECK },
         ));
     }
     start_all(&launches).await
@@ -47,7 +47,7 @@ async fn check_is_out_of_service(standby: &Server) {
     );
 }
 
-async fn check_beside_etcd(count: usize) {
+async fn check_with_etcd_voters(count: usize) {
     let Some(etcd) = peer_or_skip("a wrong standby beside etcd", "etcd") else { return };
     let (voters, _certificates) = start_voters(&etcd, count, &[]).await;
     put(&voters[0], "b", VALUES[0]).await.expect("the key is put");
@@ -84,13 +84,13 @@ async fn check_beside_etcd(count: usize) {
 }
 
 #[tokio::test]
-async fn a_wrong_standby_does_not_stop_one_etcd() {
-    check_beside_etcd(1).await;
+async fn corrupt_standby_does_not_stop_single_etcd() {
+    check_with_etcd_voters(1).await;
 }
 
 #[tokio::test]
-async fn a_wrong_standby_does_not_stop_three_of_etcd() {
-    check_beside_etcd(3).await;
+async fn corrupt_standby_does_not_stop_etcd_cluster() {
+    check_with_etcd_voters(3).await;
 }
 
 #[tokio::test]
@@ -100,7 +100,8 @@ async fn a_large_standby_is_checked_only_by_compactions() {
     put(&voters[0], "b", VALUES[0]).await.expect("the key is put");
     write_many(&voters[0], 18, 1 << 20).await;
     let standby =
-        Server::launch(add_standby(&voters[0], &[AT_START, "--compact-hash-check-time=100ms"]).await).await;
+        Server::launch(add_standby(&voters[0], &[STARTUP_CHECK, "--compact-hash-check-time=100ms"]).await)
+            .await;
     // The size of the store does not include writes that are still buffered, and a stop writes them.
     let (launch, hashes) = (standby.stop().await, voters[0].metric(ETCD_HASHES));
     let standby = Server::launch(launch).await;
@@ -118,7 +119,7 @@ async fn a_large_standby_is_checked_only_by_compactions() {
     // A start compares nothing at this size, so only the data directory remembers the difference.
     let standby = Server::launch(with_flag(&standby.stop().await, "--compact-hash-check-time=1h")).await;
     check_is_out_of_service(&standby).await;
-    let (status, launch) = Server::begin(with_flag(&standby.kill(), "--standby=false")).ended().await;
+    let (status, launch) = Server::spawn(with_flag(&standby.kill(), "--standby=false")).ended().await;
     assert!(!status.success() && launch.log().contains("cannot start without --standby"), "{}", launch.log());
     let mut rescue = Command::new(decklog_program());
     rescue.args(["rescue", "data", "rescued.db"]).current_dir(launch.folder.path());
@@ -129,9 +130,9 @@ async fn a_large_standby_is_checked_only_by_compactions() {
 /// The standby gets its snapshot from the leader. If that is the wrong voter, the other two outvote the standby.
 #[tokio::test]
 async fn only_a_majority_of_voters_outvotes_a_standby() {
-    let planted = Planted::new().await;
+    let snapshots = DivergentSnapshots::new().await;
     for leader in [0, 2] {
-        let launches = planted.three(&[STEADY, "--strict-reconfig-check=false"]);
+        let launches = snapshots.restore_three(&[STEADY, "--strict-reconfig-check=false"]);
         let voters = start_all(&launches).await;
         let target = id(&voters[leader]).await;
         until("the chosen member leads", async || {
@@ -150,8 +151,10 @@ async fn only_a_majority_of_voters_outvotes_a_standby() {
         }
         check_is_out_of_service(&standby[0]).await;
         drop(voters);
-        let voters =
-            start_all(&[0, 1].map(|it| with_flag(&with_flag(&launches[it], AT_START), PERIODIC))).await;
+        let voters = start_all(
+            &[0, 1].map(|index| with_flag(&with_flag(&launches[index], STARTUP_CHECK), PERIODIC_CHECK)),
+        )
+        .await;
         doctor::ctl(&launches[0].client_url(), &format!("member remove {target:x}")).await;
         until("the voters' check is complete", async || checks(&voters, "periodic", "equal") > 0.0).await;
         assert_eq!(alarms(&voters[0]).await, [0; 0]);
@@ -159,7 +162,7 @@ async fn only_a_majority_of_voters_outvotes_a_standby() {
         // The standby is the only running member, but a voter must not repair its store from it.
         drop(voters);
         std::fs::remove_dir_all(launches[0].data_dir().join("member/store")).expect("the store is removed");
-        let mut repairing = Server::begin(launches[0].clone());
+        let mut repairing = Server::spawn(launches[0].clone());
         assert!(repairing.wait_for_log("the data of this standby differs").await, "{}", launches[0].log());
     }
 }

@@ -7,7 +7,7 @@ use super::*;
 use crate::support::peers::peer_or_skip;
 
 /// The answer to a request with these header lines and this body, without what differs between servers.
-fn ask(server: &Server, method: &str, headers: &str, body: &str) -> String {
+fn request_hash(server: &Server, method: &str, headers: &str, body: &str) -> String {
     let head =
         format!("{method} /members/hashkv HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n{headers}");
     let request = format!("{head}Content-Length: {}\r\n\r\n{body}", body.len());
@@ -15,17 +15,17 @@ fn ask(server: &Server, method: &str, headers: &str, body: &str) -> String {
     stream.write_all(request.as_bytes()).expect("the request is sent");
     // etcd would keep the connection for seconds after some answers.
     stream.shutdown(Shutdown::Write).expect("the connection is open");
-    let answer = http_client::read(&mut stream).expect("the member answers");
-    let headers = ["content-type", "allow", "x-content-type-options"].map(|name| answer.header(name));
-    let has_cluster = answer.header("x-etcd-cluster-id").is_some();
+    let response = http_client::read(&mut stream).expect("the member answers");
+    let headers = ["content-type", "allow", "x-content-type-options"].map(|name| response.header(name));
+    let has_cluster = response.header("x-etcd-cluster-id").is_some();
     // etcd 3.5 lacks the last field.
-    let text = answer.body.split(",\"hash_revision\"").next().unwrap_or_default().trim_end_matches('}');
-    format!("{method} {body}: {} {headers:?} {has_cluster} {text}", answer.status)
+    let text = response.body.split(",\"hash_revision\"").next().unwrap_or_default().trim_end_matches('}');
+    format!("{method} {body}: {} {headers:?} {has_cluster} {text}", response.status)
 }
 
-async fn answers(program: &Path) -> Vec<String> {
-    let server = Server::start(program, &[]).await;
-    let mut answers = vec![ask(&server, "GET", "", "{}")];
+async fn collect_responses(binary: &Path) -> Vec<String> {
+    let server = Server::start(binary, &[]).await;
+    let mut responses = vec![request_hash(&server, "GET", "", "{}")];
     for key in ["a", "b", "a", "c", "a"] {
         put(&server, key, "value").await.expect("the key is put");
     }
@@ -34,20 +34,20 @@ async fn answers(program: &Path) -> Vec<String> {
     let bodies = revisions.map(|revision| format!("{{\"revision\":{revision}}}"));
     let others = ["", "null", "[]", "{", "5", "{\"Revision\":5,\"other\":[]}"];
     let bodies = bodies.iter().map(String::as_str).chain(others);
-    answers.extend(bodies.map(|body| ask(&server, "GET", "", body)));
+    responses.extend(bodies.map(|body| request_hash(&server, "GET", "", body)));
     let members = http_client::get(server.launch.peer_port, "/members");
     for cluster in [members.header("x-etcd-cluster-id").expect("the id of the cluster"), "", "1234", "x"] {
-        answers.push(ask(&server, "GET", &format!("X-Etcd-Cluster-ID: {cluster}\r\n"), "{}"));
+        responses.push(request_hash(&server, "GET", &format!("X-Etcd-Cluster-ID: {cluster}\r\n"), "{}"));
     }
-    answers.push(ask(&server, "POST", "", "{}"));
-    answers.push(http_client::get(server.launch.client_port, "/members/hashkv").status.to_string());
-    answers
+    responses.push(request_hash(&server, "POST", "", "{}"));
+    responses.push(http_client::get(server.launch.client_port, "/members/hashkv").status.to_string());
+    responses
 }
 
 #[tokio::test]
-async fn the_route_answers_as_in_etcd() {
-    let Some(etcd) = peer_or_skip("the_route_answers_as_in_etcd", "etcd") else { return };
-    assert_eq!(answers(decklog_program()).await, answers(&etcd).await);
+async fn hashkv_route_matches_etcd() {
+    let Some(etcd) = peer_or_skip("hashkv_route_matches_etcd", "etcd") else { return };
+    assert_eq!(collect_responses(decklog_program()).await, collect_responses(&etcd).await);
 }
 
 /// etcd cannot join these members, but it has the ids of their third one.
@@ -56,38 +56,38 @@ async fn etcd_and_decklog_check_each_other() {
     let Some(etcd) = peer_or_skip("etcd_and_decklog_check_each_other", "etcd") else { return };
     let version = CapturedProcess::run(Command::new(&etcd).arg("--version"), "", LIMIT).expect("etcd ends");
     let is_old = version.stdout_text().contains("etcd Version: 3.5");
-    let at_start = if is_old { "--experimental-initial-corrupt-check=true" } else { AT_START };
-    let planted = Planted::new().await;
+    let startup_check = if is_old { "--experimental-initial-corrupt-check=true" } else { STARTUP_CHECK };
+    let snapshots = DivergentSnapshots::new().await;
     for value in ["right", "wrong"] {
         let members = [(decklog_program(), "right"), (decklog_program(), "right"), (&etcd, value)];
-        let launches = planted.restore(&members, &[]);
-        let servers = start_all(&[0, 1].map(|member| with_flag(&launches[member], PERIODIC))).await;
-        let checking = Server::begin(with_flag(&launches[2], at_start));
+        let launches = snapshots.restore(&members, &[]);
+        let servers = start_all(&[0, 1].map(|member| with_flag(&launches[member], PERIODIC_CHECK))).await;
+        let checking = Server::spawn(with_flag(&launches[2], startup_check));
         if value == "right" {
             until("etcd has the same hash", async || checks(&servers, "periodic", "equal") > 0.0).await;
             let log = checking.launch.log();
             assert!(log.contains("checking passed") && !log.contains("failed hash kv request"), "{log}");
         } else {
             assert_stops(checking).await;
-            let _unchecked = Server::begin(launches[2].clone());
-            let named = first_alarms(&servers[0]).await;
+            let _unchecked = Server::spawn(launches[2].clone());
+            let alarmed = first_alarms(&servers[0]).await;
             let others = [0, id(&servers[0]).await, id(&servers[1]).await];
-            assert!(named.len() == 1 && !others.contains(&named[0]), "{named:?}");
+            assert!(alarmed.len() == 1 && !others.contains(&alarmed[0]), "{alarmed:?}");
         }
     }
 }
 
 /// Three members of etcd that have had a leader. The last one has the wrong value.
-async fn three_of_etcd(planted: &Planted, etcd: &Path) -> Vec<Server> {
+async fn start_etcd_cluster(snapshots: &DivergentSnapshots, etcd: &Path) -> Vec<Server> {
     let servers =
-        start_all(&planted.restore(&["right", "right", "wrong"].map(|value| (etcd, value)), &[])).await;
+        start_all(&snapshots.restore(&["right", "right", "wrong"].map(|value| (etcd, value)), &[])).await;
     for server in &servers {
         until("the member writes", async || put(server, "d", "new").await.is_ok()).await;
     }
     servers
 }
 
-async fn taken_over(server: Server) -> Launch {
+async fn prepare_take_over(server: Server) -> Launch {
     Launch { program: decklog_program().to_owned(), ..with_flag(&server.stop().await, "--take-over") }
 }
 
@@ -95,10 +95,10 @@ async fn taken_over(server: Server) -> Launch {
 #[tokio::test]
 async fn a_mixed_member_that_differs_does_not_start() {
     let Some(etcd) = peer_or_skip("a_mixed_member_that_differs_does_not_start", "etcd") else { return };
-    let planted = Planted::new().await;
-    let mut servers = three_of_etcd(&planted, &etcd).await;
-    let wrong = taken_over(servers.remove(2)).await;
-    assert_stops(Server::begin(wrong.clone())).await;
+    let snapshots = DivergentSnapshots::new().await;
+    let mut servers = start_etcd_cluster(&snapshots, &etcd).await;
+    let wrong = prepare_take_over(servers.remove(2)).await;
+    assert_stops(Server::spawn(wrong.clone())).await;
     assert!(!wrong.log().contains("ready to serve"), "{}", wrong.log());
     assert_eq!(alarms(&servers[0]).await, [0; 0]);
     until("the others still write", async || put(&servers[0], "e", "new").await.is_ok()).await;
@@ -108,13 +108,13 @@ async fn a_mixed_member_that_differs_does_not_start() {
 #[tokio::test]
 async fn a_mixed_member_stops_once_it_is_outvoted() {
     let Some(etcd) = peer_or_skip("a_mixed_member_stops_once_it_is_outvoted", "etcd") else { return };
-    let planted = Planted::new().await;
-    let mut servers = three_of_etcd(&planted, &etcd).await;
-    let wrong = taken_over(servers.remove(2)).await;
+    let snapshots = DivergentSnapshots::new().await;
+    let mut servers = start_etcd_cluster(&snapshots, &etcd).await;
+    let wrong = prepare_take_over(servers.remove(2)).await;
     let absent = servers.remove(1).stop().await;
-    let mut wrong = Server::begin(with_flag(&wrong, PERIODIC));
+    let mut wrong = Server::spawn(with_flag(&wrong, PERIODIC_CHECK));
     assert_eq!(first_alarms(&servers[0]).await, [0]);
     assert!(wrong.wait_for_log("ready to serve").await, "{}", wrong.launch.log());
-    let _returned = Server::begin(absent);
+    let _returned = Server::spawn(absent);
     assert_stops(wrong).await;
 }

@@ -22,14 +22,14 @@ use crate::support::until::wait_for;
 /// Random cuts in each conversion, in addition to those around the exchange.
 const CUTS: u64 = 2;
 const KEPT: [KeptChanges; 3] =
-    [KeptChanges::None, KeptChanges::All, KeptChanges::Some { piece_bytes: 512, probability: 0.5 }];
+    [KeptChanges::None, KeptChanges::All, KeptChanges::Some { chunk_bytes: 512, probability: 0.5 }];
 
 /// `DECKLOG_SCALE=500` cuts at every step.
 #[tokio::test]
-async fn cut_conversion_leaves_exactly_one_program() {
-    const TEST: &str = "cut_conversion_leaves_exactly_one_program";
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let (Some(etcd), Some(library)) = (Etcd::or_skip(TEST), library_or_skip(TEST, "trace", folder.path()))
+async fn power_cut_in_conversion_leaves_one_usable_format() {
+    const TEST: &str = "power_cut_in_conversion_leaves_one_usable_format";
+    let temp_dir = tempfile::tempdir().expect("a temporary folder");
+    let (Some(etcd), Some(library)) = (Etcd::or_skip(TEST), library_or_skip(TEST, "trace", temp_dir.path()))
     else {
         return;
     };
@@ -39,7 +39,7 @@ async fn cut_conversion_leaves_exactly_one_program() {
     etcd.ctl(&server.launch, "put key kept");
     let launch = server.kill();
     for words in ["import", "export"] {
-        let (root, to) = (launch.folder.path(), folder.path().join(words));
+        let (root, to) = (launch.folder.path(), temp_dir.path().join(words));
         let mut model = DiskModel::new(root);
         let mut traced = tool(words, &launch);
         traced.env("LD_PRELOAD", &library).env("DECKLOG_TRACE_OF", root).env("DECKLOG_TRACE_TO", &to);
@@ -92,22 +92,22 @@ async fn check_after_cut(words: &str, etcd: &Launch) {
 
 /// Whether a program starts. If it does, it must have the data.
 async fn serves(launch: &Launch) -> bool {
-    let mut server = Server::begin(launch.clone());
+    let mut server = Server::spawn(launch.clone());
     let mut client = KvClient::new(server.channel.clone());
     let found = wait_for(async || {
-        if server.end().is_some() {
+        if server.exit_report().is_some() {
             return Some(false);
         }
-        let answer =
+        let response =
             client.range(RangeRequest { key: "key".into(), ..RangeRequest::default() }).await.ok()?;
-        assert_eq!(answer.get_ref().count, 1, "{} has started without the data", launch.program.display());
+        assert_eq!(response.get_ref().count, 1, "{} has started without the data", launch.program.display());
         Some(true)
     });
     found.await.unwrap_or_else(|| panic!("the server neither serves nor ends:\n{}", launch.log()))
 }
 
 /// The names of etcd's segments are longer than those of Decklog's.
-fn kinds_of_segments(log: &Path) -> usize {
-    let segments = names_in(log).into_iter().filter(|name| name.ends_with(".wal"));
+fn kinds_of_segments(wal_dir: &Path) -> usize {
+    let segments = names_in(wal_dir).into_iter().filter(|name| name.ends_with(".wal"));
     segments.map(|name| name.len()).collect::<std::collections::BTreeSet<_>>().len()
 }

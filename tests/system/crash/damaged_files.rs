@@ -14,19 +14,19 @@ use tempfile::TempDir;
 
 use crate::crash::process::{EndedProcess, Member};
 use crate::crash::workload::Workload;
-use crate::support::folders::copy_tree;
+use crate::support::directories::copy_tree;
 use crate::support::seeds::{cases, seed};
 
 /// Minimum duration of the load before its files are damaged.
 const LOAD: Duration = Duration::from_millis(1500);
-const CUT_DEADLINE: Duration = Duration::from_secs(120);
+const TRUNCATION_DEADLINE: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const WRITERS: usize = 4;
 const FLIPS: u64 = 8;
 
 /// A data directory after a crash, and the workload that wrote it.
 pub struct CrashedMember {
-    folder: TempDir,
+    temp_dir: TempDir,
     workload: Workload,
     random: StdRng,
 }
@@ -39,24 +39,24 @@ struct RecordPosition {
 
 impl CrashedMember {
     /// With `until_log_is_cut`, the log has removed its first segment, and only the store has that data.
-    pub async fn new(seed: u64, until_log_is_cut: bool) -> Self {
-        let folder = tempfile::tempdir().expect("a temporary folder can be created");
+    pub async fn new(seed: u64, until_wal_truncated: bool) -> Self {
+        let temp_dir = tempfile::tempdir().expect("a temporary folder can be created");
         let (workload, random) = (Workload::new(WRITERS, seed), StdRng::seed_from_u64(seed));
-        let mut crashed = Self { folder, workload, random };
-        crashed.run_and_kill(until_log_is_cut).await;
+        let mut crashed = Self { temp_dir, workload, random };
+        crashed.run_and_kill(until_wal_truncated).await;
         crashed
     }
 
     /// Runs the server under load and kills it. A second start determines the outcome of uncertain requests.
-    pub async fn run_and_kill(&mut self, until_log_is_cut: bool) {
+    pub async fn run_and_kill(&mut self, until_wal_truncated: bool) {
         let member = Member::new(&self.data_dir());
         let process = member.start().await;
         let workload = std::mem::replace(&mut self.workload, Workload::new(0, 0));
         let running = workload.start(&process);
         tokio::time::sleep(LOAD).await; // the duration of the load, not a wait for a condition
-        if until_log_is_cut {
-            let wait = wait_until_log_is_cut(&member.data);
-            tokio::time::timeout(CUT_DEADLINE, wait).await.expect("the log is cut under load");
+        if until_wal_truncated {
+            let wait = wait_for_wal_truncation(&member.data);
+            tokio::time::timeout(TRUNCATION_DEADLINE, wait).await.expect("the log is cut under load");
         }
         self.workload = running.finish(async || process.kill()).await;
         // This determines the outcome of uncertain requests once for all copies.
@@ -72,7 +72,7 @@ impl CrashedMember {
     }
 
     pub fn data_dir(&self) -> PathBuf {
-        self.folder.path().join("base")
+        self.temp_dir.path().join("base")
     }
 
     /// Starts the server on a copy that `damage` has changed. If the server starts, all data is checked.
@@ -80,7 +80,7 @@ impl CrashedMember {
         &mut self,
         damage: impl FnOnce(&Path, &mut StdRng),
     ) -> Result<(), EndedProcess> {
-        let copy = self.folder.path().join("copy");
+        let copy = self.temp_dir.path().join("copy");
         copy_tree(&self.data_dir(), &copy);
         damage(&copy, &mut self.random);
         let started = match Member::new(&copy).try_start().await {
@@ -115,7 +115,7 @@ impl CrashedMember {
     }
 }
 
-async fn wait_until_log_is_cut(data: &Path) {
+async fn wait_for_wal_truncation(data: &Path) {
     let first = data.join("member/wal").join(format!("{:016x}.wal", 1));
     let mut ticks = tokio::time::interval(POLL_INTERVAL);
     while first.exists() {
@@ -145,7 +145,7 @@ pub fn assert_refused_start(ended: &EndedProcess, named: &str) {
 }
 
 #[tokio::test]
-async fn garbage_after_the_log_is_ignored() {
+async fn garbage_after_the_wal_is_ignored() {
     let mut crashed = CrashedMember::new(seed(), false).await;
     let (records, end) = crashed.record_positions();
     let segment = Path::new("member/wal").join(&end.segment);
@@ -185,7 +185,7 @@ async fn garbage_after_the_log_is_ignored() {
 }
 
 #[tokio::test]
-async fn bit_flips_in_log_are_harmless_or_refused() {
+async fn bit_flips_in_wal_are_harmless_or_refused() {
     let mut crashed = CrashedMember::new(seed(), true).await;
     let (mut records, end) = crashed.record_positions();
     records.push(end);
@@ -236,7 +236,7 @@ async fn bit_flips_in_store_are_harmless_or_refused() {
 
 /// The file of the live database.
 fn live_database(data: &Path) -> PathBuf {
-    crate::support::folders::live_database(data).join("db")
+    crate::support::directories::live_database(data).join("db")
 }
 
 /// The file with the newest full blocks.

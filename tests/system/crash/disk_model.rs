@@ -29,7 +29,7 @@ pub enum KeptChanges {
     All,
     /// Pieces of this size, each with this probability, in any order.
     Some {
-        piece_bytes: usize,
+        chunk_bytes: usize,
         probability: f64,
     },
 }
@@ -311,7 +311,7 @@ fn bytes_after_cut<'a>(
         return Cow::Borrowed(durable);
     }
     let mut bytes = durable.to_vec();
-    let KeptChanges::Some { piece_bytes, probability } = kept_changes else {
+    let KeptChanges::Some { chunk_bytes, probability } = kept_changes else {
         pending.iter().for_each(|(_, change)| change.apply(&mut bytes));
         return Cow::Owned(bytes);
     };
@@ -334,8 +334,8 @@ fn bytes_after_cut<'a>(
         };
         let start = usize::try_from(*offset).expect("it fits in usize");
         let end = start + written.len();
-        for at in (start / piece_bytes * piece_bytes..end).step_by(piece_bytes) {
-            let (from, to) = (at.max(start), (at + piece_bytes).min(end));
+        for at in (start / chunk_bytes * chunk_bytes..end).step_by(chunk_bytes) {
+            let (from, to) = (at.max(start), (at + chunk_bytes).min(end));
             let lost_from = first_lost.entry(at).or_default();
             if lost_from.is_none() && !random.random_bool(probability) {
                 *lost_from = Some(number);

@@ -15,22 +15,22 @@ const WRITERS: usize = 4;
 #[tokio::test]
 async fn failed_fsync_stops_the_server() {
     let seed = seed();
-    let folder = tempfile::tempdir().expect("a temporary folder can be created");
-    let Some(library) = library_or_skip("failed_fsync_stops_the_server", "bad_disk", folder.path()) else {
+    let temp_dir = tempfile::tempdir().expect("a temporary folder can be created");
+    let Some(library) = library_or_skip("failed_fsync_stops_the_server", "bad_disk", temp_dir.path()) else {
         return;
     };
-    let data = folder.path().join("data");
+    let data = temp_dir.path().join("data");
     let healthy = Member::new(&data);
     let mut workload = Workload::new(WRITERS, seed);
     for directory in ["wal", "store"] {
-        let mut process = healthy.with_bad_disk(&library, folder.path()).start().await;
+        let mut process = healthy.with_bad_disk(&library, temp_dir.path()).start().await;
         let running = workload.start(&process);
         tokio::time::sleep(LOAD).await; // the duration of the load, not a wait for a condition
         let mut ended = None;
         // The last request of each writer fails without an acknowledgement.
         workload = running
             .finish(async || {
-                bad_disk::begin(folder.path(), "sync-error", &format!("data/member/{directory}"));
+                bad_disk::inject(temp_dir.path(), "sync-error", &format!("data/member/{directory}"));
                 ended = Some(process.wait_for_end().await);
             })
             .await;
@@ -38,7 +38,7 @@ async fn failed_fsync_stops_the_server() {
         println!("{directory}: {}: {}", ended.status, ended.log.lines().last().unwrap_or_default());
         assert_eq!(ended.status.code(), Some(1), "expected exit code 1: {}\n{}", ended.status, ended.log);
         assert!(ended.log.contains("Input/output error"), "the log does not name the error:\n{}", ended.log);
-        bad_disk::end(folder.path());
+        bad_disk::clear(temp_dir.path());
         let process = healthy.start().await;
         workload.check(&process).await;
         process.kill();

@@ -41,16 +41,16 @@ async fn fuse_has_a_reserve_and_is_defragmented() {
 
 #[tokio::test]
 async fn a_sparse_copy_gets_its_reserve_back() {
-    let folder = tempfile::tempdir().expect("a temporary directory");
-    let (member, copy) = (Member::new(&folder.path().join("data")), folder.path().join("copy"));
+    let temp_dir = tempfile::tempdir().expect("a temporary directory");
+    let (member, copy) = (Member::new(&temp_dir.path().join("data")), temp_dir.path().join("copy"));
     member.start().await.stop().await;
     assert!(succeeds(
         Command::new("cp").args(["-a", "--sparse=always", "--reflink=never"]).args([&member.data, &copy])
     ));
-    let log =
+    let wal_files =
         fs::read_dir(copy.join("member/wal")).expect("the log exists").flatten().map(|file| file.path());
     let reserve: Vec<_> =
-        log.chain([copy.join("member/store/ballast")]).filter(|path| has_holes(path)).collect();
+        wal_files.chain([copy.join("member/store/ballast")]).filter(|path| has_holes(path)).collect();
     assert_eq!(reserve.len(), 3, "a segment, its spare and the ballast: {reserve:?}");
     let _process = member.in_directory(&copy).start().await;
     assert_eq!(reserve.iter().find(|path| has_holes(path)), None);
@@ -79,31 +79,31 @@ async fn compactions_free_space_on_fuse() {
 /// Changes the last occurrence of `pattern` in a file. The page cache keeps the old bytes.
 fn damage_on_device(disk: &SmallDisk, file: &Path, pattern: &[u8]) {
     let (cached, image) = (fs::read(file).expect("read"), disk.path.with_extension("image"));
-    let place = cached.windows(pattern.len()).rposition(|bytes| bytes == pattern).expect("the file has it");
-    let wanted = cached.chunks(4096).nth(place / 4096).expect("the page exists");
+    let offset = cached.windows(pattern.len()).rposition(|bytes| bytes == pattern).expect("the file has it");
+    let wanted = cached.chunks(4096).nth(offset / 4096).expect("the page exists");
     let device = fs::File::options().write(true).open(&image).expect("opened");
     for (number, page) in fs::read(&image).expect("read").chunks(4096).enumerate() {
         if page.starts_with(wanted) {
-            device.write_all_at(&[!pattern[0]], (number * 4096 + place % 4096) as u64).expect("damaged");
+            device.write_all_at(&[!pattern[0]], (number * 4096 + offset % 4096) as u64).expect("damaged");
         }
     }
 }
 
 #[tokio::test]
 async fn rows_with_damage_beneath_the_cache_are_rewritten() {
-    let folder = tempfile::tempdir().expect("a temporary directory");
-    let Some(mounted) = SmallDisk::in_image("ext4", &folder.path().join("disk"), 160) else { return };
+    let temp_dir = tempfile::tempdir().expect("a temporary directory");
+    let Some(mounted) = SmallDisk::in_image("ext4", &temp_dir.path().join("disk"), 160) else { return };
     let (member, ttl) = (Member::new(&mounted.path.join("data")), 0x7a5c_3e1f);
     let mut process = member.start().await;
     process.lease().lease_grant(LeaseGrantRequest { id: 1, ttl }).await.expect("granted");
     process.stop().await;
-    let place = member.data.join("member/store");
-    let store = DiskStore::open(&place, &DiskStoreOptions::default()).expect("opened");
+    let store_dir = member.data.join("member/store");
+    let store = DiskStore::open(&store_dir, &DiskStoreOptions::default()).expect("opened");
     store.scrub_rows(&|| ()).expect("nothing is damaged");
 
-    damage_on_device(&mounted, &place.join("db-1/db"), &ttl.to_be_bytes());
+    damage_on_device(&mounted, &store_dir.join("db-1/db"), &ttl.to_be_bytes());
     store.scrub_rows(&|| ()).expect("the cache has the rows");
-    assert!(!place.join("db-1").exists(), "the damage was not found");
+    assert!(!store_dir.join("db-1").exists(), "the damage was not found");
     drop(store);
     let listed = member.start().await.lease().lease_leases(LeaseLeasesRequest {}).await;
     assert_eq!(listed.expect("listed").into_inner().leases.len(), 1);
@@ -112,8 +112,8 @@ async fn rows_with_damage_beneath_the_cache_are_rewritten() {
 /// A server begins its daily verification after minutes, so the test runs that step itself.
 #[tokio::test]
 async fn damage_beneath_the_cache_is_found() {
-    let folder = tempfile::tempdir().expect("a temporary directory");
-    let Some(mounted) = SmallDisk::in_image("ext4", &folder.path().join("disk"), 160) else { return };
+    let temp_dir = tempfile::tempdir().expect("a temporary directory");
+    let Some(mounted) = SmallDisk::in_image("ext4", &temp_dir.path().join("disk"), 160) else { return };
     let member = Member::new(&mounted.path.join("data"));
     let mut process = member.start().await;
     let request = PutRequest { key: "key".into(), value: vec![7; 30_000].into(), ..PutRequest::default() };

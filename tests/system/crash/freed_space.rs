@@ -8,7 +8,7 @@ use decklog::wire::etcdserverpb::{
     CompactionRequest, DefragmentRequest, DeleteRangeRequest, HashKvRequest, PutRequest, StatusRequest,
 };
 
-use crate::cluster::releases::released_program;
+use crate::cluster::releases::released_binary;
 use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::LIMIT;
 
@@ -18,8 +18,8 @@ async fn put(server: &Server, keys: impl Iterator<Item = usize>, text: &str) -> 
     for key in keys {
         let value = text.repeat([500, 10_000, 60_000][key % 3] / text.len()).into();
         let put = PutRequest { key: format!("key-{key}").into(), value, ..PutRequest::default() };
-        let answer = KvClient::new(server.channel.clone()).put(put).await.expect("written");
-        revision = answer.into_inner().header.expect("a header").revision;
+        let response = KvClient::new(server.channel.clone()).put(put).await.expect("written");
+        revision = response.into_inner().header.expect("a header").revision;
     }
     revision
 }
@@ -127,7 +127,7 @@ async fn an_offline_defragmentation_erases_what_a_partial_compaction_left() {
 #[tokio::test]
 async fn an_earlier_release_finishes_a_partial_compaction() {
     let directory = tempfile::tempdir().expect("a temporary directory");
-    let Some(released) = released_program("3c17404", directory.path()) else { return };
+    let Some(released) = released_binary("3c17404", directory.path()) else { return };
     let (server, revision) = with_leftover_secret().await;
     let before = [hash(&server, revision).await, hash(&server, 0).await];
     let mut launch = server.stop().await;
@@ -140,36 +140,36 @@ async fn an_earlier_release_finishes_a_partial_compaction() {
 
 /// That release makes holes in the files, and this one shortens them.
 #[tokio::test]
-async fn an_earlier_release_takes_turns_with_the_cleaner() {
-    take_turns_with("f974248", |turn| (0..120).filter(|key| key % 5 != turn).collect()).await;
+async fn cleaner_is_compatible_with_an_earlier_release() {
+    alternate_with_release("f974248", |round| (0..120).filter(|key| key % 5 != round).collect()).await;
 }
 
 /// That release keeps small blocks in rows, and this one in files. All values are small, and each turn leaves a few.
 #[tokio::test]
-async fn an_earlier_release_takes_turns_with_small_blocks() {
-    take_turns_with("5d34dfa", |turn| {
-        (0..300).filter(|key| key % 100 >= 2 * turn).map(|key| 3 * key).collect()
+async fn small_blocks_are_compatible_with_an_earlier_release() {
+    alternate_with_release("5d34dfa", |round| {
+        (0..300).filter(|key| key % 100 >= 2 * round).map(|key| 3 * key).collect()
     })
     .await;
 }
 
 /// In each turn, the server overwrites these keys and compacts. Its hashes must be those of a twin that never changes
 /// its program.
-async fn take_turns_with(commit: &str, keys: fn(usize) -> Vec<usize>) {
-    let folder = tempfile::tempdir().expect("a temporary directory");
-    let Some(released) = released_program(commit, folder.path()) else { return };
-    let (twin, mut launch) = (Server::start(&released, &[]).await, Launch::new(&released, &[]));
-    for turn in 0..5 {
-        launch.program = if turn % 2 == 0 { released.clone() } else { decklog_program().to_owned() };
+async fn alternate_with_release(commit: &str, keys: fn(usize) -> Vec<usize>) {
+    let temp_dir = tempfile::tempdir().expect("a temporary directory");
+    let Some(released) = released_binary(commit, temp_dir.path()) else { return };
+    let (reference, mut launch) = (Server::start(&released, &[]).await, Launch::new(&released, &[]));
+    for round in 0..5 {
+        launch.program = if round % 2 == 0 { released.clone() } else { decklog_program().to_owned() };
         let mut server = Server::launch(launch).await;
         assert!(server.wait_for_log("verified all data").await);
         let mut hashes = Vec::new();
-        for server in [&server, &twin] {
-            let revision = put(server, keys(turn).into_iter(), "value").await;
+        for server in [&server, &reference] {
+            let revision = put(server, keys(round).into_iter(), "value").await;
             compact(server, CompactionRequest { revision, physical: true }).await;
             hashes.push([hash(server, revision).await, hash(server, 0).await]);
         }
-        assert_eq!(hashes[0], hashes[1], "turn {turn}");
+        assert_eq!(hashes[0], hashes[1], "turn {round}");
         launch = server.stop().await;
     }
 }

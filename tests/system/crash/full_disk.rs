@@ -25,7 +25,7 @@ const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 /// The full disk must refuse a write before this number: many times its free space.
 const MAX_WRITES: usize = 20_000;
 /// Enough for two segments of the log.
-const MAX_LOG_WRITES: usize = 4000;
+const MAX_WAL_WRITES: usize = 4000;
 const VALUE_BYTES: usize = 8 << 10;
 /// Attempted writes after a refused one.
 const WRITES_AFTER_REFUSAL: usize = 500;
@@ -60,8 +60,8 @@ impl Writer {
     }
 
     /// With `only_log`, only the log's disk is full. The log may then continue in its existing segments.
-    async fn put_until_refused(&mut self, process: &Process, only_log: bool) {
-        for _ in 0..if only_log { MAX_LOG_WRITES } else { MAX_WRITES } {
+    async fn put_until_refused(&mut self, process: &Process, only_wal: bool) {
+        for _ in 0..if only_wal { MAX_WAL_WRITES } else { MAX_WRITES } {
             if let Err(status) = self.put(process).await {
                 assert_eq!(
                     (status.code(), status.message()),
@@ -72,7 +72,7 @@ impl Writer {
                 return;
             }
         }
-        assert!(only_log, "the full disk accepted {MAX_WRITES} writes");
+        assert!(only_wal, "the full disk accepted {MAX_WRITES} writes");
         println!("the log continued in its existing segments");
     }
 
@@ -97,8 +97,8 @@ impl Writer {
                 serializable,
                 ..Default::default()
             };
-            let answer = process.kv().range(request).await.expect("reads continue").into_inner();
-            let found = answer.kvs.iter().map(|pair| pair.decode().expect("a valid pair"));
+            let response = process.kv().range(request).await.expect("reads continue").into_inner();
+            let found = response.kvs.iter().map(|pair| pair.decode().expect("a valid pair"));
             let found: BTreeMap<Vec<u8>, u32> = found
                 .map(|pair| {
                     let number = pair.value[..4].try_into().expect("the value begins with four bytes");
@@ -159,11 +159,11 @@ async fn wait_until_writable(writer: &mut Writer, process: &Process) {
 }
 
 /// With `only_log`, the small disk has the log, but not the store.
-async fn fill_and_recover(test: &str, only_log: bool) {
-    let folder = tempfile::tempdir().expect("a temporary folder can be created");
-    let Some(disk) = SmallDisk::mount(test, &folder.path().join("small"), 160) else { return };
-    let member = match only_log {
-        true => Member::new(&folder.path().join("data"))
+async fn fill_and_recover(test: &str, only_wal: bool) {
+    let temp_dir = tempfile::tempdir().expect("a temporary folder can be created");
+    let Some(disk) = SmallDisk::mount(test, &temp_dir.path().join("small"), 160) else { return };
+    let member = match only_wal {
+        true => Member::new(&temp_dir.path().join("data"))
             .with_variable("ETCD_WAL_DIR", disk.path.join("wal"))
             .with_variable("ETCD_MAX_REQUEST_BYTES", MAX_REQUEST_BYTES),
         false => Member::new(&disk.path.join("data")),
@@ -175,12 +175,12 @@ async fn fill_and_recover(test: &str, only_log: bool) {
     }
     let (mut events, mut seen) = (watch(&process).await, 0);
     disk.fill();
-    writer.put_until_refused(&process, only_log).await;
-    if only_log {
+    writer.put_until_refused(&process, only_wal).await;
+    if only_wal {
         writer.check_large_is_refused(&process).await;
     }
     println!("{test}: {} writes were acknowledged", writer.acknowledged);
-    if !only_log {
+    if !only_wal {
         // Prevents this bug: the server logged both messages repeatedly, because there was space for a moment.
         let refused = until("writes are refused", async || writer.put(&process).await.is_err());
         refused.await;
@@ -193,9 +193,9 @@ async fn fill_and_recover(test: &str, only_log: bool) {
     writer.check(&process).await;
     read_events(&mut events, &mut seen, writer.acknowledged).await;
 
-    disk.make_room();
+    disk.free_space();
     wait_until_writable(&mut writer, &process).await;
-    if only_log {
+    if only_wal {
         writer.put_large(&process).await.expect("there is space for another segment");
     }
     for _ in 0..300 {
@@ -203,19 +203,19 @@ async fn fill_and_recover(test: &str, only_log: bool) {
     }
     writer.check(&process).await;
     read_events(&mut events, &mut seen, writer.acknowledged).await;
-    if !only_log {
+    if !only_wal {
         assert_eq!(count_space_messages(&process), (1, 1), "{}", process.log());
         assert!(member.health().contains("is healthy"), "{}", member.health());
     }
 
     // A server that starts on a full disk serves reads. Writes continue when there is space.
     disk.fill();
-    writer.put_until_refused(&process, only_log).await;
+    writer.put_until_refused(&process, only_wal).await;
     process.kill();
     let process = member.start().await;
     writer.check(&process).await;
-    writer.put_until_refused(&process, only_log).await;
-    disk.make_room();
+    writer.put_until_refused(&process, only_wal).await;
+    disk.free_space();
     wait_until_writable(&mut writer, &process).await;
     writer.check(&process).await;
     process.kill();

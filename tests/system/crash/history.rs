@@ -115,21 +115,21 @@ impl History {
         // The request stream ends with this task, and ends the watch.
         let (requests, sent) = mpsc::channel(1);
         requests.send(request).await.expect("the channel has space");
-        let Ok(answers) = watch.watch(ReceiverStream::new(sent)).await else {
+        let Ok(responses) = watch.watch(ReceiverStream::new(sent)).await else {
             return;
         };
-        let mut answers = answers.into_inner();
-        while let Ok(Some(answer)) = answers.message().await {
-            self.add(&answer);
+        let mut responses = responses.into_inner();
+        while let Ok(Some(response)) = responses.message().await {
+            self.add(&response);
         }
     }
 
-    fn add(&self, answer: &WatchResponse) {
-        assert!(!answer.canceled, "the watch was cancelled: {}", answer.cancel_reason);
+    fn add(&self, response: &WatchResponse) {
+        assert!(!response.canceled, "the watch was cancelled: {}", response.cancel_reason);
         let mut revisions = self.revisions();
         let mut last = self.last();
         let before = last;
-        for event in &answer.events {
+        for event in &response.events {
             let event = event.decode().expect("a valid event");
             let pair = event.kv.expect("an event has a pair").decode().expect("a valid pair");
             let number = match EventType::try_from(event.r#type) {
@@ -173,12 +173,13 @@ impl History {
     pub async fn check_state(&self, process: &Process, revision: i64) -> i64 {
         let request =
             RangeRequest { key: ALL.into(), range_end: ALL.into(), revision, ..RangeRequest::default() };
-        let answer = process.kv().range(request).await.expect("a range over all keys succeeds").into_inner();
-        let now = answer.header.expect("every response has a header").revision;
+        let response =
+            process.kv().range(request).await.expect("a range over all keys succeeds").into_inner();
+        let now = response.header.expect("every response has a header").revision;
         let at = if revision == 0 { now } else { revision };
         self.wait_for_revision(at).await;
         let found: BTreeMap<String, KeyState> =
-            answer.kvs.iter().map(|pair| key_state_of(&pair.decode().expect("a valid pair"))).collect();
+            response.kvs.iter().map(|pair| key_state_of(&pair.decode().expect("a valid pair"))).collect();
         let expected = self.state_at(at);
         for (key, state) in &expected {
             assert_eq!(found.get(key), Some(state), "{key} at revision {at}");

@@ -13,7 +13,7 @@ pub struct TraceClock(Option<PathBuf>);
 #[derive(Clone, Debug)]
 pub struct JournalEntry<T> {
     pub sent: u64,
-    pub answered: Option<u64>,
+    pub acknowledged: Option<u64>,
     pub effect: T,
 }
 
@@ -29,7 +29,7 @@ impl TraceClock {
 
 /// The lowest and the highest number of entries that can have taken effect before a power cut at `position`.
 pub fn possible_counts<T>(entries: &[JournalEntry<T>], position: u64) -> (usize, usize) {
-    let least = entries.iter().rposition(|entry| entry.answered.is_some_and(|at| at <= position));
+    let least = entries.iter().rposition(|entry| entry.acknowledged.is_some_and(|at| at <= position));
     let most = entries.iter().position(|entry| entry.sent >= position);
     (least.map_or(0, |last| last + 1), most.unwrap_or(entries.len()))
 }

@@ -9,7 +9,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use crate::crash::disk_model::{DiskModel, KeptChanges};
-use crate::crash::power_cuts::{folder_for_cuts, supports_synchronous_files};
+use crate::crash::power_cuts::{dir_for_cuts, supports_synchronous_files};
 use crate::crash::process::Member;
 use crate::crash::recording::{check_trace_is_complete, with_trace};
 use crate::crash::trace::{self, Action};
@@ -18,14 +18,14 @@ use crate::support::libraries::{library_or_skip, skip};
 #[tokio::test]
 async fn killed_defragmentation_and_power_cut_lose_nothing() {
     const NAME: &str = "killed_defragmentation_and_power_cut_lose_nothing";
-    let folder = tempfile::tempdir().expect("a temporary folder can be created");
-    let Some(library) = library_or_skip(NAME, "trace", folder.path()) else {
+    let temp_dir = tempfile::tempdir().expect("a temporary folder can be created");
+    let Some(library) = library_or_skip(NAME, "trace", temp_dir.path()) else {
         return;
     };
-    if !supports_synchronous_files(folder.path()) {
+    if !supports_synchronous_files(temp_dir.path()) {
         return skip(NAME, "the file system has no synchronous files (chattr +S)");
     }
-    let (root, trace) = (folder.path().join("recorded"), folder.path().join("trace"));
+    let (root, trace) = (temp_dir.path().join("recorded"), temp_dir.path().join("trace"));
     fs::create_dir(&root).expect("the folder can be created");
     let mut model = DiskModel::new(&root);
     let before = model.clone();
@@ -44,14 +44,14 @@ async fn killed_defragmentation_and_power_cut_lose_nothing() {
     member.start().await.stop().await;
     let records = trace::read(&trace);
     check_trace_is_complete(&root, &records, &before);
-    let (files, mut cuts) = (folder_for_cuts(), 0);
+    let (files, mut cuts) = (dir_for_cuts(), 0);
     for (number, record) in records.iter().enumerate() {
         if let Action::SyncEnd { path, .. } = &record.action
             && number >= records_before_start
         {
-            let folder_after_cut = files.path().join("left");
-            model.write_files_after_cut(&folder_after_cut, KeptChanges::None, &mut StdRng::seed_from_u64(0));
-            let started = Member::new(&folder_after_cut.join("data")).try_start().await;
+            let dir_after_cut = files.path().join("left");
+            model.write_files_after_cut(&dir_after_cut, KeptChanges::None, &mut StdRng::seed_from_u64(0));
+            let started = Member::new(&dir_after_cut.join("data")).try_start().await;
             let process = started.unwrap_or_else(|ended| {
                 panic!(
                     "the server does not start after a cut in {}: {}\n{}",
@@ -64,7 +64,7 @@ async fn killed_defragmentation_and_power_cut_lose_nothing() {
             let found = process.kv().range(range).await.expect("the server responds").into_inner();
             assert_eq!(found.count, 1, "the key is lost after a cut in {}", path.display());
             process.kill();
-            fs::remove_dir_all(&folder_after_cut).expect("the files can be removed");
+            fs::remove_dir_all(&dir_after_cut).expect("the files can be removed");
             cuts += 1;
         }
         model.apply(&record.action);

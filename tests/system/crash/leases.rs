@@ -23,8 +23,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tonic::transport::Channel;
 
-use crate::crash::log_files::Log;
 use crate::crash::process::{Member, Process};
+use crate::crash::wal_files::WalContents;
 use crate::support::bad_disk;
 use crate::support::libraries::library_or_skip;
 use crate::support::seeds::seed;
@@ -50,22 +50,22 @@ const KEY_PREFIX: &str = "key of ";
 /// A stream of lease renewals.
 struct KeepAlive {
     requests: mpsc::Sender<LeaseKeepAliveRequest>,
-    answers: Streaming<LeaseKeepAliveResponse>,
+    responses: Streaming<LeaseKeepAliveResponse>,
 }
 
 impl KeepAlive {
     async fn open(channel: &Channel) -> Self {
         let (requests, receiver) = mpsc::channel(16);
         let opened = LeaseClient::new(channel.clone()).lease_keep_alive(ReceiverStream::new(receiver)).await;
-        Self { requests, answers: opened.expect("the server responds").into_inner() }
+        Self { requests, responses: opened.expect("the server responds").into_inner() }
     }
 
     async fn send(&self, id: i64) {
         self.requests.send(LeaseKeepAliveRequest { id }).await.expect("the stream is open");
     }
 
-    async fn answer(&mut self) -> LeaseKeepAliveResponse {
-        self.answers.message().await.expect("the stream is open").expect("each request is answered")
+    async fn receive(&mut self) -> LeaseKeepAliveResponse {
+        self.responses.message().await.expect("the stream is open").expect("each request is answered")
     }
 }
 
@@ -79,8 +79,8 @@ async fn grant_with_key(channel: Channel, id: i64, ttl: i64) {
 /// The remaining seconds of a lease, or -1 if it does not exist.
 async fn time_to_live(channel: &Channel, id: i64) -> i64 {
     let request = LeaseTimeToLiveRequest { id, keys: false };
-    let answer = LeaseClient::new(channel.clone()).lease_time_to_live(request).await;
-    answer.expect("the server responds").into_inner().ttl
+    let response = LeaseClient::new(channel.clone()).lease_time_to_live(request).await;
+    response.expect("the server responds").into_inner().ttl
 }
 
 async fn wait_for_time_to_live(channel: &Channel, id: i64, is_wanted: impl Fn(i64) -> bool) {
@@ -98,8 +98,8 @@ async fn assert_leases_are_gone(process: &Process, ids: &[i64]) {
     let mut keep_alive = KeepAlive::open(&process.channel).await;
     for id in ids {
         keep_alive.send(*id).await;
-        let answer = keep_alive.answer().await;
-        assert_eq!((answer.id, answer.ttl), (*id, 0), "a lease was renewed after its end");
+        let response = keep_alive.receive().await;
+        assert_eq!((response.id, response.ttl), (*id, 0), "a lease was renewed after its end");
         assert_eq!(time_to_live(&process.channel, *id).await, -1, "lease {id} exists again");
         assert_key_is_gone(process, *id).await;
     }
@@ -144,38 +144,38 @@ async fn race(channel: Channel, id: i64, seed: u64) -> Race {
     let revision = revoked.into_inner().header.expect("every response has a header").revision;
     // This renewal comes after the response to the revoke.
     keep_alive.send(id).await;
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     for _ in 0..=count {
-        let answer = keep_alive.answer().await;
-        answers.push((answer.ttl, answer.header.expect("every response has a header").revision));
+        let response = keep_alive.receive().await;
+        responses.push((response.ttl, response.header.expect("every response has a header").revision));
     }
     let description =
-        || format!("lease {id}, seed {seed}, revoked at {revision}: (TTL, revision) {answers:?}");
+        || format!("lease {id}, seed {seed}, revoked at {revision}: (TTL, revision) {responses:?}");
     assert!(
-        answers.is_sorted_by_key(|(ttl, _)| *ttl == 0),
+        responses.is_sorted_by_key(|(ttl, _)| *ttl == 0),
         "a lease was renewed after a renewal with TTL 0: {}",
         description()
     );
     assert_eq!(
-        answers.last().map(|(ttl, _)| *ttl),
+        responses.last().map(|(ttl, _)| *ttl),
         Some(0),
         "a lease was renewed after the response to its revoke: {}",
         description()
     );
     let in_time = |(ttl, at): &(i64, i64)| *ttl == 0 || (*ttl == LONG_TTL && *at < revision);
     assert!(
-        answers.iter().all(in_time),
+        responses.iter().all(in_time),
         "a lease was renewed at a revision without the lease: {}",
         description()
     );
-    Race { id, was_renewed: answers[0].0 > 0 }
+    Race { id, was_renewed: responses[0].0 > 0 }
 }
 
 /// Lets other tasks run for a random time.
 async fn pause(random: &mut StdRng) {
     let length = Duration::from_micros(random.random_range(0..MAX_PAUSE_MICROS));
-    let began = Instant::now();
-    while began.elapsed() < length {
+    let started = Instant::now();
+    while started.elapsed() < length {
         tokio::task::yield_now().await;
     }
 }
@@ -193,9 +193,9 @@ async fn run_races(process: &Process, seed: u64) -> Vec<Race> {
 }
 
 /// The positions of two commands in the log: a lease's revoke, and the first reset to its full TTL.
-fn positions_in_log(log: &Log, lease: i64) -> (usize, Option<usize>) {
+fn positions_in_wal(wal: &WalContents, lease: i64) -> (usize, Option<usize>) {
     let (mut revoked, mut restored) = (None, None);
-    let batches = log.entries.iter().filter(|entry| !entry.data.is_empty());
+    let batches = wal.entries.iter().filter(|entry| !entry.data.is_empty());
     let commands = batches.flat_map(|entry| {
         command::decode(entry.index, &entry.data).expect("the entry can be decoded").commands
     });
@@ -221,8 +221,8 @@ fn positions_in_log(log: &Log, lease: i64) -> (usize, Option<usize>) {
 #[tokio::test]
 async fn renewal_does_not_undo_a_concurrent_revoke() {
     let seed = seed();
-    let folder = tempfile::tempdir().expect("a temporary folder can be created");
-    let member = Member::new(&folder.path().join("data"));
+    let temp_dir = tempfile::tempdir().expect("a temporary folder can be created");
+    let member = Member::new(&temp_dir.path().join("data"));
     let mut process = member.start().await;
     for id in 1..=RACES {
         grant_with_key(process.channel.clone(), id, LONG_TTL).await;
@@ -236,10 +236,10 @@ async fn renewal_does_not_undo_a_concurrent_revoke() {
     let ids: Vec<i64> = races.iter().map(|race| race.id).collect();
     assert_leases_are_gone(&process, &ids).await;
     process.kill();
-    let log = Log::of(&member.data);
+    let wal = WalContents::read(&member.data);
     let (mut before, mut after) = (0, 0);
     for Race { id, was_renewed } in races {
-        let (revoked, restored) = positions_in_log(&log, id);
+        let (revoked, restored) = positions_in_wal(&wal, id);
         match restored {
             Some(restored) if restored < revoked => before += 1,
             Some(_) => {
@@ -262,14 +262,16 @@ async fn renewal_does_not_undo_a_concurrent_revoke() {
 
 /// With many leases, saving them takes longer than the TTL of a session.
 #[tokio::test]
-async fn leases_are_renewed_while_a_stop_saves_them() {
+async fn leases_are_renewed_while_shutdown_checkpoints_them() {
     /// A stop saves these in four commands, one after the other.
     const LEASES: i64 = 4000;
-    let folder = tempfile::tempdir().expect("a temporary folder can be created");
-    let Some(library) = library_or_skip("renewals during a stop", "bad_disk", folder.path()) else { return };
-    let flush_is_slow = folder.path().join("met");
-    let member = Member::new(&folder.path().join("data"))
-        .with_bad_disk(&library, folder.path())
+    let temp_dir = tempfile::tempdir().expect("a temporary folder can be created");
+    let Some(library) = library_or_skip("renewals during a stop", "bad_disk", temp_dir.path()) else {
+        return;
+    };
+    let flush_is_slow = temp_dir.path().join("met");
+    let member = Member::new(&temp_dir.path().join("data"))
+        .with_bad_disk(&library, temp_dir.path())
         .with_variable("DECKLOG_BAD_DISK_MET", &flush_is_slow);
     let mut process = member.start().await;
     let grant = async |id| process.lease().lease_grant(LeaseGrantRequest { id, ttl: LONG_TTL }).await;
@@ -278,16 +280,16 @@ async fn leases_are_renewed_while_a_stop_saves_them() {
     }
     wait_for_time_to_live(&process.channel, LEASES, |ttl| ttl < LONG_TTL - 1).await;
     let (mut keep_alive, mut kv) = (KeepAlive::open(&process.channel).await, process.kv());
-    bad_disk::begin(folder.path(), "hanging-sync", "data/member/wal");
+    bad_disk::inject(temp_dir.path(), "hanging-sync", "data/member/wal");
     let renewal = async {
         until("the stop waits for the first saved leases", async || flush_is_slow.exists()).await;
         keep_alive.send(1).await;
         // This read follows the renewal on the same connection, and needs no flush.
         let read = RangeRequest { key: "key".into(), serializable: true, ..RangeRequest::default() };
         kv.range(read).await.expect("the member still serves");
-        bad_disk::end(folder.path());
-        bad_disk::begin(folder.path(), "slow-sync", "data/member/wal");
-        assert_eq!(keep_alive.answer().await.ttl, LONG_TTL);
+        bad_disk::clear(temp_dir.path());
+        bad_disk::inject(temp_dir.path(), "slow-sync", "data/member/wal");
+        assert_eq!(keep_alive.receive().await.ttl, LONG_TTL);
     };
     let (ended, ()) = tokio::join!(process.stop(), renewal);
     assert!(ended.status.success() && !ended.log.contains("cannot checkpoint"), "{}", ended.log);
@@ -298,8 +300,8 @@ async fn leases_are_renewed_while_a_stop_saves_them() {
 #[tokio::test]
 async fn renewal_during_expiry_is_refused_or_complete() {
     let seed = seed();
-    let folder = tempfile::tempdir().expect("a temporary folder can be created");
-    let member = Member::new(&folder.path().join("data"));
+    let temp_dir = tempfile::tempdir().expect("a temporary folder can be created");
+    let member = Member::new(&temp_dir.path().join("data"));
     let process = member.start().await;
     let mut deletions = follow_deletions(&process).await;
     let mut ids: Vec<i64> = (1..=SHORT_LEASES).collect();
@@ -318,10 +320,10 @@ async fn renewal_during_expiry_is_refused_or_complete() {
             keep_alive.send(*id).await;
         }
         for id in batch {
-            let answer = keep_alive.answer().await;
-            assert_eq!(answer.id, *id);
-            if answer.ttl > 0 {
-                assert_eq!(answer.ttl, ttl_of(*id));
+            let response = keep_alive.receive().await;
+            assert_eq!(response.id, *id);
+            if response.ttl > 0 {
+                assert_eq!(response.ttl, ttl_of(*id));
                 renewed.insert(*id, sent);
             } else {
                 // Prevents this bug: TTL 0 came as soon as the lease was due. Another leader could still have renewed it.
@@ -368,14 +370,14 @@ async fn follow_deletions(process: &Process) -> mpsc::Receiver<(i64, Instant)> {
     };
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let requests = tokio_stream::StreamExt::chain(tokio_stream::once(request), tokio_stream::pending());
-    let mut answers = process.watch().watch(requests).await.expect("the watch can be opened").into_inner();
-    let created = answers.message().await.expect("the watch is open").expect("the watch is open");
+    let mut responses = process.watch().watch(requests).await.expect("the watch can be opened").into_inner();
+    let created = responses.message().await.expect("the watch is open").expect("the watch is open");
     assert!(created.created);
     let (sender, deletions) = mpsc::channel(16);
     tokio::spawn(async move {
-        while let Ok(Some(answer)) = answers.message().await {
+        while let Ok(Some(response)) = responses.message().await {
             let now = Instant::now();
-            for event in &answer.events {
+            for event in &response.events {
                 let pair = event
                     .decode()
                     .expect("a valid event")

@@ -80,9 +80,9 @@ async fn check(process: &Process) {
 #[tokio::test]
 async fn live_copy_starts_whole_or_is_refused() {
     for replaces_keys in [false, true] {
-        let folder = tempfile::tempdir().expect("a temporary folder can be created");
-        let member = Member::new(&folder.path().join("data"));
-        let copy_of = |order: &[Part; 3]| folder.path().join(format!("{order:?}"));
+        let temp_dir = tempfile::tempdir().expect("a temporary folder can be created");
+        let member = Member::new(&temp_dir.path().join("data"));
+        let copy_of = |order: &[Part; 3]| temp_dir.path().join(format!("{order:?}"));
         let process = member.start().await;
         for (step, added) in (0..3).zip((0..).step_by(KEYS as usize)) {
             write(&process, if replaces_keys { 1 } else { added + 1 }..=added + KEYS).await;

@@ -16,8 +16,8 @@ use decklog::wire::etcdserverpb::{
 };
 use futures_util::future::join_all;
 
-use crate::cluster::releases::released_program;
-use crate::support::folders::{copy_tree, live_database};
+use crate::cluster::releases::released_binary;
+use crate::support::directories::{copy_tree, live_database};
 use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::until;
 
@@ -45,7 +45,7 @@ async fn put(server: &Server, bytes: usize) {
 
 async fn assert_refused(launch: &Launch, cause: &str) {
     let before = data_of(launch);
-    let mut server = Server::begin(launch.clone());
+    let mut server = Server::spawn(launch.clone());
     assert!(!server.wait_for_log("ready to serve").await, "it serves {} leases", count_leases(&server).await);
     let (status, launch) = server.ended().await;
     assert!(status.code() == Some(1) && launch.log().contains(cause), "{status}: {}", launch.log());
@@ -82,16 +82,16 @@ async fn a_flipped_bit_does_not_undo_a_lease() {
     let launch = server.stop().await;
     let mut bytes = fs::read(&database).expect("read");
     let row = TTL.to_be_bytes();
-    let places: Vec<_> = (0..bytes.len()).filter(|at| bytes[*at..].starts_with(&row)).collect();
-    places.into_iter().for_each(|place| bytes[place] ^= 1);
+    let offsets: Vec<_> = (0..bytes.len()).filter(|at| bytes[*at..].starts_with(&row)).collect();
+    offsets.into_iter().for_each(|offset| bytes[offset] ^= 1);
     fs::write(&database, bytes).expect("written");
     assert_refused(&launch, "db-2 is damaged").await;
 }
 
 #[tokio::test]
 async fn writes_of_an_earlier_release_are_no_damage() {
-    let folder = tempfile::tempdir().expect("a temporary directory");
-    let Some(released) = released_program("f7bf632", folder.path()) else { return };
+    let temp_dir = tempfile::tempdir().expect("a temporary directory");
+    let Some(released) = released_binary("f7bf632", temp_dir.path()) else { return };
     let mut launch = Launch::new(&released, &[]);
     for (count, is_earlier) in [true, false, true, false, false].into_iter().enumerate() {
         launch.program = if is_earlier { released.clone() } else { decklog_program().to_owned() };
@@ -129,7 +129,7 @@ async fn a_refused_start_keeps_the_values() {
 
 /// Without the mark of the orderly stop, the damage looks like an unfinished write. Only the store reveals it.
 #[tokio::test]
-async fn a_refused_start_keeps_the_end_of_the_log() {
+async fn a_refused_start_keeps_the_end_of_the_wal() {
     let server = start().await;
     put(&server, 20_000).await;
     let launch = server.stop().await;
@@ -140,7 +140,7 @@ async fn a_refused_start_keeps_the_end_of_the_log() {
 }
 
 #[tokio::test]
-async fn a_read_of_damage_stops_an_idle_server() {
+async fn reading_a_corrupt_value_stops_an_idle_server() {
     let server = start().await;
     put(&server, 100_000).await;
     let mut server = Server::launch(server.stop().await).await;
@@ -155,13 +155,13 @@ async fn a_read_of_damage_stops_an_idle_server() {
 
 /// The test takes the part of the store's thread, so that the second read certainly follows the fault.
 #[tokio::test]
-async fn a_passing_fault_of_a_read_stops_nothing() {
+async fn transient_read_error_stops_nothing() {
     let server = start().await;
     put(&server, 100_000).await;
     let launch = server.stop().await;
-    let place = launch.data_dir().join("member/store");
-    let store = DiskStore::open(&place, &DiskStoreOptions::default()).expect("opened");
-    let values = fs::File::options().write(true).open(place.join("blocks-0/1")).expect("opened");
+    let store_dir = launch.data_dir().join("member/store");
+    let store = DiskStore::open(&store_dir, &DiskStoreOptions::default()).expect("opened");
+    let values = fs::File::options().write(true).open(store_dir.join("blocks-0/1")).expect("opened");
     values.write_all_at(&[6], 50_000).expect("damaged");
     store.read(FullRevision::new(2, 0)).expect_err("the value is damaged");
     values.write_all_at(&[7], 50_000).expect("mended");

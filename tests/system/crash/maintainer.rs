@@ -92,8 +92,8 @@ impl Maintainer {
         kv.compact(CompactionRequest { revision, physical }).await?;
         self.compacted = revision;
         self.compactions += 1;
-        let (sent, answered) = (self.compaction_sent, Some(self.clock.now()));
-        self.journal.push(JournalEntry { sent, answered, effect: revision });
+        let (sent, acknowledged) = (self.compaction_sent, Some(self.clock.now()));
+        self.journal.push(JournalEntry { sent, acknowledged, effect: revision });
         Ok(())
     }
 
@@ -133,7 +133,11 @@ impl Maintainer {
             "compacted at revision {compacted}, expected the acknowledged or the requested one: {allowed:?}"
         );
         if compacted > self.compacted {
-            self.journal.push(JournalEntry { sent: self.compaction_sent, answered: None, effect: compacted });
+            self.journal.push(JournalEntry {
+                sent: self.compaction_sent,
+                acknowledged: None,
+                effect: compacted,
+            });
         }
         (self.compacted, self.requested_compaction) = (compacted, compacted);
         if compacted > 1 {

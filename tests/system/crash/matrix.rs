@@ -12,8 +12,8 @@ mod contents;
 mod files;
 mod flips;
 mod rescue;
-mod site;
 mod start_and_stop;
+mod test_cluster;
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
@@ -25,22 +25,22 @@ use rand::seq::SliceRandom;
 
 use crate::support::libraries::library_or_skip;
 use crate::support::seeds::{cases, seed};
-use cell::{Cell, Fault, Need, Place, Role};
+use cell::{Cell, Fault, FileKind, Need, Role};
 use files::Damage;
-use site::Site;
+use test_cluster::TestCluster;
 
 const SAMPLE: u64 = 6;
-const AT_ONCE: u64 = 3;
+const CONCURRENT_CELLS: u64 = 3;
 
 const FAULTS: [(&str, Fault); 13] = [
-    ("full", Fault::OfCalls),
-    ("no-inodes", Fault::OfCalls),
-    ("read-only", Fault::OfCalls),
-    ("hanging", Fault::OfCalls),
-    ("read-error", Fault::OfCalls),
-    (cell::ONE_READ_ERROR, Fault::OfCalls),
-    ("write-error", Fault::OfCalls),
-    ("sync-error", Fault::OfCalls),
+    ("full", Fault::Syscall),
+    ("no-inodes", Fault::Syscall),
+    ("read-only", Fault::Syscall),
+    ("hanging", Fault::Syscall),
+    ("read-error", Fault::Syscall),
+    (cell::ONE_READ_ERROR, Fault::Syscall),
+    ("write-error", Fault::Syscall),
+    ("sync-error", Fault::Syscall),
     ("flipped-bit", Fault::Damage(Damage::FlippedBit)),
     ("zeroed-page", Fault::Damage(Damage::ZeroedPage)),
     ("cut-short", Fault::Damage(Damage::CutShort)),
@@ -49,24 +49,24 @@ const FAULTS: [(&str, Fault); 13] = [
 ];
 
 /// The files of docs/internals/files.md. No member runs with the marks of an unfinished restore or conversion.
-const PLACES: [Place; 17] = [
-    Place::new("identity", &["member/decklog.json", "member/lock.new"], Need::Nothing),
-    Place::new("members", &["member/members.json*"], Need::Nothing),
-    Place::new("backup-note", &["member/backup.json*"], Need::Backup),
-    Place::new("auto-notes", &["member/auto.*"], Need::Nothing),
-    Place::new("lock", &["member/lock"], Need::Nothing),
-    Place::new("segment", &["member/wal/*.wal"], Need::Nothing),
-    Place::new("spare", &["member/wal/*.spare"], Need::NextSegment),
-    Place::new("kept", &["member/wal/0000000000000001-0000000000000002.kept"], Need::Planting),
-    Place::new("current", &["member/store/CURRENT*"], Need::Defragmentation),
-    Place::new("rows", &["member/store/db-*/db"], Need::Nothing),
-    Place::new("page-table", &["member/store/db-*/snap.*", "member/store/db-*/conf"], Need::Nothing),
-    Place::new("blocks", &["member/store/blocks-*/1"], Need::Nothing),
-    Place::new("outlines", &["member/store/blocks-*/outlines-1"], Need::Nothing),
-    Place::new("ballast", &["member/store/ballast"], Need::Nothing),
-    Place::new("etcd-note", &["member/snap/db*"], Need::Nothing),
-    Place::new("certificates", &["fixtures/*"], Need::Certificates),
-    Place::new("leftovers", &LEFTOVERS, Need::Planting),
+const FILE_KINDS: [FileKind; 17] = [
+    FileKind::new("identity", &["member/decklog.json", "member/lock.new"], Need::Nothing),
+    FileKind::new("members", &["member/members.json*"], Need::Nothing),
+    FileKind::new("backup-note", &["member/backup.json*"], Need::Backup),
+    FileKind::new("auto-notes", &["member/auto.*"], Need::Nothing),
+    FileKind::new("lock", &["member/lock"], Need::Nothing),
+    FileKind::new("segment", &["member/wal/*.wal"], Need::Nothing),
+    FileKind::new("spare", &["member/wal/*.spare"], Need::NextSegment),
+    FileKind::new("kept", &["member/wal/0000000000000001-0000000000000002.kept"], Need::CreatedByTest),
+    FileKind::new("current", &["member/store/CURRENT*"], Need::Defragmentation),
+    FileKind::new("rows", &["member/store/db-*/db"], Need::Nothing),
+    FileKind::new("page-table", &["member/store/db-*/snap.*", "member/store/db-*/conf"], Need::Nothing),
+    FileKind::new("blocks", &["member/store/blocks-*/1"], Need::Nothing),
+    FileKind::new("outlines", &["member/store/blocks-*/outlines-1"], Need::Nothing),
+    FileKind::new("ballast", &["member/store/ballast"], Need::Nothing),
+    FileKind::new("etcd-note", &["member/snap/db*"], Need::Nothing),
+    FileKind::new("certificates", &["fixtures/*"], Need::Certificates),
+    FileKind::new("leftovers", &LEFTOVERS, Need::CreatedByTest),
 ];
 const LEFTOVERS: [&str; 6] = [
     "member/removed-1/store/CURRENT",
@@ -77,7 +77,7 @@ const LEFTOVERS: [&str; 6] = [
     "member.etcd-1/snap/db",
 ];
 /// Calls usually fail for all files at once.
-const WHOLE_DISK: Place = Place::new("disk", &["*"], Need::NextSegment);
+const WHOLE_DISK: FileKind = FileKind::new("disk", &["*"], Need::NextSegment);
 
 const ROLES: [(&str, Role); 3] =
     [("leader", Role::Leader), ("follower", Role::Follower), ("single", Role::Single)];
@@ -85,10 +85,10 @@ const ROLES: [(&str, Role); 3] =
 #[test]
 fn no_disk_fault_loses_or_changes_data() {
     let test = "no_disk_fault_loses_or_changes_data";
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let Some(library) = library_or_skip(test, "bad_disk", folder.path()) else { return };
+    let temp_dir = tempfile::tempdir().expect("a temporary folder");
+    let Some(library) = library_or_skip(test, "bad_disk", temp_dir.path()) else { return };
     let cells = chosen_cells(seed());
-    let (one, three) = block_on(async { tokio::join!(Site::prepared(1), Site::prepared(3)) });
+    let (one, three) = block_on(async { tokio::join!(TestCluster::prepared(1), TestCluster::prepared(3)) });
     run_all(cells, |cell| {
         block_on(cell.run(if cell.role == Role::Single { &one } else { &three }, &library))
     });
@@ -97,10 +97,10 @@ fn no_disk_fault_loses_or_changes_data() {
 fn chosen_cells(seed: u64) -> Vec<(String, Cell)> {
     let mut cells = Vec::new();
     for (fault_name, fault) in FAULTS {
-        for place in PLACES.into_iter().chain((fault == Fault::OfCalls).then_some(WHOLE_DISK)) {
+        for file_kind in FILE_KINDS.into_iter().chain((fault == Fault::Syscall).then_some(WHOLE_DISK)) {
             for (role_name, role) in ROLES {
-                let cell = Cell { fault_name, fault, place, role, seed: seed + cells.len() as u64 };
-                cells.push((format!("{fault_name}/{}/{role_name}", place.name), cell));
+                let cell = Cell { fault_name, fault, file_kind, role, seed: seed + cells.len() as u64 };
+                cells.push((format!("{fault_name}/{}/{role_name}", file_kind.name), cell));
             }
         }
     }
@@ -126,10 +126,10 @@ fn run_all<T: Send>(cases: Vec<(String, T)>, run: impl Fn(T) -> &'static str + S
             outcomes.lock().entry(outcome).or_default().push(name);
         }
     };
-    let at_once = std::env::var("DECKLOG_CELLS_AT_ONCE")
-        .map_or(AT_ONCE, |text| text.parse().expect("DECKLOG_CELLS_AT_ONCE is a number"));
+    let concurrency = std::env::var("DECKLOG_CELLS_AT_ONCE")
+        .map_or(CONCURRENT_CELLS, |text| text.parse().expect("DECKLOG_CELLS_AT_ONCE is a number"));
     std::thread::scope(|scope| {
-        for _ in 0..at_once {
+        for _ in 0..concurrency {
             scope.spawn(work);
         }
     });

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use decklog::storage::wal::{Owner, WalEntry};
 
 use crate::crash::damaged_files::{CrashedMember, assert_refused_start};
-use crate::crash::log_files::Log;
+use crate::crash::wal_files::WalContents;
 use crate::support::seeds::seed;
 use crate::support::server::decklog_program;
 
@@ -95,17 +95,17 @@ fn truncate(path: impl AsRef<Path>, length: u64) {
     file.set_len(length).expect("the file can be truncated");
 }
 
-fn entries(folder: &Path, wanted: impl Fn(&str) -> bool) -> Vec<std::path::PathBuf> {
+fn entries(directory: &Path, wanted: impl Fn(&str) -> bool) -> Vec<std::path::PathBuf> {
     let entries =
-        fs::read_dir(folder).expect("the folder exists").map(|entry| entry.expect("a readable entry"));
+        fs::read_dir(directory).expect("the folder exists").map(|entry| entry.expect("a readable entry"));
     let wanted = entries.filter(|entry| wanted(&entry.file_name().to_string_lossy()));
     let mut paths: Vec<_> = wanted.map(|entry| entry.path()).collect();
     paths.sort();
     paths
 }
 
-fn only_entry(folder: &Path, prefix: &str) -> std::path::PathBuf {
-    let found = entries(folder, |name| name.starts_with(prefix));
+fn only_entry(directory: &Path, prefix: &str) -> std::path::PathBuf {
+    let found = entries(directory, |name| name.starts_with(prefix));
     assert_eq!(found.len(), 1, "expected one entry with the prefix {prefix}: {found:?}");
     found[0].clone()
 }
@@ -123,7 +123,7 @@ fn spares(data: &Path) -> Vec<std::path::PathBuf> {
 }
 
 #[tokio::test]
-async fn missing_or_damaged_files_are_named() {
+async fn missing_or_damaged_files_are_reported() {
     let mut crashed = CrashedMember::new(seed(), true).await;
     for (description, damage, error_text) in DIRECTORY_CHANGES {
         let started = crashed.start_damaged_copy(|copy, _| damage(copy)).await;
@@ -142,20 +142,20 @@ async fn missing_or_damaged_files_are_named() {
 }
 
 /// Checks that `decklog inspect` names the owner of the log, and fails if this is another member.
-fn assert_inspect_names_owner(data: &Path, own: Owner, found: Owner) {
+fn assert_inspect_reports_owner(data: &Path, local: Owner, found: Owner) {
     let output = Command::new(decklog_program()).arg("inspect").arg(data).output();
     let output = output.expect("the binary was built with the test");
     let text = String::from_utf8_lossy(&output.stdout);
-    let not_ours = if found == own { "" } else { ", NOT THIS MEMBER'S" };
-    assert!(text.contains(&format!(" at 0: of {found}{not_ours};")), "{text}");
-    assert_eq!(output.status.success(), found == own, "{text}");
+    let foreign_suffix = if found == local { "" } else { ", NOT THIS MEMBER'S" };
+    assert!(text.contains(&format!(" at 0: of {found}{foreign_suffix};")), "{text}");
+    assert_eq!(output.status.success(), found == local, "{text}");
 }
 
 /// A description, a change of the log, and the expected text of the error. Without a text, the server must start.
 /// Before the change, log and store end with the same entry.
-type LogChange = (&'static str, fn(&mut Log), Option<&'static str>);
+type WalChange = (&'static str, fn(&mut WalContents), Option<&'static str>);
 
-const LOG_CHANGES: &[LogChange] = &[
+const WAL_CHANGES: &[WalChange] = &[
     ("no change", |_| {}, None),
     ("another member's log of the same length", |log| log.owner.member.0 += 1, Some("the WAL in ")),
     ("another cluster's log of the same length", |log| log.owner.cluster.0 += 1, Some("the WAL in ")),
@@ -192,20 +192,20 @@ const LOG_CHANGES: &[LogChange] = &[
 ];
 
 #[tokio::test]
-async fn foreign_or_old_log_is_refused() {
+async fn foreign_or_old_wal_is_refused() {
     let seed = seed();
     let mut crashed = CrashedMember::new(seed, true).await;
     crashed.start_and_stop().await;
-    for (description, change, error_text) in LOG_CHANGES {
+    for (description, change, error_text) in WAL_CHANGES {
         let mut owners = None;
         let started = crashed
             .start_damaged_copy(|copy, _| {
-                let mut log = Log::of(copy);
-                let own = log.owner;
-                change(&mut log);
-                owners = Some((own, log.owner));
-                log.replace(copy, SEGMENT_BYTES);
-                assert_inspect_names_owner(copy, own, log.owner);
+                let mut wal = WalContents::read(copy);
+                let local = wal.owner;
+                change(&mut wal);
+                owners = Some((local, wal.owner));
+                wal.replace(copy, SEGMENT_BYTES);
+                assert_inspect_reports_owner(copy, local, wal.owner);
             })
             .await;
         match (started, error_text) {
@@ -217,9 +217,9 @@ async fn foreign_or_old_log_is_refused() {
             (Err(ended), Some(expected)) => {
                 println!("{description}: {}", ended.log.lines().last().unwrap_or_default());
                 assert_refused_start(&ended, expected);
-                let (own, other) = owners.expect("the log was changed");
-                let both = format!(" belongs to {other}, but this is {own}");
-                assert_eq!(ended.log.contains(&both), own != other, "{description}: {}", ended.log);
+                let (local, other) = owners.expect("the log was changed");
+                let both = format!(" belongs to {other}, but this is {local}");
+                assert_eq!(ended.log.contains(&both), local != other, "{description}: {}", ended.log);
             }
         }
     }
@@ -227,11 +227,11 @@ async fn foreign_or_old_log_is_refused() {
 
 /// A start without flushed records is refused. The zeros after them may be missing.
 #[tokio::test]
-async fn truncated_log_records_are_detected() {
+async fn truncated_wal_records_are_detected() {
     let mut crashed = CrashedMember::new(seed(), true).await;
-    let log = Log::of(&crashed.data_dir());
-    let end = *log.last_offsets.last().expect("the log has an end");
-    let records = &log.last_offsets[..log.last_offsets.len() - 1];
+    let wal = WalContents::read(&crashed.data_dir());
+    let end = *wal.last_offsets.last().expect("the log has an end");
+    let records = &wal.last_offsets[..wal.last_offsets.len() - 1];
     let middle = records[records.len() / 2];
     let lengths =
         [0, 1, 15, 16, 17, 55, 56, 57, middle, middle + 1, middle + 16, middle + 44, end - 1, end, end + 15];
@@ -258,20 +258,20 @@ async fn truncated_log_records_are_detected() {
 async fn missing_or_truncated_segments_are_detected() {
     let mut crashed = CrashedMember::new(seed(), false).await;
     let data = crashed.data_dir();
-    let mut log = Log::of(&data);
+    let mut wal = WalContents::read(&data);
     // The log is too short after a slow run, or if the server has just cut it.
     for _ in 0..MAX_MORE_RUNS {
-        if log.bytes() >= MANY_SEGMENTS * MANY_SEGMENT_BYTES {
+        if wal.bytes() >= MANY_SEGMENTS * MANY_SEGMENT_BYTES {
             break;
         }
         crashed.run_and_kill(false).await;
-        log = Log::of(&data);
+        wal = WalContents::read(&data);
     }
-    log.replace(&data, MANY_SEGMENT_BYTES);
+    wal.replace(&data, MANY_SEGMENT_BYTES);
     let count = segments(&data).len();
-    assert!(count > 3, "only {count} segments of {} bytes", log.bytes());
+    assert!(count > 3, "only {count} segments of {} bytes", wal.bytes());
     crashed.start_damaged_copy(|_, _| {}).await.expect("the server accepts the same log in many segments");
-    let ends = Log::of(&data).ends;
+    let ends = WalContents::read(&data).ends;
     for number in [1, count / 2, count - 2] {
         let started = crashed.start_damaged_copy(|copy, _| remove(&segments(copy)[number])).await;
         let ended = started.expect_err("a segment is missing");

@@ -36,17 +36,17 @@ const MIN_OVERWRITES: usize = 8;
 pub const KEPT_CHANGES: [KeptChanges; 6] = [
     KeptChanges::None,
     KeptChanges::All,
-    KeptChanges::Some { piece_bytes: 512, probability: 0.5 },
-    KeptChanges::Some { piece_bytes: 4096, probability: 0.5 },
-    KeptChanges::Some { piece_bytes: 512, probability: 0.95 },
-    KeptChanges::Some { piece_bytes: 4096, probability: 0.05 },
+    KeptChanges::Some { chunk_bytes: 512, probability: 0.5 },
+    KeptChanges::Some { chunk_bytes: 4096, probability: 0.5 },
+    KeptChanges::Some { chunk_bytes: 512, probability: 0.95 },
+    KeptChanges::Some { chunk_bytes: 4096, probability: 0.05 },
 ];
 
 /// A power cut before the operation of a record.
 #[derive(Clone, Debug)]
 pub struct Cut {
     pub record: usize,
-    pub moment: u64,
+    pub position: u64,
     pub kind: String,
     pub kept_changes: KeptChanges,
     pub seed: u64,
@@ -56,13 +56,13 @@ impl Cut {
     /// Cuts at the same moment with different kept changes.
     pub fn for_each_case(
         cases: &[KeptChanges],
-        (record, moment): (usize, u64),
+        (record, position): (usize, u64),
         kind: &str,
         random: &mut StdRng,
     ) -> Vec<Self> {
         let cut = |kept_changes: &KeptChanges| Self {
             record,
-            moment,
+            position,
             kind: kind.to_owned(),
             kept_changes: *kept_changes,
             seed: random.random(),
@@ -73,7 +73,7 @@ impl Cut {
 
 /// The files after a cut.
 struct CutFiles {
-    folder: PathBuf,
+    directory: PathBuf,
     cut: Cut,
     cuts_recovery: bool,
 }
@@ -124,7 +124,7 @@ pub fn sample(mut cuts: Vec<Cut>, count: usize, random: &mut StdRng) -> Vec<Cut>
 }
 
 /// Creates the files of each cut, a few cuts ahead of the checks.
-fn create_files(recording: &Recording, cuts: Vec<Cut>, folder: &Path, out: &mpsc::Sender<CutFiles>) {
+fn create_files(recording: &Recording, cuts: Vec<Cut>, directory: &Path, out: &mpsc::Sender<CutFiles>) {
     let mut model = recording.before.clone();
     let mut done = 0;
     for (number, cut) in (0..).zip(cuts) {
@@ -132,31 +132,31 @@ fn create_files(recording: &Recording, cuts: Vec<Cut>, folder: &Path, out: &mpsc
             model.apply(&record.action);
         }
         done = cut.record;
-        let cut_folder = folder.join(format!("cut-{number}"));
-        model.write_files_after_cut(&cut_folder, cut.kept_changes, &mut StdRng::seed_from_u64(cut.seed));
+        let cut_dir = directory.join(format!("cut-{number}"));
+        model.write_files_after_cut(&cut_dir, cut.kept_changes, &mut StdRng::seed_from_u64(cut.seed));
         let cuts_recovery = number % RECOVERY_CUT_INTERVAL == 0;
-        if out.blocking_send(CutFiles { folder: cut_folder, cut, cuts_recovery }).is_err() {
+        if out.blocking_send(CutFiles { directory: cut_dir, cut, cuts_recovery }).is_err() {
             return; // the test has stopped after failed checks
         }
     }
 }
 
 /// The folder for the files of the cuts. It is in memory if there is enough.
-pub fn folder_for_cuts() -> TempDir {
+pub fn dir_for_cuts() -> TempDir {
     const ENOUGH_BYTES: u64 = 2 << 30;
     let memory = Path::new("/dev/shm");
     let free = rustix::fs::statvfs(memory).map_or(0, |found| found.f_bavail * found.f_frsize);
     let has_creation_times = fs::metadata(memory).is_ok_and(|found| found.created().is_ok());
-    let folder = if free > ENOUGH_BYTES && has_creation_times {
+    let directory = if free > ENOUGH_BYTES && has_creation_times {
         tempfile::tempdir_in(memory)
     } else {
         tempfile::tempdir()
     };
-    folder.expect("a temporary folder can be created")
+    directory.expect("a temporary folder can be created")
 }
 
-pub fn supports_synchronous_files(folder: &Path) -> bool {
-    let file = fs::File::create(folder.join("synchronous")).expect("a file can be created");
+pub fn supports_synchronous_files(directory: &Path) -> bool {
+    let file = fs::File::create(directory.join("synchronous")).expect("a file can be created");
     rustix::fs::ioctl_setflags(&file, rustix::fs::IFlags::SYNC).is_ok()
 }
 
@@ -165,10 +165,10 @@ async fn check_cut(recording: &Recording, library: &Path, cut_files: &CutFiles) 
     if cut_files.cuts_recovery {
         count += check_cuts_in_recovery(recording, library, cut_files).await;
     }
-    let started = Member::new(&cut_files.folder.join("data")).try_start().await;
+    let started = Member::new(&cut_files.directory.join("data")).try_start().await;
     let process =
         started.unwrap_or_else(|ended| panic!("the server does not start: {}\n{}", ended.status, ended.log));
-    check_recovery(&recording.workload, &process, cut_files.cut.moment).await;
+    check_recovery(&recording.workload, &process, cut_files.cut.position).await;
     process.kill();
     count
 }
@@ -176,9 +176,9 @@ async fn check_cut(recording: &Recording, library: &Path, cut_files: &CutFiles) 
 /// Starts a server on a copy of the files, and cuts the power in every sync of that start. The copy is next to the
 /// recorded files, where files can be synchronous.
 async fn check_cuts_in_recovery(recording: &Recording, library: &Path, cut_files: &CutFiles) -> usize {
-    let copy = recording.folder().join(cut_files.folder.file_name().expect("the folder has a name"));
+    let copy = recording.directory().join(cut_files.directory.file_name().expect("the folder has a name"));
     let (root, trace) = (copy.with_extension("again"), copy.with_extension("trace"));
-    crate::support::folders::copy_tree(&cut_files.folder, &root);
+    crate::support::directories::copy_tree(&cut_files.directory, &root);
     let mut model = DiskModel::new(&root);
     let member = with_trace(&Member::new(&root.join("data")), library, &root, &trace);
     member.start().await.kill();
@@ -186,10 +186,10 @@ async fn check_cuts_in_recovery(recording: &Recording, library: &Path, cut_files
     let mut count = 0;
     for record in trace::read(&trace) {
         if let Action::SyncEnd { path, .. } = &record.action {
-            let second_folder = cut_files.folder.with_extension("twice");
+            let second_dir = cut_files.directory.with_extension("twice");
             let kept_changes = KEPT_CHANGES[random.random_range(0..KEPT_CHANGES.len())];
-            model.write_files_after_cut(&second_folder, kept_changes, &mut random);
-            let started = Member::new(&second_folder.join("data")).try_start().await;
+            model.write_files_after_cut(&second_dir, kept_changes, &mut random);
+            let started = Member::new(&second_dir.join("data")).try_start().await;
             let process = started.unwrap_or_else(|ended| {
                 panic!(
                     "the server does not start after a second cut in {} ({kept_changes:?}): {}\n{}",
@@ -198,9 +198,9 @@ async fn check_cuts_in_recovery(recording: &Recording, library: &Path, cut_files
                     ended.log
                 )
             });
-            check_recovery(&recording.workload, &process, cut_files.cut.moment).await;
+            check_recovery(&recording.workload, &process, cut_files.cut.position).await;
             process.kill();
-            fs::remove_dir_all(&second_folder).expect("the files can be removed");
+            fs::remove_dir_all(&second_dir).expect("the files can be removed");
             count += 1;
         }
         model.apply(&record.action);
@@ -213,7 +213,7 @@ async fn check_cuts_in_recovery(recording: &Recording, library: &Path, cut_files
 /// Records a workload in which sled reuses space in its file. How soon that happens depends on the timing of store
 /// batches, so a recording with too few overwrites is repeated with more data.
 async fn record_with_overwrites(parent: &Path, library: &Path, seed: u64) -> Recording {
-    let folder = parent.join("recording");
+    let directory = parent.join("recording");
     for bytes in [256 << 20, 512 << 20] {
         let runs = [
             RecordedRun::Killed { records: 400 },
@@ -223,23 +223,23 @@ async fn record_with_overwrites(parent: &Path, library: &Path, seed: u64) -> Rec
             // More records than a start has. It resumes a compaction and may create a log segment (some 50 records).
             RecordedRun::Killed { records: 300 },
         ];
-        fs::create_dir(&folder).expect("the directory can be created");
-        let recording = record(&folder, library, seed, &runs).await;
+        fs::create_dir(&directory).expect("the directory can be created");
+        let recording = record(&directory, library, seed, &runs).await;
         if recording.engine_overwrites() >= MIN_OVERWRITES {
             return recording;
         }
-        fs::remove_dir_all(&folder).expect("the files can be removed");
+        fs::remove_dir_all(&directory).expect("the files can be removed");
     }
     panic!("this test needs at least {MIN_OVERWRITES} overwrites");
 }
 
 /// Checks the writes of the store's engine. Returns whether the file system supports the synchronous files that it uses.
-fn check_engine_writes(recording: &Recording, folder: &Path) -> bool {
+fn check_engine_writes(recording: &Recording, directory: &Path) -> bool {
     // tests/platforms/portable.sh shows what cuts do to a program that has no such files.
     if std::env::var_os("DECKLOG_PORTABLE_PROGRAM").is_some() {
         return false;
     }
-    let synchronous = supports_synchronous_files(folder);
+    let synchronous = supports_synchronous_files(directory);
     if !synchronous {
         skip("power_cuts_lose_no_acknowledged_write", "the file system has no synchronous files (chattr +S)");
         return false;
@@ -253,24 +253,24 @@ fn check_engine_writes(recording: &Recording, folder: &Path) -> bool {
 async fn power_cuts_lose_no_acknowledged_write() {
     let seed = seed();
     let mut random = StdRng::seed_from_u64(seed);
-    let folder = tempfile::tempdir().expect("a temporary folder can be created");
-    let Some(library) = library_or_skip("power_cuts_lose_no_acknowledged_write", "trace", folder.path())
+    let temp_dir = tempfile::tempdir().expect("a temporary folder can be created");
+    let Some(library) = library_or_skip("power_cuts_lose_no_acknowledged_write", "trace", temp_dir.path())
     else {
         return;
     };
-    let began = Instant::now();
-    let recording = Arc::new(record_with_overwrites(folder.path(), &library, seed).await);
-    println!("recorded in {:?}: {}", began.elapsed(), recording.workload.summary());
-    let synchronous = check_engine_writes(&recording, folder.path());
+    let started_at = Instant::now();
+    let recording = Arc::new(record_with_overwrites(temp_dir.path(), &library, seed).await);
+    println!("recorded in {:?}: {}", started_at.elapsed(), recording.workload.summary());
+    let synchronous = check_engine_writes(&recording, temp_dir.path());
     let all = all_cuts(&recording, &mut random);
     let possible = all.len();
     let cuts = sample(all, cases(CUTS) as usize, &mut random);
     println!("{} of {possible} cuts in {} records", cuts.len(), recording.records.len());
     let (out, mut cut_files) = mpsc::channel(1);
-    let files = folder_for_cuts();
+    let files = dir_for_cuts();
     let creator = {
-        let (recording, folder) = (recording.clone(), files.path().to_owned());
-        std::thread::spawn(move || create_files(&recording, cuts, &folder, &out))
+        let (recording, temp_dir) = (recording.clone(), files.path().to_owned());
+        std::thread::spawn(move || create_files(&recording, cuts, &temp_dir, &out))
     };
     let mut checks = JoinSet::new();
     let (mut checked, mut failed, mut kinds) = (0, 0, BTreeMap::<String, usize>::new());
@@ -280,7 +280,7 @@ async fn power_cuts_lose_no_acknowledged_write() {
             match checks.join_next().await {
                 Some(Ok(count)) => {
                     if (checked + count) / REPORT_INTERVAL > checked / REPORT_INTERVAL {
-                        println!("{} starts checked in {:?}", checked + count, began.elapsed());
+                        println!("{} starts checked in {:?}", checked + count, started_at.elapsed());
                     }
                     checked += count;
                 }
@@ -296,10 +296,10 @@ async fn power_cuts_lose_no_acknowledged_write() {
         let (recording, library) = (recording.clone(), library.clone());
         checks.spawn(async move {
             let description =
-                PrintOnPanic(format!("{:?}, the files are in {}", next.cut, next.folder.display()));
+                PrintOnPanic(format!("{:?}, the files are in {}", next.cut, next.directory.display()));
             let count = check_cut(&recording, &library, &next).await;
             drop(description);
-            fs::remove_dir_all(&next.folder).expect("the files can be removed");
+            fs::remove_dir_all(&next.directory).expect("the files can be removed");
             count
         });
     }
@@ -308,7 +308,7 @@ async fn power_cuts_lose_no_acknowledged_write() {
     for (kind, count) in kinds {
         println!("{count:4} {kind}");
     }
-    println!("{checked} starts checked in {:?}", began.elapsed());
+    println!("{checked} starts checked in {:?}", started_at.elapsed());
     if failed > 0 {
         panic!("{failed} checks failed; their files are in {}", files.keep().display());
     }

@@ -79,9 +79,9 @@ impl Member {
     }
 
     /// The same member with the faults that `bad_disk::begin` gives to `folder`.
-    pub fn with_bad_disk(&self, library: &Path, folder: &Path) -> Self {
+    pub fn with_bad_disk(&self, library: &Path, directory: &Path) -> Self {
         let mut member = self.clone();
-        member.launch.variables.extend(bad_disk::variables(library, folder));
+        member.launch.variables.extend(bad_disk::variables(library, directory));
         member
     }
 
@@ -106,7 +106,7 @@ impl Member {
         let mut launch = self.launch.clone();
         launch.more_flags.push(format!("--data-dir={}", self.data.display()));
         launch.more_flags.push(format!("--initial-cluster={}", self.cluster));
-        let server = Server::begin(launch);
+        let server = Server::spawn(launch);
         Process { channel: server.channel.clone(), server }.wait_for_log_line(READY).await
     }
 }

@@ -24,7 +24,7 @@ const ROLES: usize = 3000;
 const NAME_BYTES: usize = 2000;
 const ROLES_PER_BATCH: usize = 100;
 const LIMITED_CACHE: &str = "do not fit into their share of the memory limit";
-const HALF_BATCH: &str = "a store batch was only partially written";
+const PARTIAL_BATCH: &str = "a store batch was only partially written";
 
 fn name(number: usize) -> String {
     format!("{number:04}{}", "r".repeat(NAME_BYTES))
@@ -60,22 +60,22 @@ async fn assert_roles(process: &Process, existing: &BTreeSet<String>) {
 #[tokio::test]
 async fn a_failed_read_in_a_running_member_damages_nothing() {
     let test = "a_failed_read_in_a_running_member_damages_nothing";
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let Some(library) = library_or_skip(test, "bad_disk", folder.path()) else { return };
+    let temp_dir = tempfile::tempdir().expect("a temporary folder");
+    let Some(library) = library_or_skip(test, "bad_disk", temp_dir.path()) else { return };
     let mut random = StdRng::seed_from_u64(seed());
-    let member = Member::new(&folder.path().join("data"))
-        .with_bad_disk(&library, folder.path())
-        .with_variable("DECKLOG_BAD_DISK_MET", folder.path().join("met"))
+    let member = Member::new(&temp_dir.path().join("data"))
+        .with_bad_disk(&library, temp_dir.path())
+        .with_variable("DECKLOG_BAD_DISK_MET", temp_dir.path().join("met"))
         .with_variable("ETCD_BACKEND_BATCH_INTERVAL", "20ms");
     let with_memory = |limit: &str| member.with_variable("ETCD_MEMORY_LIMIT", limit);
-    let existing = rows_that_fit_are_never_read(&with_memory("256MiB"), folder.path(), &mut random).await;
-    half_batches_are_completed(&with_memory("64MiB"), folder.path(), &mut random, existing).await;
+    let existing = rows_that_fit_are_never_read(&with_memory("256MiB"), temp_dir.path(), &mut random).await;
+    partial_batches_are_completed(&with_memory("64MiB"), temp_dir.path(), &mut random, existing).await;
 }
 
 /// Adds the roles, and changes some while all reads would fail. Returns the roles that exist afterwards.
 async fn rows_that_fit_are_never_read(
     member: &Member,
-    folder: &Path,
+    directory: &Path,
     random: &mut StdRng,
 ) -> BTreeSet<String> {
     let (mut process, mut existing) = (member.start().await, BTreeSet::new());
@@ -87,11 +87,11 @@ async fn rows_that_fit_are_never_read(
         if is_defragmented {
             process.maintenance().defragment(DefragmentRequest {}).await.expect("defragmented");
         }
-        bad_disk::begin(folder, "read-error", "data/member/store/db-*/db");
+        bad_disk::inject(directory, "read-error", "data/member/store/db-*/db");
         toggle(&process, &mut existing, &some_roles(random)).await;
         let ended = process.stop().await;
-        assert!(ended.status.success() && !folder.join("met").exists(), "{}", ended.log);
-        bad_disk::end(folder);
+        assert!(ended.status.success() && !directory.join("met").exists(), "{}", ended.log);
+        bad_disk::clear(directory);
         process = member.start().await;
         assert_roles(&process, &existing).await;
     }
@@ -99,9 +99,9 @@ async fn rows_that_fit_are_never_read(
 }
 
 /// With a limited cache, single reads fail at any moment: before a batch, within it, and while sled collects its garbage.
-async fn half_batches_are_completed(
+async fn partial_batches_are_completed(
     member: &Member,
-    folder: &Path,
+    directory: &Path,
     random: &mut StdRng,
     mut existing: BTreeSet<String>,
 ) {
@@ -110,21 +110,21 @@ async fn half_batches_are_completed(
         assert!(process.log().contains(LIMITED_CACHE), "{}", process.log());
         // A page has up to ten parts, and sled reads each with two calls. At a shorter interval, it is never readable.
         let fault = format!("one-read-error every {}", random.random_range(21..60));
-        bad_disk::begin(folder, &fault, "data/member/store/db-*/db");
+        bad_disk::inject(directory, &fault, "data/member/store/db-*/db");
         until("several batches have met a failed read", async || {
             toggle(&process, &mut existing, &some_roles(random)).await;
-            process.log().matches(HALF_BATCH).count() >= 3
+            process.log().matches(PARTIAL_BATCH).count() >= 3
         })
         .await;
         if is_killed {
             // Until its rows are written again, the batch is only half on the disk. A kill then would be a second fault.
-            bad_disk::end(folder);
+            bad_disk::clear(directory);
             wait_for_the_store(&process).await;
             process.kill();
         } else {
             let ended = process.stop().await;
             assert!(ended.status.success(), "{}", ended.log);
-            bad_disk::end(folder);
+            bad_disk::clear(directory);
         }
         process = member.start().await;
         assert_roles(&process, &existing).await;

@@ -17,11 +17,11 @@ use tonic::Code;
 
 use crate::crash::disk_model::DiskModel;
 use crate::crash::journal::TraceClock;
-use crate::crash::power_cuts::{Cut, KEPT_CHANGES, folder_for_cuts, sample, supports_synchronous_files};
+use crate::crash::power_cuts::{Cut, KEPT_CHANGES, dir_for_cuts, sample, supports_synchronous_files};
 use crate::crash::process::{Member, Process};
 use crate::crash::recording::{check_trace_is_complete, file_kind, is_engine_file, with_trace};
 use crate::crash::trace::{self, Action, Record};
-use crate::support::folders::copy_tree;
+use crate::support::directories::copy_tree;
 use crate::support::libraries::{library_or_skip, skip};
 use crate::support::seeds::{cases, scale, seed};
 use crate::support::until::wait_for;
@@ -42,7 +42,7 @@ const FORBIDDEN: [&str; 2] = ["the store is lost", "damaged"];
 
 /// An entry that the member had acknowledged at this moment of its trace.
 struct AcknowledgedEntry {
-    moment: u64,
+    position: u64,
     index: u64,
 }
 
@@ -58,16 +58,16 @@ struct RecordedTransfer {
 }
 
 /// The same member with early elections, because two servers start for each cut.
-fn with_early_elections(member: &Member) -> Member {
+fn with_fast_elections(member: &Member) -> Member {
     member.with_variable("ETCD_HEARTBEAT_INTERVAL", "20").with_variable("ETCD_ELECTION_TIMEOUT", "300")
 }
 
 /// Repeats a put until it is acknowledged. On a busy machine, the leader of two members can change.
 async fn put(process: &Process, number: usize) -> i64 {
     let request = PutRequest { key: format!("behind {number}").into(), ..PutRequest::default() };
-    let answer = wait_for(async || process.kv().put(request.clone()).await.ok()).await;
-    let answer = answer.expect("a write is acknowledged").into_inner();
-    answer.header.expect("every response has a header").revision
+    let response = wait_for(async || process.kv().put(request.clone()).await.ok()).await;
+    let response = response.expect("a write is acknowledged").into_inner();
+    response.header.expect("every response has a header").revision
 }
 
 async fn fill(process: &Process) {
@@ -86,12 +86,12 @@ async fn fill(process: &Process) {
 }
 
 /// Fills a member, and records how another one joins it.
-async fn record(folder: &Path, library: &Path) -> RecordedTransfer {
-    let (root, trace) = (folder.join("recorded"), folder.join("trace"));
+async fn record(directory: &Path, library: &Path) -> RecordedTransfer {
+    let (root, trace) = (directory.join("recorded"), directory.join("trace"));
     fs::create_dir(&root).expect("the folder can be created");
     let before = DiskModel::new(&root);
-    let sender = with_early_elections(&Member::new(&folder.join("sender")));
-    let receiver = with_early_elections(&Member::joining(&root.join("data"), &sender));
+    let sender = with_fast_elections(&Member::new(&directory.join("sender")));
+    let receiver = with_fast_elections(&Member::joining(&root.join("data"), &sender));
     let sender_process = sender.start().await;
     fill(&sender_process).await;
     let added = MemberAddRequest { peer_ur_ls: vec![receiver.peer_url()], is_learner: false };
@@ -107,7 +107,7 @@ async fn record(folder: &Path, library: &Path) -> RecordedTransfer {
             .await
             .expect("the status can be read")
             .into_inner();
-        acknowledged.push(AcknowledgedEntry { moment: clock.now(), index: status.raft_applied_index });
+        acknowledged.push(AcknowledgedEntry { position: clock.now(), index: status.raft_applied_index });
     }
     // A kill could come between a write and its record.
     receiver_process.stop().await;
@@ -137,7 +137,7 @@ impl RecordedTransfer {
     /// Starts the receiver on the files after a cut, and the sender on its last files. Returns the receiver's log.
     async fn check_cut(&self, receiver_files: &Path, sender: &Path, cut: &Cut) -> String {
         let data = receiver_files.join("data");
-        let acknowledged = self.acknowledged.iter().rfind(|entry| entry.moment <= cut.moment);
+        let acknowledged = self.acknowledged.iter().rfind(|entry| entry.position <= cut.position);
         let least = acknowledged.map_or(0, |entry| entry.index);
         let last = last_entry(&data);
         assert!(last >= least, "entry {least} was acknowledged, but the log ends at entry {last}");
@@ -187,7 +187,7 @@ fn last_entry(data: &Path) -> u64 {
 /// The checksum of all data at a revision. `None` if the member has not reached it.
 async fn checksum(process: &Process, revision: i64) -> Option<u32> {
     match process.maintenance().hash_kv(HashKvRequest { revision }).await {
-        Ok(answer) => Some(answer.into_inner().hash),
+        Ok(response) => Some(response.into_inner().hash),
         Err(status) if status.code() == Code::OutOfRange => None,
         Err(status) => panic!("{status}"),
     }
@@ -197,19 +197,19 @@ async fn checksum(process: &Process, revision: i64) -> Option<u32> {
 async fn power_cuts_during_snapshot_transfer_lose_nothing() {
     const NAME: &str = "power_cuts_during_snapshot_transfer_lose_nothing";
     let mut random = StdRng::seed_from_u64(seed());
-    let folder = tempfile::tempdir().expect("a temporary folder can be created");
-    let Some(library) = library_or_skip(NAME, "trace", folder.path()) else {
+    let temp_dir = tempfile::tempdir().expect("a temporary folder can be created");
+    let Some(library) = library_or_skip(NAME, "trace", temp_dir.path()) else {
         return;
     };
-    if !supports_synchronous_files(folder.path()) {
+    if !supports_synchronous_files(temp_dir.path()) {
         return skip(NAME, "the file system has no synchronous files (chattr +S)");
     }
-    let transfer = record(folder.path(), &library).await;
+    let transfer = record(temp_dir.path(), &library).await;
     let all = transfer.cuts(&mut random);
     let possible = all.len();
     let cuts = sample(all, cases(CUTS) as usize, &mut random);
     println!("{} of {possible} cuts in {} records", cuts.len(), transfer.records.len());
-    let files = folder_for_cuts();
+    let files = dir_for_cuts();
     let (mut model, mut applied) = (transfer.before.clone(), 0);
     let (mut completed, mut received_again) = (0, 0);
     for cut in cuts {

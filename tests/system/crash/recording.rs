@@ -55,8 +55,8 @@ pub fn with_trace(member: &Member, library: &Path, root: &Path, trace: &Path) ->
 }
 
 /// Records one run after the other on an empty directory in `folder`.
-pub async fn record(folder: &Path, library: &Path, seed: u64, runs: &[RecordedRun]) -> Recording {
-    let (root, trace) = (folder.join("recorded"), folder.join("trace"));
+pub async fn record(directory: &Path, library: &Path, seed: u64, runs: &[RecordedRun]) -> Recording {
+    let (root, trace) = (directory.join("recorded"), directory.join("trace"));
     fs::create_dir(&root).expect("the folder can be created");
     let before = DiskModel::new(&root);
     let clock = TraceClock::of(&trace);
@@ -151,14 +151,14 @@ pub fn check_trace_is_complete(root: &Path, records: &[Record], before: &DiskMod
 
 impl Recording {
     /// The phase at a moment, with any compaction and defragmentation in progress.
-    pub fn phase_at(&self, moment: u64) -> String {
-        let (_, phase) = self.phases.range(..=moment).next_back().expect("the first phase begins at 0");
+    pub fn phase_at(&self, position: u64) -> String {
+        let (_, phase) = self.phases.range(..=position).next_back().expect("the first phase begins at 0");
         let maintainer = &self.workload.maintainer;
-        let defragments = maintainer.defragmentation_times.iter().any(|times| times.contains(&moment));
+        let defragments = maintainer.defragmentation_times.iter().any(|times| times.contains(&position));
         let compacts = maintainer
             .journal
             .iter()
-            .any(|entry| entry.sent <= moment && entry.answered.is_some_and(|at| moment < at));
+            .any(|entry| entry.sent <= position && entry.acknowledged.is_some_and(|at| position < at));
         let more = match (compacts, defragments) {
             (true, true) => ", compacting and defragmenting",
             (true, false) => ", compacting",
@@ -272,7 +272,7 @@ impl Recording {
     }
 
     /// The folder of the recorded files. Its file system can have synchronous files, unlike that of the cuts.
-    pub fn folder(&self) -> &Path {
+    pub fn directory(&self) -> &Path {
         self.root.parent().expect("the root has a parent folder")
     }
 

@@ -16,13 +16,13 @@ use crate::crash::writer::{LeaseChange, Writer, live_leases};
 const DEADLINE: Duration = Duration::from_secs(30);
 
 /// Checks a server that was started on the files after a cut at `moment` of the recorded workload.
-pub async fn check_recovery(workload: &Workload, process: &Process, moment: u64) {
-    let checked = tokio::time::timeout(DEADLINE, check(workload, process, moment)).await;
+pub async fn check_recovery(workload: &Workload, process: &Process, position: u64) {
+    let checked = tokio::time::timeout(DEADLINE, check(workload, process, position)).await;
     checked.unwrap_or_else(|_| panic!("the server does not respond; its log:\n{}", process.log()));
 }
 
-async fn check(workload: &Workload, process: &Process, moment: u64) {
-    let compacted = check_checksum(workload, process, moment).await;
+async fn check(workload: &Workload, process: &Process, position: u64) {
+    let compacted = check_checksum(workload, process, position).await;
     let now = workload.history.check_state(process, 0).await;
     let replayed = replay_history(process, compacted, now).await;
     let revisions = (Excluded(compacted.max(1)), Included(now));
@@ -31,13 +31,13 @@ async fn check(workload: &Workload, process: &Process, moment: u64) {
     let live = live_leases(process).await;
     let mut granted = BTreeSet::new();
     for writer in &workload.writers {
-        granted.extend(check_writer(writer, moment, now, &live));
+        granted.extend(check_writer(writer, position, now, &live));
     }
     assert!(live.is_subset(&granted), "the server has leases that no writer granted: {live:?}");
     let request = PutRequest { key: "afterwards".into(), ..PutRequest::default() };
-    let answer = process.kv().put(request).await.expect("the server accepts a write").into_inner();
+    let response = process.kv().put(request).await.expect("the server accepts a write").into_inner();
     assert_eq!(
-        answer.header.expect("every response has a header").revision,
+        response.header.expect("every response has a header").revision,
         now + 1,
         "the write does not get the next revision"
     );
@@ -54,14 +54,14 @@ async fn replay_history(process: &Process, compacted: i64, now: i64) -> History 
 
 /// Checks that the compacted revision is possible, and that the same content still has the same checksum. Returns the
 /// compacted revision.
-async fn check_checksum(workload: &Workload, process: &Process, moment: u64) -> i64 {
+async fn check_checksum(workload: &Workload, process: &Process, position: u64) -> i64 {
     let mut maintenance = process.maintenance();
-    let answer =
+    let response =
         maintenance.hash_kv(HashKvRequest { revision: 0 }).await.expect("HashKV succeeds").into_inner();
-    let (now, compacted) = (answer.hash_revision, answer.compact_revision);
+    let (now, compacted) = (response.hash_revision, response.compact_revision);
     assert!(now <= workload.history.last(), "the server has revision {now}, which was never written");
     let journal = &workload.maintainer.journal;
-    let (least, most) = possible_counts(journal, moment);
+    let (least, most) = possible_counts(journal, position);
     let compacted_after = |count: usize| count.checked_sub(1).map_or(0, |last| journal[last].effect);
     assert!(
         (least..=most).any(|count| compacted_after(count) == compacted.max(0)),
@@ -74,16 +74,17 @@ async fn check_checksum(workload: &Workload, process: &Process, moment: u64) -> 
     else {
         return compacted;
     };
-    let answer = maintenance.hash_kv(HashKvRequest { revision }).await.expect("HashKV succeeds").into_inner();
-    let after = (answer.hash, answer.compact_revision);
+    let response =
+        maintenance.hash_kv(HashKvRequest { revision }).await.expect("HashKV succeeds").into_inner();
+    let after = (response.hash, response.compact_revision);
     assert_eq!(after, (before, compacted), "the checksum of revision {revision} changed");
     compacted
 }
 
 /// Checks that the state follows from a prefix of the writer's requests. Returns all leases that it ever granted.
-fn check_writer(writer: &Writer, moment: u64, now: i64, live: &BTreeSet<i64>) -> BTreeSet<i64> {
+fn check_writer(writer: &Writer, position: u64, now: i64, live: &BTreeSet<i64>) -> BTreeSet<i64> {
     let journal = &writer.journal;
-    let (least, most) = possible_counts(journal, moment);
+    let (least, most) = possible_counts(journal, position);
     let (mut leases, mut ever_granted) = (BTreeSet::new(), BTreeSet::new());
     let mut states = vec![leases.clone()];
     for entry in journal {

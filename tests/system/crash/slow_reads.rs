@@ -8,10 +8,10 @@ use crate::support::libraries::library_or_skip;
 use crate::support::until::until;
 
 #[tokio::test]
-async fn a_hash_ends_among_frequent_compactions() {
-    let folder = tempfile::tempdir().expect("a temporary directory");
-    let Some(library) = library_or_skip("slow reads", "bad_disk", folder.path()) else { return };
-    let member = Member::new(&folder.path().join("data"));
+async fn hash_completes_despite_frequent_compactions() {
+    let temp_dir = tempfile::tempdir().expect("a temporary directory");
+    let Some(library) = library_or_skip("slow reads", "bad_disk", temp_dir.path()) else { return };
+    let member = Member::new(&temp_dir.path().join("data"));
     let put = |key: u8| PutRequest {
         key: vec![key].into(),
         value: vec![7; 30_000].into(),
@@ -22,8 +22,8 @@ async fn a_hash_ends_among_frequent_compactions() {
         process.kv().put(put(key)).await.expect("written");
     }
     process.stop().await;
-    bad_disk::begin(folder.path(), "slow-read", "data/member/store/blocks-0");
-    let process = member.with_bad_disk(&library, folder.path()).start().await;
+    bad_disk::inject(temp_dir.path(), "slow-read", "data/member/store/blocks-0");
+    let process = member.with_bad_disk(&library, temp_dir.path()).start().await;
     let mut maintenance = process.maintenance();
     let hashing = tokio::spawn(async move { maintenance.hash_kv(HashKvRequest { revision: 0 }).await });
     until("the hash ends", async || {
@@ -36,13 +36,13 @@ async fn a_hash_ends_among_frequent_compactions() {
     let found = hashing.await.expect("the task ends").expect("hashed").into_inner();
 
     // Another member goes through the same history, and is hashed at rest.
-    let twin = Member::new(&folder.path().join("twin")).start().await;
+    let reference = Member::new(&temp_dir.path().join("twin")).start().await;
     for revision in 2..=found.hash_revision {
-        twin.kv().put(put((revision - 2).min(99) as u8)).await.expect("written");
+        reference.kv().put(put((revision - 2).min(99) as u8)).await.expect("written");
         if revision == found.compact_revision {
-            twin.kv().compact(CompactionRequest { revision, physical: true }).await.expect("compacted");
+            reference.kv().compact(CompactionRequest { revision, physical: true }).await.expect("compacted");
         }
     }
-    let expected = twin.maintenance().hash_kv(HashKvRequest { revision: 0 }).await.expect("hashed");
+    let expected = reference.maintenance().hash_kv(HashKvRequest { revision: 0 }).await.expect("hashed");
     assert_eq!(found.hash, expected.into_inner().hash);
 }

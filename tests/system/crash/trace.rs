@@ -81,7 +81,7 @@ fn number_at(trace: &[u8], position: usize, bytes: usize) -> Option<u64> {
 
 /// `trace.c` documents the layout.
 fn parse_action(trace: &Arc<Vec<u8>>, position: usize) -> Action {
-    const HEAD_BYTES: usize = 36;
+    const HEADER_BYTES: usize = 36;
     let number = |offset, bytes| number_at(trace, position + offset, bytes).expect("the record is complete");
     let size = |offset, bytes| usize::try_from(number(offset, bytes)).expect("it fits in usize");
     let (length, path_length, other_length) = (size(0, 4), size(6, 2), size(8, 2));
@@ -89,9 +89,9 @@ fn parse_action(trace: &Arc<Vec<u8>>, position: usize) -> Action {
         let bytes = &trace[position + start..position + start + length];
         PathBuf::from(String::from_utf8(bytes.to_vec()).expect("paths in tests are UTF-8"))
     };
-    let path = text(HEAD_BYTES, path_length);
+    let path = text(HEADER_BYTES, path_length);
     let (file, argument, zeros) = (FileId(number(12, 8)), number(20, 8), size(28, 8));
-    let data = HEAD_BYTES + path_length + other_length;
+    let data = HEADER_BYTES + path_length + other_length;
     match trace[position + 4] {
         1 => Action::Create { path, file },
         2 => Action::MakeDirectory { path, file },
@@ -102,11 +102,11 @@ fn parse_action(trace: &Arc<Vec<u8>>, position: usize) -> Action {
             Action::Write { file, offset: argument, bytes }
         }
         4 => Action::Truncate { file, length: argument },
-        5 => Action::Rename { from: path, to: text(HEAD_BYTES + path_length, other_length) },
+        5 => Action::Rename { from: path, to: text(HEADER_BYTES + path_length, other_length) },
         6 => Action::Remove { path },
         7 => Action::SyncBegin { file, number: argument },
         8 => Action::SyncEnd { path, file, number: argument },
-        9 => Action::Exchange { from: path, to: text(HEAD_BYTES + path_length, other_length) },
+        9 => Action::Exchange { from: path, to: text(HEADER_BYTES + path_length, other_length) },
         unknown => panic!("the trace has a record of unknown kind {unknown} at {position}"),
     }
 }

@@ -17,9 +17,9 @@ const KILLS: u64 = 5;
 
 /// The flushes of the log during puts that follow each other. `None` if the test cannot run.
 async fn count_flushes(skips_flushes: &str) -> Option<usize> {
-    let folder = tempfile::tempdir().expect("a temporary folder can be created");
-    let library = library_or_skip("the_log_is_not_flushed", "trace", folder.path())?;
-    let (root, trace) = (folder.path().join("root"), folder.path().join("trace"));
+    let temp_dir = tempfile::tempdir().expect("a temporary folder can be created");
+    let library = library_or_skip("the_log_is_not_flushed", "trace", temp_dir.path())?;
+    let (root, trace) = (temp_dir.path().join("root"), temp_dir.path().join("trace"));
     std::fs::create_dir(&root).expect("the folder is new");
     let member = Member::new(&root.join("data")).with_variable(VARIABLE, skips_flushes);
     let process = with_trace(&member, &library, &root, &trace).start().await;
@@ -52,7 +52,7 @@ async fn the_log_is_not_flushed() {
 
 #[tokio::test]
 async fn a_kill_loses_no_unflushed_write() {
-    let folder = tempfile::tempdir().expect("a temporary folder can be created");
-    let member = Member::new(&folder.path().join("data")).with_variable(VARIABLE, "true");
+    let temp_dir = tempfile::tempdir().expect("a temporary folder can be created");
+    let member = Member::new(&temp_dir.path().join("data")).with_variable(VARIABLE, "true");
     kill_under_load(&member, seed(), KILLS).await;
 }

@@ -118,15 +118,15 @@ impl Workload {
 
     /// Counts of all requests and checks. Panics if no write was acknowledged, because then nothing was checked.
     pub fn summary(&self) -> String {
-        let sum = |of: fn(&Writer) -> u64| self.writers.iter().map(of).sum::<u64>();
-        assert!(sum(|writer| writer.acknowledged) > 0, "no write was acknowledged");
+        let total = |of: fn(&Writer) -> u64| self.writers.iter().map(of).sum::<u64>();
+        assert!(total(|writer| writer.acknowledged) > 0, "no write was acknowledged");
         let Maintainer { compactions, defragmentations, hashes_compared, .. } = &self.maintainer;
         format!(
             "{} writes acknowledged, {} uncertain ones applied and {} lost, {} revisions, {compactions} compactions, \
              {defragmentations} defragmentations, {hashes_compared} checksums compared",
-            sum(|writer| writer.acknowledged),
-            sum(|writer| writer.uncertain_applied),
-            sum(|writer| writer.uncertain_lost),
+            total(|writer| writer.acknowledged),
+            total(|writer| writer.uncertain_applied),
+            total(|writer| writer.uncertain_lost),
             self.history.last(),
         )
     }

@@ -138,8 +138,8 @@ impl Writer {
     async fn put(&mut self, clients: &mut Clients) -> Result<(), Status> {
         let (key, number) = (self.random_key(), self.take_number());
         self.attempt(vec![Change { key: key.clone(), number: Some(number) }], None);
-        let answer = clients.kv.put(put(&key, number, 0)).await?.into_inner();
-        self.acknowledge(answer.header, true);
+        let response = clients.kv.put(put(&key, number, 0)).await?.into_inner();
+        self.acknowledge(response.header, true);
         Ok(())
     }
 
@@ -154,8 +154,8 @@ impl Writer {
         let op = |key| RequestOp { request: Some(Request::RequestPut(put(key, number, 0))) };
         let request =
             TxnRequest { success: keys.iter().map(|key| op(key)).collect(), ..TxnRequest::default() };
-        let answer = clients.kv.txn(request).await?.into_inner();
-        self.acknowledge(answer.header, true);
+        let response = clients.kv.txn(request).await?.into_inner();
+        self.acknowledge(response.header, true);
         Ok(())
     }
 
@@ -163,11 +163,11 @@ impl Writer {
         let key = self.random_key();
         self.attempt(vec![Change { key: key.clone(), number: None }], None);
         let request = DeleteRangeRequest { key: key.into(), ..DeleteRangeRequest::default() };
-        let answer = clients.kv.delete_range(request).await?.into_inner();
-        if answer.deleted == 0 {
+        let response = clients.kv.delete_range(request).await?.into_inner();
+        if response.deleted == 0 {
             self.uncertain = None;
         } else {
-            self.acknowledge(answer.header, true);
+            self.acknowledge(response.header, true);
         }
         Ok(())
     }
@@ -179,14 +179,14 @@ impl Writer {
         }
         let id = self.random.random_range(1..i64::MAX);
         self.attempt(Vec::new(), Some(LeaseChange::Grant(id)));
-        let answer =
+        let response =
             clients.lease.lease_grant(LeaseGrantRequest { ttl: LEASE_SECONDS, id }).await?.into_inner();
-        self.acknowledge(answer.header, false);
+        self.acknowledge(response.header, false);
         let (key, number) = (self.lease_key(id), self.take_number());
         let change = Change { key: key.clone(), number: Some(number) };
         self.attempt(vec![change], Some(LeaseChange::Attach(id)));
-        let answer = clients.kv.put(put(&key, number, id)).await?.into_inner();
-        self.acknowledge(answer.header, true);
+        let response = clients.kv.put(put(&key, number, id)).await?.into_inner();
+        self.acknowledge(response.header, true);
         Ok(())
     }
 
@@ -196,8 +196,8 @@ impl Writer {
         };
         let change = Change { key: self.lease_key(id), number: None };
         self.attempt(attached.then_some(change).into_iter().collect(), Some(LeaseChange::Revoke(id)));
-        let answer = clients.lease.lease_revoke(LeaseRevokeRequest { id }).await?.into_inner();
-        self.acknowledge(answer.header, false);
+        let response = clients.lease.lease_revoke(LeaseRevokeRequest { id }).await?.into_inner();
+        self.acknowledge(response.header, false);
         Ok(())
     }
 
@@ -224,16 +224,16 @@ impl Writer {
     }
 
     /// With `names_revision`, the header has the revision of the changes. Otherwise it can have a later one.
-    fn acknowledge(&mut self, header: Option<ResponseHeader>, names_revision: bool) {
+    fn acknowledge(&mut self, header: Option<ResponseHeader>, has_exact_revision: bool) {
         let revision = header.expect("every response has a header").revision;
         self.highest_revision = self.highest_revision.max(revision);
         let Attempt { changes, lease, sent } = self.uncertain.take().expect("a request was sent");
         self.apply_to_leases(lease);
         self.acknowledged += 1;
         let effect = Effect { revision: None, lease };
-        self.journal.push(JournalEntry { sent, answered: Some(self.clock.now()), effect });
+        self.journal.push(JournalEntry { sent, acknowledged: Some(self.clock.now()), effect });
         if !changes.is_empty() {
-            let (revision, journal_index) = (names_revision.then_some(revision), self.journal.len() - 1);
+            let (revision, journal_index) = (has_exact_revision.then_some(revision), self.journal.len() - 1);
             self.unchecked.push(AcknowledgedChanges { changes, revision, journal_index });
         }
     }
@@ -292,7 +292,7 @@ impl Writer {
             if is_applied {
                 self.apply_to_leases(attempt.lease);
                 let effect = Effect { revision, lease: attempt.lease };
-                self.journal.push(JournalEntry { sent: attempt.sent, answered: None, effect });
+                self.journal.push(JournalEntry { sent: attempt.sent, acknowledged: None, effect });
                 self.uncertain_applied += 1;
             } else {
                 self.uncertain_lost += 1;
@@ -304,6 +304,7 @@ impl Writer {
 
 /// The ids of the server's leases.
 pub async fn live_leases(process: &Process) -> BTreeSet<i64> {
-    let answer = process.lease().lease_leases(LeaseLeasesRequest {}).await.expect("the leases can be listed");
-    answer.into_inner().leases.iter().map(|lease| lease.id).collect()
+    let response =
+        process.lease().lease_leases(LeaseLeasesRequest {}).await.expect("the leases can be listed");
+    response.into_inner().leases.iter().map(|lease| lease.id).collect()
 }

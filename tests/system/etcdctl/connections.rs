@@ -4,14 +4,14 @@ use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::thread;
 
-use super::own::{at, command, run, stdout};
+use super::builtin::{command, flags_for, run, stdout};
 use crate::support::captured::CapturedProcess;
 use crate::support::ports::free_port;
 use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::{LIMIT, until};
 use crate::tls::{authority, with_tls};
 
-const PATIENT: &str = "--command-timeout=30s --dial-timeout=30s";
+const LONG_TIMEOUTS: &str = "--command-timeout=30s --dial-timeout=30s";
 
 /// Forwards connections to a server. The first one loses all responses from the request with `marker` on, and breaks.
 fn breaking_proxy(
@@ -55,22 +55,22 @@ async fn a_write_skips_dead_and_silent_endpoints() {
     // The system accepts connections, but nothing answers, as for a stopped process.
     let silent = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let others = format!("127.0.0.1:{},{}", free_port(), silent.local_addr().expect("it is bound"));
-    assert_eq!(stdout(&format!("--endpoints={others} {} put key value", at(&server))), "OK\n");
+    assert_eq!(stdout(&format!("--endpoints={others} {} put key value", flags_for(&server))), "OK\n");
 }
 
 #[tokio::test]
-async fn only_reads_are_repeated_after_a_break() {
+async fn only_reads_are_retried_after_a_broken_connection() {
     let server = Server::start(decklog_program(), &[]).await;
-    let (port, get) = (server.launch.client_port, format!("{} get marker -w fields", at(&server)));
-    let watch = format!("{} watch marker --rev=1", at(&server));
+    let (port, get) = (server.launch.client_port, format!("{} get marker -w fields", flags_for(&server)));
+    let watch = format!("{} watch marker --rev=1", flags_for(&server));
     let proxy = breaking_proxy(port, b"marker", move || {
         CapturedProcess::spawn(&mut command(&watch)).wait_for_lines(1, LIMIT).expect("the write arrives");
     });
-    let put = run(&format!("--endpoints={proxy} {PATIENT} put marker value"));
+    let put = run(&format!("--endpoints={proxy} {LONG_TIMEOUTS} put marker value"));
     assert!(put.code == Some(1) && put.stderr_text().contains("may or may not have taken effect"), "{put:?}");
     assert!(stdout(&get).contains("\"Version\" : 1\n"));
     let proxy = breaking_proxy(port, b"marker", || ());
-    assert_eq!(stdout(&format!("--endpoints={proxy} {PATIENT} get marker")), "marker\nvalue\n");
+    assert_eq!(stdout(&format!("--endpoints={proxy} {LONG_TIMEOUTS} get marker")), "marker\nvalue\n");
 }
 
 /// Docker's proxy behaves like this when the server in the container listens only on loopback.
@@ -80,15 +80,15 @@ fn a_port_that_closes_at_once_suggests_the_listen_address() {
     let address = listener.local_addr().expect("it is bound");
     thread::spawn(move || listener.incoming().for_each(drop));
     for scheme in ["http", "https"] {
-        let words = format!("user list --dial-timeout=30s --endpoints={scheme}://{address}");
-        let client = CapturedProcess::spawn(&mut command(&words));
-        client.wait_for_stderr("--listen-client-urls", LIMIT).unwrap_or_else(|fault| panic!("{fault}"));
+        let args = format!("user list --dial-timeout=30s --endpoints={scheme}://{address}");
+        let client = CapturedProcess::spawn(&mut command(&args));
+        client.wait_for_stderr("--listen-client-urls", LIMIT).unwrap_or_else(|error| panic!("{error}"));
     }
 }
 
 #[tokio::test]
-async fn a_failed_connection_names_its_cause() {
-    let ((_folder, authority), (_other_folder, other)) = (authority(), authority());
+async fn a_failed_connection_reports_its_cause() {
+    let ((_dir, authority), (_other_dir, other)) = (authority(), authority());
     let trusted = format!("--trusted-ca-file={}", authority.file("ca.crt"));
     let (launch, url) = with_tls(decklog_program(), &authority, &[&trusted]);
     let server = Server::launch(launch).await;
@@ -110,7 +110,7 @@ async fn a_failed_connection_names_its_cause() {
         )
     });
     for (process, cause) in waiting {
-        process.wait_for_stderr(cause, LIMIT).unwrap_or_else(|fault| panic!("{fault}"));
+        process.wait_for_stderr(cause, LIMIT).unwrap_or_else(|error| panic!("{error}"));
     }
     let output = run(&format!("get key --endpoints={closed} --command-timeout=1s"));
     let cause = format!("Cause: {closed} cannot be reached: Connection refused (os error 111)");
@@ -121,8 +121,8 @@ async fn a_failed_connection_names_its_cause() {
 }
 
 #[tokio::test]
-async fn a_member_that_waits_is_quoted_with_and_without_tls() {
-    let (_folder, authority) = authority();
+async fn readyz_reason_is_shown_with_and_without_tls() {
+    let (_dir, authority) = authority();
     let trusted = format!("--trusted-ca-file={}", authority.file("ca.crt"));
     let (mut launch, url) =
         with_tls(decklog_program(), &authority, &[&trusted, "--initial-cluster-state=auto"]);
@@ -133,7 +133,7 @@ async fn a_member_that_waits_is_quoted_with_and_without_tls() {
     for flags in [launch.client_url(), format!("{url} --cacert={cacert} --cert={cert} --key={key}")] {
         let waiting = CapturedProcess::spawn(&mut command(&format!("user list --endpoints={flags}")));
         let quote = "it is not ready, and its /readyz reports: \"membership failed: no cluster responds";
-        waiting.wait_for_stderr(quote, LIMIT).unwrap_or_else(|fault| panic!("{fault}"));
+        waiting.wait_for_stderr(quote, LIMIT).unwrap_or_else(|error| panic!("{error}"));
     }
 }
 
@@ -146,7 +146,7 @@ fn each_failed_endpoint_has_its_own_line() {
     let (waiting, closed) = (launch.client_url(), format!("127.0.0.1:{}", free_port()));
     let endpoints = format!("--endpoints={waiting},{closed}");
     let unlimited = CapturedProcess::spawn(&mut command(&format!("user list {endpoints}")));
-    unlimited.wait_for_stderr("is not ready", LIMIT).unwrap_or_else(|fault| panic!("{fault}"));
+    unlimited.wait_for_stderr("is not ready", LIMIT).unwrap_or_else(|error| panic!("{error}"));
     let text = run(&format!("get key {endpoints} --command-timeout=5s")).stderr_text();
     let starts = [
         format!("Cause: {waiting} responds, but it is not ready"),
@@ -160,9 +160,9 @@ fn each_failed_endpoint_has_its_own_line() {
 #[tokio::test]
 async fn a_lock_outlives_its_token() {
     let server = Server::start(decklog_program(), &["--bcrypt-cost=4"]).await;
-    stdout(&format!("{} user add root:secret", at(&server)));
-    stdout(&format!("{} auth enable", at(&server)));
-    let root = format!("{} --user=root:secret", at(&server));
+    stdout(&format!("{} user add root:secret", flags_for(&server)));
+    stdout(&format!("{} auth enable", flags_for(&server)));
+    let root = format!("{} --user=root:secret", flags_for(&server));
     let lock = CapturedProcess::spawn(&mut command(&format!("{root} lock name --ttl=600")));
     lock.wait_for_lines(1, LIMIT).expect("the lock is free");
     // This ends all tokens of the user.
@@ -172,6 +172,6 @@ async fn a_lock_outlives_its_token() {
     lock.signal("TERM");
     assert_eq!(lock.end(LIMIT).expect("the lock ends").code, Some(0));
     until("the lock is free", async || stdout(&format!("{root} get --prefix name/")).is_empty()).await;
-    let forged = run(&format!("{} get key --auth-jwt-token=forged", at(&server)));
+    let forged = run(&format!("{} get key --auth-jwt-token=forged", flags_for(&server)));
     assert_eq!(forged.stderr_text(), "Error: etcdserver: invalid auth token\n");
 }

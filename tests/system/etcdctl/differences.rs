@@ -17,19 +17,20 @@ const IGNORED: &[&str] = &[
 type Outputs = [Result<String, String>];
 
 /// Describes each step whose outputs differ in a way that is not listed.
-pub fn unlisted(script: &Script, server: &str, real: &Outputs, ours: &Outputs) -> String {
+pub fn unlisted(script: &Script, server: &str, real: &Outputs, builtin: &Outputs) -> String {
     let mut failures = String::new();
-    for (step, (real, ours)) in script.steps.iter().zip(real.iter().zip(ours)) {
-        let [real, ours] = [real, ours].map(|output| output.clone().map(|text| comparable(step, &text)));
-        let is_expected = match (&real, &ours, &step.client_differs) {
-            (Ok(real), Ok(ours), None) => real == ours,
-            (Ok(real), Ok(ours), Some(text)) => ours.contains(text) && !real.contains(text),
+    for (step, (real, builtin)) in script.steps.iter().zip(real.iter().zip(builtin)) {
+        let [real, builtin] =
+            [real, builtin].map(|output| output.clone().map(|text| comparable(step, &text)));
+        let is_expected = match (&real, &builtin, &step.client_differs) {
+            (Ok(real), Ok(builtin), None) => real == builtin,
+            (Ok(real), Ok(builtin), Some(text)) => builtin.contains(text) && !real.contains(text),
             _ => false,
         };
         if !is_expected {
             let Step { line, text, .. } = step;
             failures +=
-                &format!("\nline {line} on {server}: {text}\n--- etcdctl\n{real:?}\n--- ours\n{ours:?}\n");
+                &format!("\nline {line} on {server}: {text}\n--- etcdctl\n{real:?}\n--- ours\n{builtin:?}\n");
         }
     }
     failures

@@ -29,8 +29,8 @@ async fn make_mirror_works_in_both_directions() {
         tokio::join!(Server::start(&etcd, &["--unsafe-no-fsync"]), Server::start(decklog_program(), &[]));
     assert_mirrors(&etcdctl, &decklog, &etcd, "a").await;
     assert_mirrors(&etcdctl, &etcd, &decklog, "b").await;
-    let (_folder, ours) = super::own::program();
-    assert_mirrors(&ours, &decklog, &etcd, "c").await;
+    let (_dir, builtin) = super::builtin::etcdctl_symlink();
+    assert_mirrors(&builtin, &decklog, &etcd, "c").await;
 }
 
 /// Expects all keys of `from` under `prefix` to appear in `to` under `mirror/`.
@@ -92,8 +92,8 @@ async fn change(kv: &mut KvClient<Channel>, prefix: &str) {
 async fn content(kv: &mut KvClient<Channel>, prefix: &str) -> Vec<(Bytes, Bytes)> {
     let (key, range_end) = (format!("{prefix}/"), format!("{prefix}0"));
     let request = RangeRequest { key: key.into(), range_end: range_end.into(), ..Default::default() };
-    let answer = kv.range(request).await.expect("the range succeeds").into_inner();
-    let pairs = answer.kvs.into_iter().map(|pair| pair.decode().expect("the pair is valid"));
+    let response = kv.range(request).await.expect("the range succeeds").into_inner();
+    let pairs = response.kvs.into_iter().map(|pair| pair.decode().expect("the pair is valid"));
     pairs.map(|pair| (pair.key.slice(prefix.len()..), pair.value)).collect()
 }
 

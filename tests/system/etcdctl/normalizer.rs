@@ -24,7 +24,7 @@ pub struct Normalizer {
 }
 
 impl Normalizer {
-    pub async fn of(server: &Server) -> Self {
+    pub async fn for_server(server: &Server) -> Self {
         let mut cluster = ClusterClient::new(server.channel.clone());
         let list = cluster
             .member_list(MemberListRequest { linearizable: true })
@@ -32,8 +32,8 @@ impl Normalizer {
             .expect("the members are listed");
         let list = list.into_inner();
         let mut normalizer = Self { replacements: Vec::new(), variables: Vec::new() };
-        normalizer.name_id("cluster", list.header.expect("an answer has a header").cluster_id);
-        normalizer.name_id("member", list.members.first().expect("the server is a member").id);
+        normalizer.register_id("cluster", list.header.expect("an answer has a header").cluster_id);
+        normalizer.register_id("member", list.members.first().expect("the server is a member").id);
         let launch = &server.launch;
         normalizer.variables.push(("$endpoint".to_owned(), format!("127.0.0.1:{}", launch.client_port)));
         normalizer.variables.push(("$peer".to_owned(), format!("127.0.0.1:{}", launch.peer_port)));
@@ -45,7 +45,7 @@ impl Normalizer {
         normalizer
     }
 
-    fn name_id(&mut self, name: &str, id: u64) {
+    fn register_id(&mut self, name: &str, id: u64) {
         self.variables.push((format!("${name}"), format!("{id:x}")));
         for form in [format!("{id:016x}"), format!("{id:x}"), format!("{id}")] {
             self.replacements.push((form, format!("<{name}>")));
@@ -57,11 +57,11 @@ impl Normalizer {
         let text = String::from_utf8_lossy(stdout);
         let found = runs(&text).find(|run| is_id(run));
         let id = found.and_then(|run| u64::from_str_radix(run, 16).ok());
-        self.name_id(name.trim_start_matches('$'), id.unwrap_or_else(|| panic!("no id in {text:?}")));
+        self.register_id(name.trim_start_matches('$'), id.unwrap_or_else(|| panic!("no id in {text:?}")));
     }
 
     /// Replaces the variables in a text of the script.
-    pub fn fill(&self, text: &str) -> String {
+    pub fn expand_variables(&self, text: &str) -> String {
         self.variables.iter().fold(text.to_owned(), |text, (name, value)| text.replace(name, value))
     }
 

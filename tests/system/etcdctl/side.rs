@@ -25,7 +25,7 @@ pub struct Side {
 
 impl Side {
     pub async fn new(server: Server, etcdctl: &Path) -> Self {
-        let normalizer = Normalizer::of(&server).await;
+        let normalizer = Normalizer::for_server(&server).await;
         Self { server: Some(server), etcdctl: etcdctl.to_owned(), normalizer, running: BTreeMap::new() }
     }
 
@@ -52,9 +52,12 @@ impl Side {
     fn step(&mut self, action: &Action) -> Result<String, String> {
         match action {
             Action::Run { save, ignore_numbers, args, input } => {
-                let args = self.filled(args);
-                let output =
-                    CapturedProcess::run(&mut self.command(&args), &self.normalizer.fill(input), LIMIT)?;
+                let args = self.expand_args(args);
+                let output = CapturedProcess::run(
+                    &mut self.command(&args),
+                    &self.normalizer.expand_variables(input),
+                    LIMIT,
+                )?;
                 if let Some(name) = save {
                     self.normalizer.save_id(name, &output.stdout);
                 }
@@ -62,13 +65,13 @@ impl Side {
                 Ok(if *ignore_numbers { normalizer::without_numbers(&result) } else { result })
             }
             Action::Start { name, args } => {
-                let args = self.filled(args);
+                let args = self.expand_args(args);
                 let running = CapturedProcess::spawn(&mut self.command(&args));
                 self.running.insert(name.clone(), (args, running));
                 Ok(String::new())
             }
             Action::Send { name, line } => {
-                let line = self.normalizer.fill(line);
+                let line = self.normalizer.expand_variables(line);
                 self.running(name).1.write(&format!("{line}\n"));
                 Ok(String::new())
             }
@@ -101,7 +104,7 @@ impl Side {
                 Ok(String::new())
             }
             Action::Expired(lease) => {
-                let args = self.filled(&["lease".to_owned(), "timetolive".to_owned(), lease.clone()]);
+                let args = self.expand_args(&["lease".to_owned(), "timetolive".to_owned(), lease.clone()]);
                 self.wait_until(|side| {
                     let output = CapturedProcess::run(&mut side.command(&args), "", LIMIT);
                     output.is_ok_and(|output| output.stdout.ends_with(b"already expired\n"))
@@ -114,8 +117,8 @@ impl Side {
         self.running.get_mut(name).expect("the script started it")
     }
 
-    fn filled(&self, args: &[String]) -> Vec<String> {
-        args.iter().map(|arg| self.normalizer.fill(arg)).collect()
+    fn expand_args(&self, args: &[String]) -> Vec<String> {
+        args.iter().map(|arg| self.normalizer.expand_variables(arg)).collect()
     }
 
     fn command(&self, args: &[String]) -> Command {

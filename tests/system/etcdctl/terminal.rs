@@ -8,7 +8,7 @@ use rustix::fs::{Mode, OFlags};
 use rustix::pty::{self, OpenptFlags};
 use rustix::termios::{LocalModes, tcgetattr};
 
-use super::own::{at, command, stdout};
+use super::builtin::{command, flags_for, stdout};
 use crate::support::server::{Process, Server, decklog_program};
 use crate::support::until::until;
 
@@ -32,12 +32,12 @@ impl Terminal {
     }
 
     /// Starts a command, and waits for its prompt.
-    async fn prompted_by(&self, words: &str) -> Process {
+    async fn prompted_by(&self, args: &str) -> Process {
         let input = self.device.try_clone().expect("a second handle");
         let mut process =
-            Process(command(words).stdin(input).stdout(Stdio::null()).spawn().expect("it starts"));
+            Process(command(args).stdin(input).stdout(Stdio::null()).spawn().expect("it starts"));
         until("the terminal hides its input", async || {
-            assert_eq!(process.status(), None, "{words}");
+            assert_eq!(process.status(), None, "{args}");
             !self.modes().contains(LocalModes::ECHO)
         })
         .await;
@@ -56,10 +56,10 @@ async fn exit_code(mut process: Process) -> Option<i32> {
 #[tokio::test]
 async fn the_prompt_reads_standard_input_and_restores_it() {
     let server = Server::start(decklog_program(), &["--bcrypt-cost=4"]).await;
-    let added = command(&format!("{} user add", at(&server))).arg("root:a\tb").output();
+    let added = command(&format!("{} user add", flags_for(&server))).arg("root:a\tb").output();
     assert!(added.expect("it starts").status.success());
-    stdout(&format!("{} auth enable", at(&server)));
-    let (terminal, root) = (Terminal::open(), format!("{} --user=root", at(&server)));
+    stdout(&format!("{} auth enable", flags_for(&server)));
+    let (terminal, root) = (Terminal::open(), format!("{} --user=root", flags_for(&server)));
     let before = terminal.modes();
 
     let put = terminal.prompted_by(&format!("{root} put key value")).await;
@@ -71,8 +71,8 @@ async fn the_prompt_reads_standard_input_and_restores_it() {
     assert_eq!((exit_code(interrupted).await, terminal.modes()), (Some(143), before));
 
     // After the prompt, a signal still ends a watch, and a lock still handles it.
-    for (words, is_lock) in [("watch key", false), ("lock name", true)] {
-        let running = terminal.prompted_by(&format!("{root} {words}")).await;
+    for (args, is_lock) in [("watch key", false), ("lock name", true)] {
+        let running = terminal.prompted_by(&format!("{root} {args}")).await;
         terminal.type_password();
         until("the command is at work", async || {
             let keys = server.metric("etcd_debugging_mvcc_keys_total");
@@ -80,7 +80,7 @@ async fn the_prompt_reads_standard_input_and_restores_it() {
         })
         .await;
         running.signal("TERM");
-        assert_eq!(exit_code(running).await == Some(143), !is_lock, "{words}");
+        assert_eq!(exit_code(running).await == Some(143), !is_lock, "{args}");
     }
     until("the lock is free", async || server.metric("etcd_debugging_mvcc_keys_total") == 1.0).await;
 }
@@ -88,8 +88,8 @@ async fn the_prompt_reads_standard_input_and_restores_it() {
 #[tokio::test]
 async fn common_mistakes_get_a_hint_at_a_terminal() {
     let server = Server::start(decklog_program(), &[]).await;
-    stdout(&format!("{} role add app", at(&server)));
-    for (words, hint) in [
+    stdout(&format!("{} role add app", flags_for(&server)));
+    for (args, hint) in [
         ("put key", "then press Ctrl-D"),
         ("put key hello world", "put quotes around"),
         ("put key value --lease=7587862072907194882", &format!("is {:x} in", 7_587_862_072_907_194_882_u64)),
@@ -98,12 +98,12 @@ async fn common_mistakes_get_a_hint_at_a_terminal() {
     ] {
         let Terminal { mut keyboard, device } = Terminal::open();
         keyboard.write_all(b"value\n\x04").expect("the terminal is open");
-        let (words, input) =
-            (format!("{} {words}", at(&server)), device.try_clone().expect("a second handle"));
-        command(&words).stdin(input).stderr(device).output().expect("it runs");
+        let (args, input) =
+            (format!("{} {args}", flags_for(&server)), device.try_clone().expect("a second handle"));
+        command(&args).stdin(input).stderr(device).output().expect("it runs");
         let mut screen = Vec::new();
         keyboard.read_to_end(&mut screen).expect_err("a closed terminal ends with an error");
-        assert!(String::from_utf8_lossy(&screen).contains(hint), "{words}: {}", screen.escape_ascii());
-        assert!(!super::own::run(&words).stderr_text().contains("Hint"), "{words}");
+        assert!(String::from_utf8_lossy(&screen).contains(hint), "{args}: {}", screen.escape_ascii());
+        assert!(!super::builtin::run(&args).stderr_text().contains("Hint"), "{args}");
     }
 }

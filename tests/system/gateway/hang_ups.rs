@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 
 use super::{send_text, websocket};
+use crate::cluster::degraded::get;
 use crate::cluster::members::Cluster;
-use crate::cluster::unfit::get;
 use crate::support::certificates::Authority;
 use crate::support::http_client::{self, post};
 use crate::support::server::{Server, decklog_program};
@@ -26,7 +26,7 @@ const CALLS: [(&str, &str); 4] = [
 ];
 
 #[derive(Clone, Copy, Debug)]
-enum Way {
+enum Transport {
     Plain,
     Tls,
     /// The client sends a second request, which the server does not read before it has answered the first.
@@ -49,19 +49,21 @@ fn chunked_request(path: &str, body: &str) -> String {
 }
 
 /// Begins a call. Dropping the result closes its connection.
-async fn begin(
+async fn start_call(
     server: &Server,
     tls: (&str, &Authority),
-    way: Way,
+    transport: Transport,
     (path, body): (&str, &str),
 ) -> Box<dyn Send> {
     let plain = server.launch.client_url();
-    let (url, sent) = match way {
-        Way::Plain => (plain.as_str(), request(path, body)),
-        Way::Tls => (tls.0, request(path, body)),
-        Way::Pipelined => (plain.as_str(), request(path, body) + &request("kv/range", &" ".repeat(30_000))),
-        Way::Chunked => (plain.as_str(), chunked_request(path, body)),
-        Way::Websocket => {
+    let (url, sent) = match transport {
+        Transport::Plain => (plain.as_str(), request(path, body)),
+        Transport::Tls => (tls.0, request(path, body)),
+        Transport::Pipelined => {
+            (plain.as_str(), request(path, body) + &request("kv/range", &" ".repeat(30_000)))
+        }
+        Transport::Chunked => (plain.as_str(), chunked_request(path, body)),
+        Transport::Websocket => {
             let mut socket = websocket(server, path).await;
             send_text(&mut socket, body).await;
             return Box::new(socket);
@@ -76,9 +78,9 @@ async fn begin(
 }
 
 fn call(server: &Server, path: &str, body: &Value) -> Value {
-    let answer = post(server.launch.client_port, &format!("/v3/{path}"), &body.to_string());
-    assert_eq!(answer.status, 200, "{answer:?}");
-    serde_json::from_str(&answer.body).expect("valid JSON")
+    let response = post(server.launch.client_port, &format!("/v3/{path}"), &body.to_string());
+    assert_eq!(response.status, 200, "{response:?}");
+    serde_json::from_str(&response.body).expect("valid JSON")
 }
 
 /// Whether only the key of lease 1 is in the queue.
@@ -88,20 +90,22 @@ fn has_no_waiter(server: &Server) -> bool {
 
 #[tokio::test]
 async fn a_call_ends_when_its_client_hangs_up() {
-    let (_folder, authority) = authority();
+    let (_dir, authority) = authority();
     let (launch, tls_url) = with_tls(decklog_program(), &authority, &[]);
     let server = Server::launch(launch).await;
     for id in [1, 2] {
         call(&server, "lease/grant", &json!({"ID": id, "TTL": 600}));
     }
     call(&server, "lock/lock", &json!({"name": "bA==", "lease": 1}));
-    for way in [Way::Plain, Way::Tls, Way::Pipelined, Way::Chunked, Way::Websocket] {
+    for transport in
+        [Transport::Plain, Transport::Tls, Transport::Pipelined, Transport::Chunked, Transport::Websocket]
+    {
         for waiting in CALLS {
-            let client = begin(&server, (&tls_url, &authority), way, waiting).await;
-            until(&format!("{way:?} {waiting:?} waits"), async || server.metric(WATCHERS) == 1.0).await;
+            let client = start_call(&server, (&tls_url, &authority), transport, waiting).await;
+            until(&format!("{transport:?} {waiting:?} waits"), async || server.metric(WATCHERS) == 1.0).await;
             drop(client);
             let has_ended = async || server.metric(WATCHERS) == 0.0 && has_no_waiter(&server);
-            until(&format!("{way:?} {waiting:?} ends"), has_ended).await;
+            until(&format!("{transport:?} {waiting:?} ends"), has_ended).await;
         }
     }
 }
@@ -143,13 +147,13 @@ async fn an_open_watch_takes_further_requests() {
 
 /// `nc -N` closes its sending side after the request.
 #[tokio::test]
-async fn other_calls_answer_a_half_closed_connection() {
+async fn other_calls_respond_on_a_half_closed_connection() {
     let server = Server::start(decklog_program(), &[]).await;
     for (path, body) in [("lease/grant", r#"{"ID":1,"TTL":600}"#), ("lease/keepalive", r#"{"ID":1}"#)] {
         let mut stream = http_client::connect(server.launch.client_port);
         stream.write_all(request(path, body).as_bytes()).expect("the request is sent");
         stream.shutdown(Shutdown::Write).expect("the connection is open");
-        let answer = http_client::read(&mut stream).expect("the server answers");
-        assert!(answer.body.contains(r#""TTL":"600""#), "{path}: {answer:?}");
+        let response = http_client::read(&mut stream).expect("the server answers");
+        assert!(response.body.contains(r#""TTL":"600""#), "{path}: {response:?}");
     }
 }

@@ -8,7 +8,7 @@ use crate::support::peers::peer_or_skip;
 use crate::support::server::{Server, decklog_program};
 
 #[tokio::test]
-async fn errors_name_their_field() {
+async fn errors_identify_the_invalid_field() {
     let server = Server::start(decklog_program(), &[]).await;
     for (path, body, expected) in [
         ("range", r#"{"key":"YQ==","key":"Yg=="}"#, r#"duplicate field "key""#),
@@ -32,12 +32,12 @@ async fn errors_name_their_field() {
 #[tokio::test]
 async fn unclean_paths_are_redirected() {
     let etcd = peer_or_skip("unclean_paths_are_redirected", "etcd");
-    for program in [Some(decklog_program().to_owned()), etcd].into_iter().flatten() {
-        let server = Server::start(&program, &[]).await;
+    for binary in [Some(decklog_program().to_owned()), etcd].into_iter().flatten() {
+        let server = Server::start(&binary, &[]).await;
         for path in ["/v3//kv/range", "/v3/kv/./range", "//v3/kv/range"] {
-            let answer = post(server.launch.client_port, path, "");
-            let found = (answer.status, answer.header("location"));
-            assert_eq!(found, (301, Some("/v3/kv/range")), "{}: {path}", program.display());
+            let response = post(server.launch.client_port, path, "");
+            let found = (response.status, response.header("location"));
+            assert_eq!(found, (301, Some("/v3/kv/range")), "{}: {path}", binary.display());
         }
     }
 }

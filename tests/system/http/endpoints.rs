@@ -7,7 +7,7 @@ use decklog::wire::etcdserverpb::kv_client::KvClient;
 use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 use decklog::wire::etcdserverpb::{AlarmRequest, AlarmType, PutRequest};
 
-use crate::support::http_client::{self, Answer};
+use crate::support::http_client::{self, HttpResponse};
 use crate::support::peers::peer_or_skip;
 use crate::support::server::{Launch, Server, decklog_program};
 
@@ -90,10 +90,10 @@ struct Ports {
     http: u16,
 }
 
-async fn serve(program: &std::path::Path, flags: &[&str], has_http: bool) -> (Server, Ports) {
+async fn serve(binary: &std::path::Path, flags: &[&str], has_http: bool) -> (Server, Ports) {
     let ports =
-        Ports { metrics: Launch::new(program, &[]).client_port, http: Launch::new(program, &[]).client_port };
-    let mut launch = Launch::new(program, flags);
+        Ports { metrics: Launch::new(binary, &[]).client_port, http: Launch::new(binary, &[]).client_port };
+    let mut launch = Launch::new(binary, flags);
     launch.more_flags.push(format!("--listen-metrics-urls=http://127.0.0.1:{}", ports.metrics));
     if has_http {
         launch.more_flags.push(format!("--listen-client-http-urls=http://127.0.0.1:{}", ports.http));
@@ -102,15 +102,15 @@ async fn serve(program: &std::path::Path, flags: &[&str], has_http: bool) -> (Se
 }
 
 async fn start_both(test: &str, flags: &[&str], has_http: bool) -> Option<ServerPair> {
-    let program = peer_or_skip(test, "etcd")?;
+    let binary = peer_or_skip(test, "etcd")?;
     let etcd_flags = [&["--unsafe-no-fsync"], flags].concat();
     let ((etcd, etcd_ports), (decklog, decklog_ports)) =
-        tokio::join!(serve(&program, &etcd_flags, has_http), serve(decklog_program(), flags, has_http));
+        tokio::join!(serve(&binary, &etcd_flags, has_http), serve(decklog_program(), flags, has_http));
     Some(ServerPair { etcd, decklog, etcd_ports, decklog_ports })
 }
 
 /// Removes what may differ between the servers.
-fn comparable(path: &str, mut answer: Answer) -> Answer {
+fn comparable(path: &str, mut response: HttpResponse) -> HttpResponse {
     const COMPARED_HEADERS: [&str; 7] = [
         "location",
         "content-type",
@@ -120,18 +120,18 @@ fn comparable(path: &str, mut answer: Answer) -> Answer {
         "access-control-allow-methods",
         "access-control-allow-origin",
     ];
-    answer.headers.retain(|(name, _)| COMPARED_HEADERS.contains(&name.as_str()));
-    answer.headers.sort();
+    response.headers.retain(|(name, _)| COMPARED_HEADERS.contains(&name.as_str()));
+    response.headers.sort();
     if ["/version", "/metrics", "/%76ersion", "/%6detrics"].iter().any(|same| path.starts_with(same)) {
-        let is_there = !answer.body.is_empty();
-        answer.body = format!("a body: {}", is_there && answer.status == 200);
+        let is_there = !response.body.is_empty();
+        response.body = format!("a body: {}", is_there && response.status == 200);
     } else {
         // The order of the checks varies.
-        let mut lines: Vec<&str> = answer.body.split_inclusive('\n').collect();
+        let mut lines: Vec<&str> = response.body.split_inclusive('\n').collect();
         lines.sort_unstable();
-        answer.body = lines.concat();
+        response.body = lines.concat();
     }
-    answer
+    response
 }
 
 /// Sends all requests to both ports. Returns the differences between the answers.
@@ -142,7 +142,7 @@ fn differences(scope: &str, etcd: u16, decklog: u16) -> String {
     let mut differences = String::new();
     for (method, path) in all_methods.chain(get_only) {
         let [expected, found] =
-            [etcd, decklog].map(|port| comparable(path, http_client::ask(port, method, path)));
+            [etcd, decklog].map(|port| comparable(path, http_client::send(port, method, path)));
         if expected != found {
             differences +=
                 &format!("{scope}: {method} {path}\n  etcd:    {expected:?}\n  decklog: {found:?}\n");
@@ -154,10 +154,10 @@ fn differences(scope: &str, etcd: u16, decklog: u16) -> String {
 #[tokio::test]
 async fn endpoints_match_etcd() {
     let quota = ["--quota-backend-bytes=131072"];
-    let Some(both) = start_both("endpoints_match_etcd", &quota, false).await else { return };
-    let (etcd, decklog) = (&both.etcd, &both.decklog);
-    let mut wrong = differences("client", etcd.launch.client_port, decklog.launch.client_port);
-    wrong += &differences("metrics", both.etcd_ports.metrics, both.decklog_ports.metrics);
+    let Some(servers) = start_both("endpoints_match_etcd", &quota, false).await else { return };
+    let (etcd, decklog) = (&servers.etcd, &servers.decklog);
+    let mut mismatches = differences("client", etcd.launch.client_port, decklog.launch.client_port);
+    mismatches += &differences("metrics", servers.etcd_ports.metrics, servers.decklog_ports.metrics);
     // A put above the quota raises an alarm.
     for server in [etcd, decklog] {
         let put = PutRequest { key: "big".into(), value: vec![0; 150_000].into(), ..Default::default() };
@@ -165,7 +165,7 @@ async fn endpoints_match_etcd() {
             KvClient::new(server.channel.clone()).put(put).await.expect_err("the put exceeds the quota");
         assert_eq!(refused.message(), "etcdserver: mvcc: database space exceeded");
     }
-    wrong += &differences("no space", etcd.launch.client_port, decklog.launch.client_port);
+    mismatches += &differences("no space", etcd.launch.client_port, decklog.launch.client_port);
     let failing = http_client::get(decklog.launch.client_port, "/health");
     assert_eq!(
         (failing.status, failing.body.trim_end()),
@@ -174,10 +174,10 @@ async fn endpoints_match_etcd() {
     for server in [etcd, decklog] {
         replace_alarm(server).await;
     }
-    wrong += &differences("corrupt", etcd.launch.client_port, decklog.launch.client_port);
+    mismatches += &differences("corrupt", etcd.launch.client_port, decklog.launch.client_port);
     let failing = http_client::get(decklog.launch.client_port, "/readyz");
     assert!(failing.status == 503 && failing.body.contains("[-]data_corruption failed: "), "{failing:?}");
-    assert!(wrong.is_empty(), "{wrong}");
+    assert!(mismatches.is_empty(), "{mismatches}");
 }
 
 /// Disarms the NOSPACE alarm, and raises the CORRUPT alarm.
@@ -197,18 +197,18 @@ async fn replace_alarm(server: &Server) {
 /// With --listen-client-http-urls, the client port serves only gRPC.
 #[tokio::test]
 async fn http_can_have_its_own_port() {
-    let Some(both) = start_both("http_can_have_its_own_port", &[], true).await else { return };
-    let wrong = differences("http", both.etcd_ports.http, both.decklog_ports.http);
-    assert!(wrong.is_empty(), "{wrong}");
-    for server in [&both.etcd, &both.decklog] {
+    let Some(servers) = start_both("http_can_have_its_own_port", &[], true).await else { return };
+    let mismatches = differences("http", servers.etcd_ports.http, servers.decklog_ports.http);
+    assert!(mismatches.is_empty(), "{mismatches}");
+    for server in [&servers.etcd, &servers.decklog] {
         let request = b"GET /health HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
-        let answer = http_client::raw(server.launch.client_port, request);
-        println!("{}: {answer:?}", server.launch.program.display());
-        assert!(answer.is_err() || answer.is_ok_and(|answer| answer.status != 200));
+        let response = http_client::raw(server.launch.client_port, request);
+        println!("{}: {response:?}", server.launch.program.display());
+        assert!(response.is_err() || response.is_ok_and(|response| response.status != 200));
     }
     // The HTTP port does not serve gRPC.
     let Some(etcdctl) = peer_or_skip("http_can_have_its_own_port", "etcdctl") else { return };
-    for ports in [&both.etcd_ports, &both.decklog_ports] {
+    for ports in [&servers.etcd_ports, &servers.decklog_ports] {
         let mut command = Command::new(&etcdctl);
         command.arg(format!("--endpoints=127.0.0.1:{}", ports.http)).args([
             "--command-timeout=1s",
@@ -226,12 +226,12 @@ async fn http_can_have_its_own_port() {
 async fn version_has_only_the_fields_of_etcd() {
     let server = Server::start(decklog_program(), &[]).await;
     for port in [server.launch.client_port, server.launch.peer_port] {
-        let answer = http_client::get(port, "/version");
-        assert_eq!((answer.status, answer.header("content-type")), (200, Some("application/json")));
-        assert_eq!(answer.body, r#"{"etcdserver":"3.7.1","etcdcluster":"3.7.0","storage":"3.7.0"}"#);
+        let response = http_client::get(port, "/version");
+        assert_eq!((response.status, response.header("content-type")), (200, Some("application/json")));
+        assert_eq!(response.body, r#"{"etcdserver":"3.7.1","etcdcluster":"3.7.0","storage":"3.7.0"}"#);
     }
-    let ours = format!("decklog_build_info{{version=\"{}\"}}", env!("CARGO_PKG_VERSION"));
-    assert_eq!(server.metric(&ours), 1.0);
+    let build_info = format!("decklog_build_info{{version=\"{}\"}}", env!("CARGO_PKG_VERSION"));
+    assert_eq!(server.metric(&build_info), 1.0);
 }
 
 #[tokio::test]

@@ -10,8 +10,8 @@ use rand::{Rng, SeedableRng};
 use tonic::transport::Channel;
 
 use crate::http2::{PREFACE, frame, session};
+use crate::support::binaries::write_executable;
 use crate::support::http_client;
-use crate::support::programs::write_program;
 use crate::support::seeds::seed;
 use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::until;
@@ -159,7 +159,7 @@ async fn large_unneeded_bodies_take_no_memory() {
     let server = Server::start(decklog_program(), &[]).await;
     let port = server.launch.client_port;
     let memory = server.metric("process_resident_memory_bytes");
-    let piece = vec![b'x'; MEBIBYTE];
+    let chunk = vec![b'x'; MEBIBYTE];
     for (path, content_type) in
         [("/health", "text/plain"), ("/none", "text/plain"), ("/etcdserverpb.KV/Put", "application/grpc")]
     {
@@ -169,7 +169,7 @@ async fn large_unneeded_bodies_take_no_memory() {
         );
         stream.write_all(head.as_bytes()).expect("the server reads");
         // The server may close the connection before the end.
-        let sent = (0..100).take_while(|_| stream.write_all(&piece).is_ok()).count();
+        let sent = (0..100).take_while(|_| stream.write_all(&chunk).is_ok()).count();
         println!("{path}: {sent} MiB sent");
         let grown = server.metric("process_resident_memory_bytes") - memory;
         assert!(grown < MAX_GROWTH_BYTES, "the memory has grown by {grown} bytes");
@@ -188,8 +188,8 @@ fn http_1_0_and_pipelining_are_supported() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     let server = runtime.block_on(Server::start(decklog_program(), &[]));
     let port = server.launch.client_port;
-    let answer = http_client::raw(port, b"GET /health HTTP/1.0\r\n\r\n").expect("the server answers");
-    assert_eq!((answer.status, answer.body.as_str()), (200, "{\"health\":\"true\",\"reason\":\"\"}"));
+    let response = http_client::raw(port, b"GET /health HTTP/1.0\r\n\r\n").expect("the server answers");
+    assert_eq!((response.status, response.body.as_str()), (200, "{\"health\":\"true\",\"reason\":\"\"}"));
     // Several requests on one connection, which the last request closes.
     let mut stream = http_client::connect(port);
     stream
@@ -200,7 +200,7 @@ fn http_1_0_and_pipelining_are_supported() {
     assert_eq!(text.matches("HTTP/1.1 200 OK").count(), 2, "{text}");
     assert!(
         http_client::raw(port, b"BREW /coffee HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
-            .is_ok_and(|answer| answer.status == 404)
+            .is_ok_and(|response| response.status == 404)
     );
 }
 
@@ -214,7 +214,7 @@ async fn server_survives_a_lack_of_file_descriptors() {
     launch.more_flags.push(format!("--listen-metrics-urls=http://127.0.0.1:{metrics_port}"));
     let script = launch.folder.path().join("limited");
     let text = format!("#!/bin/sh\nulimit -n {limit} && exec {} \"$@\"\n", decklog_program().display());
-    write_program(&script, text);
+    write_executable(&script, text);
     launch.program = script;
     let server = Server::launch(launch).await;
     let mut kv = KvClient::new(server.channel.clone());
@@ -224,8 +224,8 @@ async fn server_survives_a_lack_of_file_descriptors() {
     let open: Vec<TcpStream> = (0..2 * limit).map(|_| http_client::connect(port)).collect();
     until("the limit is reached", async || server.launch.log().contains("connection limit reached")).await;
     for number in 0..300 {
-        let answer = kv.put(put(format!("meanwhile {number}"))).await;
-        answer.unwrap_or_else(|error| panic!("an open connection fails: {error}\n{}", server.launch.log()));
+        let response = kv.put(put(format!("meanwhile {number}"))).await;
+        response.unwrap_or_else(|error| panic!("an open connection fails: {error}\n{}", server.launch.log()));
     }
     assert_eq!(http_client::get(metrics_port, "/readyz").status, 200);
     drop(open);

@@ -13,8 +13,9 @@ const OVERHEAD: usize = 512 << 10;
 async fn put(server: &Server, bytes: usize) -> Result<i64, (Code, String)> {
     let mut kv = KvClient::new(server.channel.clone());
     let put = PutRequest { key: "k".into(), value: Bytes::from(vec![b'x'; bytes]), ..Default::default() };
-    let answer = kv.put(put).await.map_err(|status: Status| (status.code(), status.message().to_owned()))?;
-    Ok(answer.into_inner().header.expect("every answer has a header").revision)
+    let response =
+        kv.put(put).await.map_err(|status: Status| (status.code(), status.message().to_owned()))?;
+    Ok(response.into_inner().header.expect("every answer has a header").revision)
 }
 
 #[tokio::test]

@@ -22,10 +22,13 @@ async fn bucket_bounds_are_written_as_in_etcd() {
     let Some(etcd) = peer_or_skip("bucket_bounds_are_written_as_in_etcd", "etcd") else { return };
     let (etcd, decklog) =
         tokio::join!(Server::start(&etcd, &["--unsafe-no-fsync"]), Server::start(decklog_program(), &[]));
-    let (theirs, ours) = (bucket_bounds(&etcd), bucket_bounds(&decklog));
-    let missing: Vec<_> = theirs.difference(&ours).filter(|(name, _)| !name.starts_with("go_")).collect();
+    let (etcd_bounds, decklog_bounds) = (bucket_bounds(&etcd), bucket_bounds(&decklog));
+    let missing: Vec<_> =
+        etcd_bounds.difference(&decklog_bounds).filter(|(name, _)| !name.starts_with("go_")).collect();
     assert!(missing.is_empty(), "{missing:?}");
-    assert!(ours.contains(&("etcd_debugging_lease_ttl_total".to_owned(), "1.048576e+06".to_owned())));
+    assert!(
+        decklog_bounds.contains(&("etcd_debugging_lease_ttl_total".to_owned(), "1.048576e+06".to_owned()))
+    );
 }
 
 #[tokio::test]
@@ -34,13 +37,13 @@ async fn metrics_are_compressed_on_request() {
     let mut stream = http_client::connect(server.launch.client_port);
     let request = "GET /metrics HTTP/1.1\r\nHost: x\r\nConnection: close\r\nAccept-Encoding: gzip\r\n\r\n";
     stream.write_all(request.as_bytes()).expect("the server reads");
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).expect("the server answers");
-    let end = answer.windows(4).position(|bytes| bytes == b"\r\n\r\n").expect("a header");
-    let head = String::from_utf8_lossy(&answer[..end]);
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).expect("the server answers");
+    let end = response.windows(4).position(|bytes| bytes == b"\r\n\r\n").expect("a header");
+    let head = String::from_utf8_lossy(&response[..end]);
     assert!(head.contains("content-encoding: gzip"), "{head}");
     let mut text = String::new();
-    GzDecoder::new(&answer[end + 4..]).read_to_string(&mut text).expect("valid gzip");
+    GzDecoder::new(&response[end + 4..]).read_to_string(&mut text).expect("valid gzip");
     assert!(text.contains("\netcd_server_has_leader 1\n"), "{text}");
 }
 

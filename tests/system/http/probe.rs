@@ -16,7 +16,7 @@ use crate::support::server::{Server, decklog_program};
 fn probe(args: &[&str]) -> (Option<i32>, String, String) {
     let mut command = Command::new(decklog_program());
     let output = CapturedProcess::run(command.arg("health").args(args), "", Duration::from_secs(60));
-    let output = output.unwrap_or_else(|fault| panic!("{args:?}: {fault}"));
+    let output = output.unwrap_or_else(|error| panic!("{args:?}: {error}"));
     (output.code, output.stdout_text(), output.stderr_text())
 }
 

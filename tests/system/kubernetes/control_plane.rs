@@ -7,7 +7,7 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 
 use super::kubelets::Kubelets;
-use super::{Api, Store, kill_leader};
+use super::{ApiServer, Store, kill_leader};
 use crate::support::captured::CapturedProcess;
 use crate::support::peers::peer_or_skip;
 use crate::support::until::until;
@@ -20,7 +20,7 @@ const JOB: &str = "/apis/batch/v1/namespaces/default/jobs/sum";
 const THINGS: &str = "/apis/test.example/v1/namespaces/default/things";
 
 /// Starts a component that connects to the API server as an administrator.
-pub fn component(program: &Path, api: &Api, flags: &[String]) -> CapturedProcess {
+pub fn start_component(binary: &Path, api: &ApiServer, flags: &[String]) -> CapturedProcess {
     let kubeconfig = api.file("kubeconfig");
     let text = json!({
         "apiVersion": "v1", "kind": "Config", "current-context": "c",
@@ -29,33 +29,33 @@ pub fn component(program: &Path, api: &Api, flags: &[String]) -> CapturedProcess
         "contexts": [{"name": "c", "context": {"cluster": "c", "user": "c"}}],
     });
     std::fs::write(&kubeconfig, text.to_string()).expect("the file can be written");
-    let mut command = Command::new(program);
+    let mut command = Command::new(binary);
     command.arg(format!("--kubeconfig={kubeconfig}")).args(["--leader-elect=false", "--secure-port=0"]);
     CapturedProcess::spawn(command.args(flags))
 }
 
-pub fn pods(image: &str, restarts: &str) -> Value {
+pub fn pod_template(image: &str, restarts: &str) -> Value {
     json!({
         "metadata": {"labels": {"app": "web"}},
         "spec": {"restartPolicy": restarts, "containers": [{"name": "c", "image": image}]},
     })
 }
 
-pub fn create(api: &Api, path: &str, object: &Value) {
-    let (status, answer) = api.ask("POST", path, object);
+pub fn create(api: &ApiServer, path: &str, object: &Value) {
+    let (status, response) = api.request("POST", path, object);
     // 409 means that the leader was killed after the write, before the answer.
-    assert!(matches!(status, 201 | 409), "{path}: {status} {answer}");
+    assert!(matches!(status, 201 | 409), "{path}: {status} {response}");
 }
 
 /// Returns true when all replicas of the deployment are updated and available.
-fn is_rolled_out(api: &Api) -> bool {
+fn is_rolled_out(api: &ApiServer) -> bool {
     let (_, deployment) = api.get(DEPLOYMENT);
     let status = &deployment["status"];
     status["observedGeneration"] == deployment["metadata"]["generation"]
         && ["replicas", "updatedReplicas", "availableReplicas"].iter().all(|field| status[*field] == REPLICAS)
 }
 
-pub fn define_custom_resource(api: &Api) {
+pub fn define_custom_resource(api: &ApiServer) {
     let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
     let definition = json!({
         "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
@@ -72,13 +72,13 @@ pub fn define_custom_resource(api: &Api) {
 #[tokio::test]
 async fn control_plane_survives_a_leader_crash() {
     let names = ["kube-apiserver", "kubectl", "kube-controller-manager", "kube-scheduler"];
-    let programs = names.map(|name| peer_or_skip(TEST, name));
-    let [Some(api_server), Some(kubectl), Some(controllers), Some(scheduler)] = &programs else { return };
+    let binaries = names.map(|name| peer_or_skip(TEST, name));
+    let [Some(api_server), Some(kubectl), Some(controllers), Some(scheduler)] = &binaries else { return };
     let mut store = Store::start().await;
-    let api = Arc::new(Api::start((api_server, kubectl), &store, &["--etcd-compaction-interval=10s"]));
+    let api = Arc::new(ApiServer::start((api_server, kubectl), &store, &["--etcd-compaction-interval=10s"]));
     api.wait_until_ready().await;
     let key = format!("--service-account-private-key-file={}", api.file("apiserver.key"));
-    let _components = [component(controllers, &api, &[key]), component(scheduler, &api, &[])];
+    let _components = [start_component(controllers, &api, &[key]), start_component(scheduler, &api, &[])];
     let _kubelets = Kubelets::start(&api, NODES);
     until("the service account exists", async || {
         api.get("/api/v1/namespaces/default/serviceaccounts/default").0 == 200
@@ -87,21 +87,21 @@ async fn control_plane_survives_a_leader_crash() {
 
     let deployment = json!({
         "apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "web"},
-        "spec": {"replicas": REPLICAS, "selector": {"matchLabels": {"app": "web"}}, "template": pods("one", "Always")},
+        "spec": {"replicas": REPLICAS, "selector": {"matchLabels": {"app": "web"}}, "template": pod_template("one", "Always")},
     });
     create(&api, "/apis/apps/v1/namespaces/default/deployments", &deployment);
     until("the deployment is available", async || is_rolled_out(&api)).await;
 
     // The leader is killed while the pods are replaced.
-    let image = json!({"spec": {"template": pods("two", "Always")}});
+    let image = json!({"spec": {"template": pod_template("two", "Always")}});
     until("the rollout begins", async || api.merge(DEPLOYMENT, &image) == 200).await;
     kill_leader(&mut store.members).await;
     let job = json!({
         "apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "sum"},
-        "spec": {"completions": 6, "parallelism": 3, "template": pods("once", "Never")},
+        "spec": {"completions": 6, "parallelism": 3, "template": pod_template("once", "Never")},
     });
     until("the job is created", async || {
-        matches!(api.ask("POST", "/apis/batch/v1/namespaces/default/jobs", &job).0, 201 | 409)
+        matches!(api.request("POST", "/apis/batch/v1/namespaces/default/jobs", &job).0, 201 | 409)
     })
     .await;
     until("the rollout ends", async || is_rolled_out(&api)).await;
@@ -110,14 +110,16 @@ async fn control_plane_survives_a_leader_crash() {
     define_custom_resource(&api);
     let thing =
         json!({"apiVersion": "test.example/v1", "kind": "Thing", "metadata": {"name": "a"}, "size": 7});
-    until("the custom resource is created", async || matches!(api.ask("POST", THINGS, &thing).0, 201 | 409))
-        .await;
+    until("the custom resource is created", async || {
+        matches!(api.request("POST", THINGS, &thing).0, 201 | 409)
+    })
+    .await;
     assert_eq!(api.get(THINGS).1["items"][0]["size"], 7);
 
     let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "gone"}});
     create(&api, "/api/v1/namespaces", &namespace);
     create(&api, "/api/v1/namespaces/gone/configmaps", &super::config_map("left"));
-    api.ask("DELETE", "/api/v1/namespaces/gone", &Value::Null);
+    api.request("DELETE", "/api/v1/namespaces/gone", &Value::Null);
     until("the namespace is deleted with its contents", async || api.get("/api/v1/namespaces/gone").0 == 404)
         .await;
     until("every member has compacted", async || {

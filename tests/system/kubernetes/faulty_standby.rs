@@ -1,7 +1,7 @@
 //! An API server notices no fault of a standby, whether the voters run Decklog or etcd.
 
-use super::{Api, CONFIG_MAPS, STEADY, Store, config_map};
-use crate::cluster::doctor::programs;
+use super::{ApiServer, CONFIG_MAPS, STEADY, Store, config_map};
+use crate::cluster::doctor::server_binaries;
 use crate::cluster::standby::add_standby;
 use crate::support::bad_disk;
 use crate::support::libraries::library_or_skip;
@@ -13,11 +13,11 @@ const TEST: &str = "kubernetes_notices_no_fault_of_a_standby";
 const REVISION: &str = "etcd_debugging_mvcc_current_revision";
 
 /// Each request must succeed at its first attempt.
-fn check_requests(api: &Api, fault: &str) {
+fn check_requests(api: &ApiServer, fault: &str) {
     for number in 0..30 {
         let name = format!("{fault}-{number}");
-        let (status, answer) = api.ask("POST", CONFIG_MAPS, &config_map(&name));
-        assert_eq!((status, api.get(&format!("{CONFIG_MAPS}/{name}")).0), (201, 200), "{name}: {answer}");
+        let (status, response) = api.request("POST", CONFIG_MAPS, &config_map(&name));
+        assert_eq!((status, api.get(&format!("{CONFIG_MAPS}/{name}")).0), (201, 200), "{name}: {response}");
     }
     assert_eq!(api.get("/readyz").0, 200, "{fault}");
 }
@@ -29,13 +29,13 @@ async fn kubernetes_notices_no_fault_of_a_standby() {
     else {
         return;
     };
-    for program in programs() {
+    for binary in server_binaries() {
         let store = Store::start_customized(|launch| {
-            launch.program.clone_from(&program);
+            launch.program.clone_from(&binary);
             launch.more_flags.push(STEADY.to_owned());
         })
         .await;
-        let api = Api::start((api_server, kubectl), &store, &[]);
+        let api = ApiServer::start((api_server, kubectl), &store, &[]);
         api.wait_until_ready().await;
         until("the namespace exists", async || api.get("/api/v1/namespaces/default").0 == 200).await;
         let mut launch = add_standby(&store.members[0], &[]).await;
@@ -49,10 +49,10 @@ async fn kubernetes_notices_no_fault_of_a_standby() {
         check_requests(&api, "dead");
         for fault in ["hanging", "full"] {
             let standby = Server::launch(launch.clone()).await;
-            bad_disk::begin(launch.folder.path(), fault, "data");
+            bad_disk::inject(launch.folder.path(), fault, "data");
             check_requests(&api, fault);
             drop(standby);
-            bad_disk::end(launch.folder.path());
+            bad_disk::clear(launch.folder.path());
         }
         let (revision, mut standby) = (store.members[0].metric(REVISION), Server::launch(launch).await);
         assert!(standby.metric(REVISION) >= revision);

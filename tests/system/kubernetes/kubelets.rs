@@ -7,21 +7,21 @@ use std::time::{Duration, Instant, SystemTime};
 
 use serde_json::{Value, json};
 
-use super::Api;
+use super::ApiServer;
 
 /// The interval between heartbeats of a node.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A thread that simulates kubelets until this is dropped.
 pub struct Kubelets {
-    is_over: Arc<AtomicBool>,
+    is_done: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Kubelets {
-    pub fn start(api: &Arc<Api>, nodes: usize) -> Self {
-        let is_over = Arc::new(AtomicBool::new(false));
-        let (api, stop) = (api.clone(), is_over.clone());
+    pub fn start(api: &Arc<ApiServer>, nodes: usize) -> Self {
+        let is_done = Arc::new(AtomicBool::new(false));
+        let (api, stop) = (api.clone(), is_done.clone());
         let work = move || {
             let mut renewed: Option<Instant> = None;
             while !stop.load(Ordering::Relaxed) {
@@ -33,36 +33,36 @@ impl Kubelets {
                 pods["items"].as_array().into_iter().flatten().for_each(|pod| update_pod(&api, pod));
             }
         };
-        Self { is_over, thread: Some(thread::spawn(work)) }
+        Self { is_done, thread: Some(thread::spawn(work)) }
     }
 }
 
 impl Drop for Kubelets {
     fn drop(&mut self) {
-        self.is_over.store(true, Ordering::Relaxed);
+        self.is_done.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
             assert!(thread.join().is_ok() || thread::panicking(), "the thread of the kubelets has panicked");
         }
     }
 }
 
-fn update_node(api: &Api, name: &str) {
+fn update_node(api: &ApiServer, name: &str) {
     let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}});
-    api.ask("POST", "/api/v1/nodes", &node);
-    let room = json!({"cpu": "8", "memory": "32Gi", "pods": "110"});
+    api.request("POST", "/api/v1/nodes", &node);
+    let capacity = json!({"cpu": "8", "memory": "32Gi", "pods": "110"});
     let ready =
         json!({"type": "Ready", "status": "True", "reason": "KubeletReady", "lastHeartbeatTime": now()});
-    let status = json!({"status": {"capacity": room, "allocatable": room, "conditions": [ready]}});
+    let status = json!({"status": {"capacity": capacity, "allocatable": capacity, "conditions": [ready]}});
     api.merge(&format!("/api/v1/nodes/{name}/status"), &status);
 }
 
 /// Reports the next state of a pod.
-fn update_pod(api: &Api, pod: &Value) {
+fn update_pod(api: &ApiServer, pod: &Value) {
     let (name, namespace) = (&pod["metadata"]["name"], &pod["metadata"]["namespace"]);
     let path = format!("/api/v1/namespaces/{}/pods/{}", text(namespace), text(name));
     if pod["metadata"]["deletionTimestamp"].is_string() {
         let options = json!({"apiVersion": "v1", "kind": "DeleteOptions", "gracePeriodSeconds": 0});
-        api.ask("DELETE", &path, &options);
+        api.request("DELETE", &path, &options);
     } else if pod["spec"]["nodeName"].is_string() && pod["status"]["phase"] == "Pending" {
         let ends = pod["spec"]["restartPolicy"] == "Never";
         let state = match ends {

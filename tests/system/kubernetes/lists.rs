@@ -12,8 +12,8 @@ use decklog::wire::etcdserverpb::kv_client::KvClient;
 use decklog::wire::etcdserverpb::request_op::Request;
 use serde_json::json;
 
-use super::control_plane::component;
-use super::{Api, CONFIG_MAPS, Store};
+use super::control_plane::start_component;
+use super::{ApiServer, CONFIG_MAPS, Store};
 use crate::support::peers::peer_or_skip;
 use crate::support::until::{LIMIT, until, until_within};
 use crate::support::{http_client, limited};
@@ -57,24 +57,24 @@ fn list(port: u16) {
 
 #[tokio::test]
 async fn endless_lists_cost_no_leadership() {
-    let programs =
+    let binaries =
         ["kube-apiserver", "kubectl", "kube-controller-manager"].map(|name| peer_or_skip(TEST, name));
-    let [Some(api_server), Some(kubectl), Some(controllers)] = &programs else { return };
+    let [Some(api_server), Some(kubectl), Some(controllers)] = &binaries else { return };
     let store = Store::start_customized(limited::limit).await;
-    let api = Api::start((api_server, kubectl), &store, &["--watch-cache=false"]);
+    let api = ApiServer::start((api_server, kubectl), &store, &["--watch-cache=false"]);
     api.wait_until_ready().await;
     fill(&store).await;
-    let manager = component(
+    let manager = start_component(
         controllers,
         &api,
         &["--leader-elect=true", "--controllers=serviceaccount"].map(String::from),
     );
     until("the controller manager leads", async || api.get(LEASE).0 == 200).await;
-    let (is_over, lists) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+    let (is_done, lists) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
     let listers = [api.port; LISTERS].map(|port| {
-        let (is_over, lists) = (is_over.clone(), lists.clone());
+        let (is_done, lists) = (is_done.clone(), lists.clone());
         thread::spawn(move || {
-            while !is_over.load(Ordering::Relaxed) {
+            while !is_done.load(Ordering::Relaxed) {
                 list(port);
                 lists.fetch_add(1, Ordering::Relaxed);
             }
@@ -93,7 +93,7 @@ async fn endless_lists_cost_no_leadership() {
         renewals.len() > RENEWALS && lists.load(Ordering::Relaxed) >= 2 * LISTERS
     };
     until_within(2 * LIMIT, "the controller manager renews its lease during the lists", has_lasted).await;
-    is_over.store(true, Ordering::Relaxed);
+    is_done.store(true, Ordering::Relaxed);
     listers.into_iter().for_each(|lister| lister.join().expect("all lists succeed"));
     println!("{} lists during {RENEWALS} renewals", lists.load(Ordering::Relaxed));
 }

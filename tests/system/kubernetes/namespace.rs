@@ -7,9 +7,9 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use super::control_plane::{component, create, define_custom_resource, pods};
+use super::control_plane::{create, define_custom_resource, pod_template, start_component};
 use super::undo::run;
-use super::{Api, Store, config_map};
+use super::{ApiServer, Store, config_map};
 use crate::support::peers::peer_or_skip;
 use crate::support::server::{Server, decklog_program};
 use crate::support::until::until;
@@ -35,7 +35,7 @@ fn path_of(resource: &str) -> String {
 }
 
 /// Each object by its resource and name, with its UID and its data.
-fn objects(api: &Api) -> BTreeMap<(&'static str, String), [Value; 2]> {
+fn objects(api: &ApiServer) -> BTreeMap<(&'static str, String), [Value; 2]> {
     let mut objects = BTreeMap::new();
     for (_, resource) in RESOURCES {
         for item in api.get(&path_of(resource)).1["items"].as_array().into_iter().flatten() {
@@ -46,12 +46,11 @@ fn objects(api: &Api) -> BTreeMap<(&'static str, String), [Value; 2]> {
     objects
 }
 
-async fn fill_namespace(api: &Api) {
+async fn fill_namespace(api: &ApiServer) {
     define_custom_resource(api);
     create(api, "/api/v1/namespaces", &json!({ "metadata": { "name": "specs" } }));
     let (metadata, labels) = (json!({ "name": "web" }), json!({ "app": "web" }));
-    let deployment =
-        json!({ "replicas": 2, "selector": { "matchLabels": labels }, "template": pods("web", "Always") });
+    let deployment = json!({ "replicas": 2, "selector": { "matchLabels": labels }, "template": pod_template("web", "Always") });
     for (resource, object) in [
         ("configmaps", config_map("prices")),
         ("secrets", json!({ "metadata": metadata, "stringData": { "code": "1234" } })),
@@ -62,7 +61,8 @@ async fn fill_namespace(api: &Api) {
         ("deployments", json!({ "metadata": metadata, "spec": deployment })),
         ("things", json!({ "apiVersion": "test.example/v1", "kind": "Thing", "metadata": metadata })),
     ] {
-        until(resource, async || matches!(api.ask("POST", &path_of(resource), &object).0, 201 | 409)).await;
+        until(resource, async || matches!(api.request("POST", &path_of(resource), &object).0, 201 | 409))
+            .await;
     }
     // There are two pods, and the controllers add a second ConfigMap.
     until("the controllers have added their objects", async || objects(api).len() == RESOURCES.len() + 2)
@@ -70,64 +70,67 @@ async fn fill_namespace(api: &Api) {
 }
 
 async fn check_namespace_on(test: &str, server: &Path) {
-    let programs =
+    let binaries =
         ["kube-apiserver", "kubectl", "kube-controller-manager"].map(|name| peer_or_skip(test, name));
-    let [Some(api_server), Some(kubectl), Some(controllers)] = &programs else { return };
-    let ((folder, authority), server) = (crate::tls::authority(), Server::start(server, &[]).await);
-    let (place, url) = (folder.path().to_owned(), server.launch.client_url());
-    let store = Store { members: vec![server], urls: vec![url.clone()], authority, _folder: folder };
+    let [Some(api_server), Some(kubectl), Some(controllers)] = &binaries else { return };
+    let ((dir, authority), server) = (crate::tls::authority(), Server::start(server, &[]).await);
+    let (dir_path, url) = (dir.path().to_owned(), server.launch.client_url());
+    let store = Store { members: vec![server], urls: vec![url.clone()], authority, _dir: dir };
     let providers = json!([{ "aescbc": { "keys": [{ "name": "first", "secret": "A".repeat(43) + "=" }] } }]);
     let encryption = json!({
         "apiVersion": "apiserver.config.k8s.io/v1", "kind": "EncryptionConfiguration",
         "resources": [{ "resources": ["secrets"], "providers": providers }],
     });
-    fs::write(place.join("encryption"), encryption.to_string()).expect("written");
-    let encryption = format!("--encryption-provider-config={}", place.join("encryption").display());
+    fs::write(dir_path.join("encryption"), encryption.to_string()).expect("written");
+    let encryption = format!("--encryption-provider-config={}", dir_path.join("encryption").display());
     let flags = ["--etcd-cafile=", "--etcd-certfile=", "--etcd-keyfile=", &encryption];
-    let api = Api::start((api_server, kubectl), &store, &flags);
+    let api = ApiServer::start((api_server, kubectl), &store, &flags);
     api.wait_until_ready().await;
     let key = [format!("--service-account-private-key-file={}", api.file("apiserver.key"))];
-    let decklog = |words: &str| {
-        run(Command::new(decklog_program()).args(words.split(' ')).current_dir(&place).env("TMPDIR", &place))
+    let decklog = |args: &str| {
+        run(Command::new(decklog_program())
+            .args(args.split(' '))
+            .current_dir(&dir_path)
+            .env("TMPDIR", &dir_path))
     };
     let restore =
         |flags: &str| decklog(&format!("restore --into {url} --command-timeout=60s --from {flags}"));
 
-    let manager = component(controllers, &api, &key);
+    let manager = start_component(controllers, &api, &key);
     fill_namespace(&api).await;
     let before = objects(&api);
     decklog(&format!("snapshot save good --endpoints {url}")).expect("saved");
-    run(Command::new("gzip").arg(place.join("good"))).expect("packed");
+    run(Command::new("gzip").arg(dir_path.join("good"))).expect("packed");
 
     // Without its controller, the namespace stays terminating.
     drop(manager);
-    assert_eq!(api.ask("DELETE", NAMESPACE, &json!({})).0, 200);
+    assert_eq!(api.request("DELETE", NAMESPACE, &json!({})).0, 200);
     decklog(&format!("snapshot save late --endpoints {url}")).expect("saved");
-    let said = restore("good.gz --namespace specs").expect_err("it is terminating");
-    assert!(said.contains("still terminating in the cluster"), "{said}");
+    let output = restore("good.gz --namespace specs").expect_err("it is terminating");
+    assert!(output.contains("still terminating in the cluster"), "{output}");
     let since = api.get(NAMESPACE).1["metadata"]["deletionTimestamp"].as_str().expect("a time").to_owned();
-    let manager = component(controllers, &api, &key);
+    let manager = start_component(controllers, &api, &key);
     until("the namespace is gone", async || api.get(NAMESPACE).0 == 404).await;
     drop(manager);
     assert_eq!(objects(&api), BTreeMap::new());
-    let said = restore("late --namespace specs").expect_err("it was terminating");
-    assert!(said.contains(&format!("from before {since}")), "{said}");
+    let output = restore("late --namespace specs").expect_err("it was terminating");
+    assert!(output.contains(&format!("from before {since}")), "{output}");
 
-    let said = restore("good.gz --namespace specs").expect("put back");
-    println!("{said}");
-    assert!(said.contains("  2  pods\n") && said.contains("aescbc key \"first\": 1."), "{said}");
-    assert!(said.contains(&format!("Keys restored: {}\n", before.len() + 1)), "{said}");
+    let output = restore("good.gz --namespace specs").expect("put back");
+    println!("{output}");
+    assert!(output.contains("  2  pods\n") && output.contains("aescbc key \"first\": 1."), "{output}");
+    assert!(output.contains(&format!("Keys restored: {}\n", before.len() + 1)), "{output}");
     until("the API server has all objects", async || objects(&api) == before).await;
 
     // The garbage collector has seen all objects when it deletes this orphan.
-    let _manager = component(controllers, &api, &key);
+    let _manager = start_component(controllers, &api, &key);
     let mut orphan = config_map("orphan");
     orphan["metadata"]["ownerReferences"] =
         json!([{ "apiVersion": "v1", "kind": "Secret", "name": "no", "uid": "0" }]);
     create(&api, &path_of("configmaps"), &orphan);
     until("the orphan is collected", async || api.get(&(path_of("configmaps") + "/orphan")).0 == 404).await;
     assert_eq!(objects(&api), before);
-    assert_eq!(api.ask("DELETE", &(path_of("secrets") + "/web"), &json!({})).0, 200);
+    assert_eq!(api.request("DELETE", &(path_of("secrets") + "/web"), &json!({})).0, 200);
     restore("good.gz --only /registry/secrets/specs/web").expect("put back");
     until("the secret is back", async || objects(&api) == before).await;
     assert_eq!(api.merge(&(path_of("deployments") + "/web"), &json!({ "spec": { "replicas": 3 } })), 200);
@@ -135,13 +138,13 @@ async fn check_namespace_on(test: &str, server: &Path) {
 }
 
 #[tokio::test]
-async fn a_deleted_namespace_returns_into_decklog() {
-    check_namespace_on("a_deleted_namespace_returns_into_decklog", decklog_program()).await;
+async fn a_deleted_namespace_is_restored_into_decklog() {
+    check_namespace_on("a_deleted_namespace_is_restored_into_decklog", decklog_program()).await;
 }
 
 #[tokio::test]
-async fn a_deleted_namespace_returns_into_etcd() {
-    if let Some(etcd) = peer_or_skip("a_deleted_namespace_returns_into_etcd", "etcd") {
-        check_namespace_on("a_deleted_namespace_returns_into_etcd", &etcd).await;
+async fn a_deleted_namespace_is_restored_into_etcd() {
+    if let Some(etcd) = peer_or_skip("a_deleted_namespace_is_restored_into_etcd", "etcd") {
+        check_namespace_on("a_deleted_namespace_is_restored_into_etcd", &etcd).await;
     }
 }

@@ -6,9 +6,9 @@ use std::process::Command;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::control_plane::{component, create, define_custom_resource};
+use super::control_plane::{create, define_custom_resource, start_component};
 use super::undo::{number_after, run};
-use super::{Api, CONFIG_MAPS, Store, config_map, version_of};
+use super::{ApiServer, CONFIG_MAPS, Store, config_map, version_of};
 use crate::support::captured::CapturedProcess;
 use crate::support::peers::peer_or_skip;
 use crate::support::server::{Server, decklog_program};
@@ -23,7 +23,7 @@ const CLAIM_KEY: &str = "/registry/persistentvolumeclaims/default/db";
 
 /// An API server on one member with a continuous backup. Each object of the tests is named `db`.
 struct Cluster {
-    api: Api,
+    api: ApiServer,
     store: Store,
     controllers: PathBuf,
     backup: TempDir,
@@ -31,18 +31,18 @@ struct Cluster {
 
 impl Cluster {
     async fn start(test: &str) -> Option<Self> {
-        let programs =
+        let binaries =
             ["kube-apiserver", "kubectl", "kube-controller-manager"].map(|name| peer_or_skip(test, name));
-        let [Some(api_server), Some(kubectl), Some(controllers)] = programs else { return None };
-        let (backup, (folder, authority)) =
+        let [Some(api_server), Some(kubectl), Some(controllers)] = binaries else { return None };
+        let (backup, (dir, authority)) =
             (tempfile::tempdir().expect("a temporary folder"), crate::tls::authority());
         let mut server =
             Server::start(decklog_program(), &[&format!("--backup-to={}", backup.path().display())]).await;
         assert!(server.wait_for_log("wrote a full backup").await);
         let urls = vec![server.launch.client_url()];
-        let store = Store { members: vec![server], urls, authority, _folder: folder };
+        let store = Store { members: vec![server], urls, authority, _dir: dir };
         let flags = ["--etcd-cafile=", "--etcd-certfile=", "--etcd-keyfile="];
-        let api = Api::start((&api_server, &kubectl), &store, &flags);
+        let api = ApiServer::start((&api_server, &kubectl), &store, &flags);
         api.wait_until_ready().await;
         define_custom_resource(&api);
         until("the custom resource is served", async || api.get(THINGS).0 == 200).await;
@@ -51,7 +51,7 @@ impl Cluster {
 
     async fn start_controllers(&self) -> CapturedProcess {
         let flags = ["--controllers=garbagecollector,pvc-protection".to_owned()];
-        let manager = component(&self.controllers, &self.api, &flags);
+        let manager = start_component(&self.controllers, &self.api, &flags);
         self.wait_for_collection().await;
         manager
     }
@@ -73,7 +73,7 @@ impl Cluster {
             object["metadata"]["ownerReferences"] =
                 json!([{ "apiVersion": "test.example/v1", "kind": "Thing", "name": "db", "uid": uid }]);
         }
-        until(resource, async || matches!(self.api.ask("POST", resource, &object).0, 201 | 409)).await;
+        until(resource, async || matches!(self.api.request("POST", resource, &object).0, 201 | 409)).await;
         self.get(resource).expect("it was created")
     }
 
@@ -88,11 +88,11 @@ impl Cluster {
     }
 
     fn delete(&self, resource: &str, options: &Value) {
-        assert_eq!(self.api.ask("DELETE", &format!("{resource}/db"), options).0, 200);
+        assert_eq!(self.api.request("DELETE", &format!("{resource}/db"), options).0, 200);
     }
 
     /// Waits until the backup has the deletion of a key, and returns the revision before it.
-    async fn before_deletion(&self, key: &str) -> i64 {
+    async fn revision_before_deletion(&self, key: &str) -> i64 {
         let mut revision = None;
         until("the backup shows the deletion", async || {
             let mut command = Command::new(decklog_program());
@@ -133,7 +133,7 @@ async fn a_restore_does_not_make_the_garbage_collector_delete_live_objects() {
     let owner = cluster.create(THINGS, thing(), None).await;
     let good = version_of(&cluster.create(SECRETS, secret("old"), Some(&owner)).await);
     cluster.delete(THINGS, &json!({}));
-    cluster.before_deletion(SECRET_KEY).await;
+    cluster.revision_before_deletion(SECRET_KEY).await;
     let owner = cluster.create(THINGS, thing(), None).await;
     cluster.create(SECRETS, secret("new"), Some(&owner)).await;
     cluster.create(CLAIMS, claim(), Some(&owner)).await;
@@ -145,21 +145,21 @@ async fn a_restore_does_not_make_the_garbage_collector_delete_live_objects() {
     let all = cluster.restore(&format!("--namespace default --revision {good} --overwrite"));
     let _manager = cluster.start_controllers().await;
     assert_eq!(live(), before, "{only:?} {all:?}");
-    for (said, recreated) in [(only, 1), (all, 2)] {
-        let said = said.expect_err("objects were skipped");
+    for (output, recreated) in [(only, 1), (all, 2)] {
+        let output = output.expect_err("objects were skipped");
         assert!(
-            said.matches("recreated, stays").count() == recreated && said.contains("decklog open"),
-            "{said}"
+            output.matches("recreated, stays").count() == recreated && output.contains("decklog open"),
+            "{output}"
         );
     }
     let preview = cluster.restore(&format!("--only {SECRET_KEY} --revision {good} --dry-run"));
-    assert!(preview.as_ref().is_ok_and(|said| !said.contains("--overwrite")), "{preview:?}");
+    assert!(preview.as_ref().is_ok_and(|output| !output.contains("--overwrite")), "{preview:?}");
 
     // An object that was only edited is replaced.
     let edited = cluster.get(SECRETS).expect("it is live");
     assert_eq!(cluster.api.merge(&format!("{SECRETS}/db"), &secret("wrong")), 200);
     cluster.delete(CLAIMS, &json!({}));
-    cluster.before_deletion(CLAIM_KEY).await;
+    cluster.revision_before_deletion(CLAIM_KEY).await;
     let flags = format!("--only {SECRET_KEY} --revision {} --overwrite", version_of(&edited));
     cluster.restore(&flags).expect("replaced");
     cluster.wait_for_collection().await;
@@ -167,8 +167,8 @@ async fn a_restore_does_not_make_the_garbage_collector_delete_live_objects() {
 }
 
 #[tokio::test]
-async fn a_restore_names_lost_owners_and_the_revisions_of_terminating_objects() {
-    let test = "a_restore_names_lost_owners_and_the_revisions_of_terminating_objects";
+async fn a_restore_reports_lost_owners_and_revisions_of_terminating_objects() {
+    let test = "a_restore_reports_lost_owners_and_revisions_of_terminating_objects";
     let Some(cluster) = Cluster::start(test).await else { return };
     let manager = cluster.start_controllers().await;
     let owner = cluster.create(THINGS, thing(), None).await;
@@ -183,24 +183,24 @@ async fn a_restore_names_lost_owners_and_the_revisions_of_terminating_objects() 
     let late = version_of(&cluster.get(THINGS).expect("it is terminating"));
     let manager = cluster.start_controllers().await;
     for key in [THING_KEY, SECRET_KEY, CLAIM_KEY] {
-        cluster.before_deletion(key).await;
+        cluster.revision_before_deletion(key).await;
     }
 
     let warning = format!("{SECRET_KEY} is owned by Thing db with UID {}", owner["metadata"]["uid"]);
     let warning = warning.replace('"', "");
-    let said = cluster.restore(&format!("--only {SECRET_KEY} --revision {good}")).expect("restored");
+    let output = cluster.restore(&format!("--only {SECRET_KEY} --revision {good}")).expect("restored");
     until("the Secret is collected again", async || cluster.get(SECRETS).is_none()).await;
-    assert!(said.contains(&warning) && said.contains("select it too"), "{said}");
+    assert!(output.contains(&warning) && output.contains("select it too"), "{output}");
 
     drop(manager);
-    let said = cluster.restore(&format!("--namespace default --revision {late}")).expect_err("too late");
-    assert!(said.contains(&warning) && said.contains("delete them again: 2."), "{said}");
+    let output = cluster.restore(&format!("--namespace default --revision {late}")).expect_err("too late");
+    assert!(output.contains(&warning) && output.contains("delete them again: 2."), "{output}");
     let revisions = [CLAIM_KEY, THING_KEY].map(|key| {
-        let revision = number_after(&said, &format!("--only {key} --revision ")).expect(&said);
+        let revision = number_after(&output, &format!("--only {key} --revision ")).expect(&output);
         cluster.restore(&format!("--only {key} --revision {revision}")).expect("it was intact");
         revision
     });
-    assert!(revisions[0] < revisions[1], "{said}");
+    assert!(revisions[0] < revisions[1], "{output}");
     let _manager = cluster.start_controllers().await;
     assert_eq!(uids(), before);
 }

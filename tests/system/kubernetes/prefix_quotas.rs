@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{Api, Store};
+use super::{ApiServer, Store};
 use crate::support::peers::peer_or_skip;
 use crate::support::until::until;
 
@@ -12,13 +12,14 @@ const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
 
 #[tokio::test]
 async fn a_full_custom_resource_stops_nothing_else() {
-    let programs = ["kube-apiserver", "kubectl"].map(|name| peer_or_skip(TEST, name));
-    let [Some(api_server), Some(kubectl)] = &programs else { return };
+    let binaries = ["kube-apiserver", "kubectl"].map(|name| peer_or_skip(TEST, name));
+    let [Some(api_server), Some(kubectl)] = &binaries else { return };
     let flags = ["--prefix-quota=/registry/*/=1MiB", "--election-timeout=3000"];
     let mut store = Store::start_with(&flags.map(str::to_owned)).await;
     // A lagging member could admit one large report too many. A single one knows all the writes that it has answered.
     store.urls.truncate(1);
-    let api = Api::start((api_server, kubectl), &store, &["--disable-admission-plugins=ServiceAccount"]);
+    let api =
+        ApiServer::start((api_server, kubectl), &store, &["--disable-admission-plugins=ServiceAccount"]);
     api.wait_until_ready().await;
     let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
     let definition = json!({"metadata": {"name": "reports.example.com"}, "spec": {
@@ -26,22 +27,22 @@ async fn a_full_custom_resource_stops_nothing_else() {
         "versions": [{"name": "v1", "served": true, "storage": true, "schema": schema}],
     }});
     assert_eq!(
-        api.ask("POST", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", &definition).0,
+        api.request("POST", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", &definition).0,
         201
     );
     until("the resource is served", async || api.get(REPORTS).0 == 200).await;
     let create = |name: &str, bytes: usize| {
         let metadata = json!({"name": name, "finalizers": ["example.com/keep"]});
         let text = "x".repeat(bytes);
-        api.ask(
+        api.request(
             "POST",
             REPORTS,
             &json!({"apiVersion": "example.com/v1", "kind": "Report", "metadata": metadata, "text": text}),
         )
     };
     for bytes in [200_000, 5000, 0] {
-        let mut answers = (0..50).map(|number| create(&format!("r{bytes}-{number}"), bytes));
-        let (status, refusal) = answers.find(|(status, _)| *status != 201).expect("the prefix fills up");
+        let mut responses = (0..50).map(|number| create(&format!("r{bytes}-{number}"), bytes));
+        let (status, refusal) = responses.find(|(status, _)| *status != 201).expect("the prefix fills up");
         let message = refusal["message"].as_str().unwrap_or_default();
         assert!(
             status == 500 && message.contains(r#""/registry/example.com/" has reached its quota of 1 MiB"#),
@@ -53,11 +54,11 @@ async fn a_full_custom_resource_stops_nothing_else() {
     assert_eq!(api.merge(&first, &json!({"note": "x".repeat(700)})), 200);
 
     let pod = json!({"metadata": {"name": "web"}, "spec": {"containers": [{"name": "web", "image": "web"}]}});
-    assert_eq!(api.ask("POST", "/api/v1/namespaces/default/pods", &pod).0, 201);
-    assert_eq!(api.ask("POST", LEASES, &json!({"metadata": {"name": "node"}})).0, 201);
+    assert_eq!(api.request("POST", "/api/v1/namespaces/default/pods", &pod).0, 201);
+    assert_eq!(api.request("POST", LEASES, &json!({"metadata": {"name": "node"}})).0, 201);
     assert_eq!(api.merge(&format!("{LEASES}/node"), &json!({"spec": {"holderIdentity": "node"}})), 200);
 
-    let (status, deleted) = api.ask("DELETE", &first, &Value::Null);
+    let (status, deleted) = api.request("DELETE", &first, &Value::Null);
     assert!(status == 200 && deleted["metadata"]["deletionTimestamp"].is_string(), "{}", deleted["message"]);
     assert_eq!(api.merge(&first, &json!({"metadata": {"finalizers": null}})), 200);
     assert_eq!((api.get(&first).0, create("again", 100_000).0), (404, 201));

@@ -5,7 +5,7 @@ use std::process::Command;
 use serde_json::json;
 
 use super::control_plane::{create, define_custom_resource};
-use super::{Api, CONFIG_MAPS, SHARED, Store};
+use super::{ApiServer, CONFIG_MAPS, SHARED, Store};
 use crate::support::captured::CapturedProcess;
 use crate::support::peers::peer_or_skip;
 use crate::support::server::{Server, decklog_program};
@@ -25,17 +25,17 @@ pub fn run(command: &mut Command) -> Result<String, String> {
 
 #[tokio::test]
 async fn deleted_objects_come_back_from_the_backup() {
-    let programs = ["kube-apiserver", "kubectl"].map(|name| peer_or_skip(TEST, name));
-    let [Some(api_server), Some(kubectl)] = &programs else { return };
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let backup = folder.path().join("backup").display().to_string();
+    let binaries = ["kube-apiserver", "kubectl"].map(|name| peer_or_skip(TEST, name));
+    let [Some(api_server), Some(kubectl)] = &binaries else { return };
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let backup = dir.path().join("backup").display().to_string();
     let store = Store::start_with(&[format!("--backup-to={backup}")]).await;
-    let api = Api::start((api_server, kubectl), &store, &[]);
+    let api = ApiServer::start((api_server, kubectl), &store, &[]);
     api.wait_until_ready().await;
-    let kubectl = |words: &str| {
+    let kubectl = |command_line: &str| {
         let mut command = Command::new(kubectl);
-        command.arg(format!("--server=http://127.0.0.1:{}", api.port)).arg("--cache-dir").arg(folder.path());
-        run(command.arg("--namespace=shop").args(words.split(' '))).expect(words)
+        command.arg(format!("--server=http://127.0.0.1:{}", api.port)).arg("--cache-dir").arg(dir.path());
+        run(command.arg("--namespace=shop").args(command_line.split(' '))).expect(command_line)
     };
     let decklog = |args: &[&str]| run(Command::new(decklog_program()).args(args));
     kubectl("create namespace shop");
@@ -61,8 +61,8 @@ async fn deleted_objects_come_back_from_the_backup() {
     let tls = [("cacert", "ca.crt"), ("cert", "client.crt"), ("key", "client.key")];
     let tls = tls.map(|(flag, file)| format!("--{flag}={}", store.authority.file(file)));
     let restore = ["restore", "--from", &backup, "--time", &time, "--into", &store.urls.join(",")];
-    let said = decklog(&[&restore[..], &prefixes, &tls.each_ref().map(String::as_str)].concat());
-    assert!(said.as_ref().is_ok_and(|said| said.contains("Keys restored: 3")), "{said:?}");
+    let output = decklog(&[&restore[..], &prefixes, &tls.each_ref().map(String::as_str)].concat());
+    assert!(output.as_ref().is_ok_and(|output| output.contains("Keys restored: 3")), "{output:?}");
     assert_eq!(kubectl(show), before);
     kubectl("scale deployment web --replicas=3");
 
@@ -73,14 +73,14 @@ async fn deleted_objects_come_back_from_the_backup() {
 }
 
 /// The number that follows a text.
-pub fn number_after(said: &str, text: &str) -> Option<i64> {
-    said.split_once(text)?.1.split(|letter: char| !letter.is_ascii_digit()).next()?.parse().ok()
+pub fn number_after(output: &str, text: &str) -> Option<i64> {
+    output.split_once(text)?.1.split(|letter: char| !letter.is_ascii_digit()).next()?.parse().ok()
 }
 
 /// Prevents this bug: these objects came back with their `deletionTimestamp`. The API server then deleted the definition
 /// again, with all its live objects.
 async fn check_objects_with_finalizers(
-    api: &Api,
+    api: &ApiServer,
     backup: &str,
     restore: impl Fn(&str) -> Result<String, String>,
 ) {
@@ -99,14 +99,14 @@ async fn check_objects_with_finalizers(
     create(api, CLAIMS, &json!({ "metadata": { "name": "data" }, "spec": spec }));
     define_custom_resource(api);
     for path in [claim.as_str(), DEFINITION] {
-        assert_eq!(api.ask("DELETE", path, &json!({})).0, 200);
+        assert_eq!(api.request("DELETE", path, &json!({})).0, 200);
     }
     // No controller manager runs, which would remove the finalizer of the claim.
     assert_eq!(api.merge(&claim, &json!({ "metadata": { "finalizers": null } })), 200);
     until("both are gone", async || api.get(&claim).0 == 404 && api.get(DEFINITION).0 == 404).await;
     define_custom_resource(api);
     let thing = json!({ "apiVersion": "test.example/v1", "kind": "Thing", "metadata": { "name": "live" } });
-    until("the thing exists", async || matches!(api.ask("POST", THINGS, &thing).0, 201 | 409)).await;
+    until("the thing exists", async || matches!(api.request("POST", THINGS, &thing).0, 201 | 409)).await;
 
     let deleted_at = async |key: &str| {
         let changes =
@@ -117,34 +117,34 @@ async fn check_objects_with_finalizers(
         deletion.await.expect("the backup shows the deletion")
     };
     let late = deleted_at(DEFINITION_KEY).await - 1;
-    let said =
+    let output =
         restore(&format!("--only {DEFINITION_KEY} --overwrite --revision {late}")).expect_err("too late");
-    assert!(is_intact(DEFINITION) && is_intact(&format!("{THINGS}/live")), "{said}");
-    let intact = number_after(&said, "try --revision ").expect(&said);
-    let said = restore(&format!("--only {DEFINITION_KEY} --overwrite --revision {intact} --dry-run"))
+    assert!(is_intact(DEFINITION) && is_intact(&format!("{THINGS}/live")), "{output}");
+    let intact = number_after(&output, "try --revision ").expect(&output);
+    let output = restore(&format!("--only {DEFINITION_KEY} --overwrite --revision {intact} --dry-run"))
         .expect_err("it was recreated");
-    assert!(said.contains("recreated, stays") && !said.contains("terminating"), "{said}");
+    assert!(output.contains("recreated, stays") && !output.contains("terminating"), "{output}");
 
     deleted_at(CLAIM_KEY).await;
-    let said = restore(&format!("--only {CLAIM_KEY}")).expect_err("it is gone");
-    let intact = number_after(&said, "at --revision ").expect(&said);
+    let output = restore(&format!("--only {CLAIM_KEY}")).expect_err("it is gone");
+    let intact = number_after(&output, "at --revision ").expect(&output);
     restore(&format!("--only {CLAIM_KEY} --revision {intact}")).expect("put back");
     until("the claim is back", async || is_intact(&claim)).await;
 }
 
 #[tokio::test]
-async fn a_config_map_returns_from_a_snapshot_into_etcd() {
-    let find = |name| peer_or_skip("a_config_map_returns_from_a_snapshot_into_etcd", name);
+async fn a_config_map_is_restored_from_a_snapshot_into_etcd() {
+    let find = |name| peer_or_skip("a_config_map_is_restored_from_a_snapshot_into_etcd", name);
     let [Some(api_server), Some(kubectl), Some(etcd)] = &["kube-apiserver", "kubectl", "etcd"].map(find)
     else {
         return;
     };
-    let (folder, authority) = crate::tls::authority();
-    let (place, server) = (folder.path().to_owned(), Server::start(etcd, &[]).await);
+    let (dir, authority) = crate::tls::authority();
+    let (dir_path, server) = (dir.path().to_owned(), Server::start(etcd, &[]).await);
     let url = server.launch.client_url();
-    let store = Store { members: vec![server], urls: vec![url.clone()], authority, _folder: folder };
+    let store = Store { members: vec![server], urls: vec![url.clone()], authority, _dir: dir };
     let start_api = async |store: &Store| {
-        let api = Api::start(
+        let api = ApiServer::start(
             (api_server, kubectl),
             store,
             &["--etcd-cafile=", "--etcd-certfile=", "--etcd-keyfile="],
@@ -152,17 +152,18 @@ async fn a_config_map_returns_from_a_snapshot_into_etcd() {
         api.wait_until_ready().await;
         api
     };
-    let decklog = |words: &str| {
+    let decklog = |args: &str| {
         let mut command = Command::new(decklog_program());
-        command.args(words.split(' ')).current_dir(&place).env("TMPDIR", &place);
+        command.args(args.split(' ')).current_dir(&dir_path).env("TMPDIR", &dir_path);
         command
     };
     let api = start_api(&store).await;
     let shared = json!({ "metadata": { "name": "shared" }, "data": { "tea": "3" } });
-    until("the namespace takes the object", async || api.ask("POST", CONFIG_MAPS, &shared).0 == 201).await;
+    until("the namespace takes the object", async || api.request("POST", CONFIG_MAPS, &shared).0 == 201)
+        .await;
     let before = api.get(SHARED).1;
     run(&mut decklog(&format!("snapshot save saved --endpoints {url}"))).expect("saved");
-    assert_eq!((api.ask("DELETE", SHARED, &json!({})).0, api.get(SHARED).0), (200, 404));
+    assert_eq!((api.request("DELETE", SHARED, &json!({})).0, api.get(SHARED).0), (200, 404));
     let restore = format!("restore --from saved --prefix /registry/configmaps/default/ --into {url}");
     run(&mut decklog(&restore)).expect("put back");
     let after = api.get(SHARED).1;
@@ -171,8 +172,8 @@ async fn a_config_map_returns_from_a_snapshot_into_etcd() {
 
     // An API server also starts on a writable copy of the snapshot.
     let copy = CapturedProcess::spawn(&mut decklog("open saved --writable"));
-    let greeting = String::from_utf8(copy.wait_for_lines(4, LIMIT).expect("it serves")).expect("text");
-    let (_, endpoint) = greeting.trim().rsplit_once('=').expect("an endpoint");
+    let banner = String::from_utf8(copy.wait_for_lines(4, LIMIT).expect("it serves")).expect("text");
+    let (_, endpoint) = banner.trim().rsplit_once('=').expect("an endpoint");
     let store = Store { urls: vec![endpoint.to_owned()], ..store };
     assert_eq!(start_api(&store).await.get(SHARED).1, before);
     drop(copy);

@@ -16,9 +16,9 @@ use crate::support::until::LIMIT;
 const SCRIPT: &str = "mount -t tmpfs tmpfs /run && mkdir -p /run/systemd/journal && \
     if [ -n \"$0\" ]; then mount --bind \"$0\" /run/systemd/journal; fi && exec \"$@\"";
 
-fn in_namespace(journal: &str, program: &Path, args: &[String]) -> Command {
+fn in_namespace(journal: &str, binary: &Path, args: &[String]) -> Command {
     let mut command = Command::new("unshare");
-    command.args(["--mount", "--map-root-user", "sh", "-c", SCRIPT, journal]).arg(program).args(args);
+    command.args(["--mount", "--map-root-user", "sh", "-c", SCRIPT, journal]).arg(binary).args(args);
     command
 }
 
@@ -52,14 +52,14 @@ fn parse_fields(mut entry: &[u8]) -> BTreeMap<String, String> {
 }
 
 /// Starts a server, and returns the journal entry that reports it as ready.
-fn ready_entry(program: &Path) -> BTreeMap<String, String> {
-    let launch = Launch::new(program, &["--log-outputs=systemd/journal"]);
+fn ready_entry(binary: &Path) -> BTreeMap<String, String> {
+    let launch = Launch::new(binary, &["--log-outputs=systemd/journal"]);
     let journal = launch.folder.path().join("journal");
     fs::create_dir(&journal).expect("the folder is created");
     let socket = UnixDatagram::bind(journal.join("socket")).expect("the socket is bound");
     socket.set_read_timeout(Some(LIMIT)).expect("a limit above zero");
     let journal = journal.to_str().expect("a path in UTF-8");
-    let server = CapturedProcess::spawn(&mut in_namespace(journal, program, &launch.args()));
+    let server = CapturedProcess::spawn(&mut in_namespace(journal, binary, &launch.args()));
     let mut entry = vec![0; 64 << 10];
     loop {
         let length =
@@ -78,12 +78,12 @@ fn journal_entries_match_etcd() {
     if !can_create_namespace(NAME) {
         return;
     }
-    for program in [Some(decklog_program().to_owned()), peer_or_skip(NAME, "etcd")].into_iter().flatten() {
-        let fields = ready_entry(&program);
+    for binary in [Some(decklog_program().to_owned()), peer_or_skip(NAME, "etcd")].into_iter().flatten() {
+        let fields = ready_entry(&binary);
         let names: Vec<&String> = fields.keys().collect();
         assert_eq!(names, ["MESSAGE", "PACKAGE", "PRIORITY", "SYSLOG_IDENTIFIER"]);
         assert_eq!(fields["PRIORITY"], "6");
-        assert_eq!(fields["SYSLOG_IDENTIFIER"], program.file_name().expect("a name").to_string_lossy());
+        assert_eq!(fields["SYSLOG_IDENTIFIER"], binary.file_name().expect("a name").to_string_lossy());
         assert_eq!(parse_lines(&fields["MESSAGE"])[0]["level"], "info");
     }
 }

@@ -12,7 +12,7 @@ use crate::support::until::{LIMIT, until};
 
 #[test]
 fn unusable_output_is_reported_in_one_line() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().expect("a temporary folder");
     for (path, shown, cause) in [
         ("/", "/", "Is a directory (os error 21)"),
         ("none/log", "none/log", "No such file or directory (os error 2)"),
@@ -23,13 +23,10 @@ fn unusable_output_is_reported_in_one_line() {
         let outputs = format!("--log-outputs=stderr,{path}");
         let line = format!("cannot open the log file {shown} in --log-outputs: {cause}");
         let mut command = Command::new(decklog_program());
-        let output = CapturedProcess::run(command.arg(outputs).current_dir(folder.path()), "", LIMIT)
+        let output = CapturedProcess::run(command.arg(outputs).current_dir(dir.path()), "", LIMIT)
             .expect("the process ends");
         assert_eq!((output.code, output.stderr_text()), (Some(1), format!("decklog: {line}\n")));
-        assert!(
-            fs::read_dir(folder.path()).expect("the folder exists").next().is_none(),
-            "no file is created"
-        );
+        assert!(fs::read_dir(dir.path()).expect("the folder exists").next().is_none(), "no file is created");
     }
 }
 

@@ -15,7 +15,7 @@ use crate::support::until::wait_for_sync;
 const OTHER_FILES: [&str; 2] = ["other-2001-01-01T00-00-00.000.log", "server-notes.log"];
 
 /// The sorted names. The time of this run is replaced by `NOW`.
-fn names(folder: &Path) -> Vec<String> {
+fn names(dir: &Path) -> Vec<String> {
     let name = |file: std::io::Result<fs::DirEntry>| {
         let mut name = file.expect("a file").file_name().into_string().expect("UTF-8");
         let time = name.get(7..30).map(|time| chrono::NaiveDateTime::parse_from_str(time, "%FT%H-%M-%S%.3f"));
@@ -27,32 +27,32 @@ fn names(folder: &Path) -> Vec<String> {
         }
         name
     };
-    let mut names: Vec<_> = fs::read_dir(folder).expect("the folder exists").map(name).collect();
+    let mut names: Vec<_> = fs::read_dir(dir).expect("the folder exists").map(name).collect();
     names.sort_unstable();
     names
 }
 
 /// Starts a server whose log file is full, and waits for these old files.
-async fn rotate(program: &Path, config: &str, expected: &[&str]) {
+async fn rotate(binary: &Path, config: &str, expected: &[&str]) {
     let config = format!("--log-rotation-config-json={config}");
-    let launch = Launch::new(program, &["--log-outputs=logs/server.log", "--enable-log-rotation", &config]);
-    let (folder, full) = (launch.folder.path().join("logs"), "{}\n".repeat((1 << 20) / 3));
-    fs::create_dir(&folder).expect("the folder is new");
+    let launch = Launch::new(binary, &["--log-outputs=logs/server.log", "--enable-log-rotation", &config]);
+    let (dir, full) = (launch.folder.path().join("logs"), "{}\n".repeat((1 << 20) / 3));
+    fs::create_dir(&dir).expect("the folder is new");
     for old in ["server-2001-01-01T00-00-00.000.log.gz", "server-2002-01-01T00-00-00.000.log"]
         .iter()
         .chain(&OTHER_FILES)
     {
-        fs::write(folder.join(old), "").expect("the folder exists");
+        fs::write(dir.join(old), "").expect("the folder exists");
     }
-    fs::write(folder.join("server.log"), &full).expect("the folder exists");
-    fs::set_permissions(folder.join("server.log"), fs::Permissions::from_mode(0o640)).expect("it exists");
+    fs::write(dir.join("server.log"), &full).expect("the folder exists");
+    fs::set_permissions(dir.join("server.log"), fs::Permissions::from_mode(0o640)).expect("it exists");
     let server = Server::launch(launch).await;
     let mut expected = [expected, &OTHER_FILES, &["server.log"]].concat();
     expected.sort_unstable();
-    wait_for_sync(|| (names(&folder) == expected).then_some(())).await;
+    wait_for_sync(|| (names(&dir) == expected).then_some(())).await;
     let _launch = server.stop().await;
-    assert_eq!(names(&folder), expected, "{} {config}", program.display());
-    let files = fs::read_dir(&folder).expect("it exists").map(|file| file.expect("a file").path());
+    assert_eq!(names(&dir), expected, "{} {config}", binary.display());
+    let files = fs::read_dir(&dir).expect("it exists").map(|file| file.expect("a file").path());
     let newest =
         files.filter(|file| file.to_string_lossy().contains("/server-2")).max().expect("an old file");
     let mut content = fs::read(&newest).expect("it exists");
@@ -60,20 +60,20 @@ async fn rotate(program: &Path, config: &str, expected: &[&str]) {
         GzDecoder::new(&std::mem::take(&mut content)[..]).read_to_end(&mut content).expect("valid gzip");
     }
     assert!(content == full.as_bytes());
-    for file in [newest, folder.join("server.log")] {
+    for file in [newest, dir.join("server.log")] {
         assert_eq!(fs::metadata(file).expect("it exists").permissions().mode() & 0o777, 0o640);
     }
-    assert!(count(&parse_lines(&fs::read_to_string(folder.join("server.log")).expect("text")), READY) > 0);
+    assert!(count(&parse_lines(&fs::read_to_string(dir.join("server.log")).expect("text")), READY) > 0);
 }
 
 #[tokio::test]
 async fn rotation_keeps_the_same_files_as_etcd() {
     let etcd = peer_or_skip("rotation_keeps_the_same_files_as_etcd", "etcd");
-    for program in etcd.as_deref().into_iter().chain([decklog_program()]) {
+    for binary in etcd.as_deref().into_iter().chain([decklog_program()]) {
         let compressed = ["server-2002-01-01T00-00-00.000.log.gz", "server-NOW.log.gz"];
         tokio::join!(
-            rotate(program, r#"{"maxsize": 1, "maxbackups": 2, "compress": true}"#, &compressed),
-            rotate(program, r#"{"MaxSize": 1, "MaxAge": 7, "unknown": 1}"#, &["server-NOW.log"]),
+            rotate(binary, r#"{"maxsize": 1, "maxbackups": 2, "compress": true}"#, &compressed),
+            rotate(binary, r#"{"MaxSize": 1, "MaxAge": 7, "unknown": 1}"#, &["server-NOW.log"]),
         );
     }
 }

@@ -13,7 +13,7 @@ const SLOW: &str = "request stats";
 
 #[tokio::test]
 async fn slow_calls_are_logged_with_etcds_fields() {
-    let began = Instant::now();
+    let started = Instant::now();
     let server = Server::start(decklog_program(), &["--warning-unary-request-duration=1ns"]).await;
     let lock = LockRequest { name: "lock".into(), lease: 0 };
     LockClient::new(server.channel.clone()).lock(lock).await.expect("the lock is free");
@@ -22,9 +22,10 @@ async fn slow_calls_are_logged_with_etcds_fields() {
     }
     let log = server.stop().await.log();
     let lines = parse_lines(&log);
-    let of = |method: &str| lines.iter().find(|line| line["response type"] == method);
+    let line_for = |method: &str| lines.iter().find(|line| line["response type"] == method);
     let text = |value: &Value| value.as_str().expect("a text").to_owned();
-    let (put, range) = (of("/etcdserverpb.KV/Put").expect(&log), of("/etcdserverpb.KV/Range").expect(&log));
+    let (put, range) =
+        (line_for("/etcdserverpb.KV/Put").expect(&log), line_for("/etcdserverpb.KV/Range").expect(&log));
     assert!(put["msg"] == SLOW && put["level"] == "warn" && put["request size"] == 12, "{put}");
     assert_eq!(put["request content"], r#"{"keys":[{"op":"put","key":"key"}]}"#);
     assert!(
@@ -33,9 +34,9 @@ async fn slow_calls_are_logged_with_etcds_fields() {
     );
     assert!(text(&put["time spent in"]).contains("consensus "), "{put}");
     assert!(range["response count"] == 1 && range["response size"].as_u64() > Some(12), "{range}");
-    assert_eq!(of("/v3lockpb.Lock/Lock"), None);
+    assert_eq!(line_for("/v3lockpb.Lock/Lock"), None);
     // The limit is 20 lines in 10 s.
-    assert!(count(&lines, SLOW) as u64 <= 20 * (1 + began.elapsed().as_secs() / 10), "{log}");
+    assert!(count(&lines, SLOW) as u64 <= 20 * (1 + started.elapsed().as_secs() / 10), "{log}");
 }
 
 #[tokio::test]

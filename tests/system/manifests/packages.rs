@@ -8,19 +8,19 @@ use crate::support::until::LIMIT;
 const DEPLOY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy");
 
 /// Runs a script in a folder that has the program `small`.
-fn run_with_program(script: &str) {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+fn run_with_stub(script: &str) {
+    let dir = tempfile::tempdir().expect("a temporary folder");
     let source = "#include <stdio.h>\nint main(void) { puts(\"Git SHA: decklog 0\"); }\n";
     let mut command = Command::new("bash");
     command.args(["-euxc", &format!("cc -x c -o small -\n{script}")]);
-    let output = CapturedProcess::run(command.current_dir(&folder).env("deploy", DEPLOY), source, LIMIT);
+    let output = CapturedProcess::run(command.current_dir(&dir).env("deploy", DEPLOY), source, LIMIT);
     let output = output.expect("the script ends");
     assert_eq!(output.code, Some(0), "{}", output.stderr_text());
 }
 
 #[test]
-fn each_program_of_the_archive_works_alone() {
-    run_with_program(
+fn each_binary_in_the_archive_works_alone() {
+    run_with_stub(
         r#""$deploy/release.sh" ./small packed
         for name in decklog etcd etcdctl etcdutl; do
           mkdir "only-$name"
@@ -32,7 +32,7 @@ fn each_program_of_the_archive_works_alone() {
 
 #[test]
 fn images_have_their_files_and_no_links() {
-    run_with_program(
+    run_with_stub(
         r#""$deploy/files.sh" image ./small
         test "$(stat -c %a image/root/tmp)" = 1777
         test "$(grep -c '^-----BEGIN CERTIFICATE' image/root/etc/ssl/certs/ca-certificates.crt)" -gt 50
@@ -48,7 +48,7 @@ fn images_have_their_files_and_no_links() {
 
 #[test]
 fn the_archive_can_have_the_name_and_layout_of_etcd() {
-    run_with_program(
+    run_with_stub(
         r#"if "$deploy/release.sh" --as-etcd ./small packed; then exit 1; fi
         "$deploy/release.sh" --as-etcd v3.7.1 ./small packed
         cd packed
@@ -61,7 +61,7 @@ fn the_archive_can_have_the_name_and_layout_of_etcd() {
 
 #[test]
 fn archives_and_their_images_have_the_notices() {
-    run_with_program(
+    run_with_stub(
         r#""$deploy/release.sh" ./small packed
         tar -xzf packed/*.tar.gz --strip-components=1
         for text in 'Tokio Contributors' /aws-lc/LICENSE /zstd/LICENSE 'The Rust Project Developers' \

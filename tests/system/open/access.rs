@@ -14,10 +14,10 @@ use serde_json::{Value, json};
 use tonic::Request;
 use tonic::client::Grpc;
 
-use super::{Desk, OpenCopy, output, succeeds};
+use super::{OpenCopy, Sandbox, output, succeeds};
+use crate::support::binaries::copy_executable;
 use crate::support::http_client;
 use crate::support::peers::{peer_or_skip, skip_on_this_machine};
-use crate::support::programs::copy_program;
 
 const NOBODY: u32 = 65534;
 /// An empty request of `Alarm` or `Txn` only reads.
@@ -47,23 +47,23 @@ async fn check_calls(copy: &OpenCopy, allowed: &str) {
 
 fn post(copy: &OpenCopy, path: &str, body: &Value) -> String {
     let mut socket = UnixStream::connect(copy.endpoint.trim_start_matches("unix://")).expect("connected");
-    let (body, mut answer) = (body.to_string(), String::new());
+    let (body, mut response) = (body.to_string(), String::new());
     let head = format!("POST /v3/{path} HTTP/1.1\r\nHost: localhost\r\nConnection: close");
     let request = format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
     socket.write_all(request.as_bytes()).expect("sent");
-    socket.read_to_string(&mut answer).expect("answered");
-    answer
+    socket.read_to_string(&mut response).expect("answered");
+    response
 }
 
 #[tokio::test]
 async fn every_change_is_refused_by_grpc_and_json() {
-    let desk = Desk::with_snapshot().await;
-    let copy = desk.open("saved");
+    let sandbox = Sandbox::with_snapshot().await;
+    let copy = sandbox.open("saved");
     check_calls(&copy, READS).await;
     let key = json!({ "key": "YQ==" });
     let nested =
         |operation: &str| json!({ "success": [{ "request_txn": { "success": [{ operation: key }] } }] });
-    for (path, request, answer) in [
+    for (path, request, expected) in [
         ("kv/put", key.clone(), "--writable"),
         ("kv/deleterange", key.clone(), "--writable"),
         ("kv/compaction", json!({ "revision": 2 }), "--writable"),
@@ -80,42 +80,42 @@ async fn every_change_is_refused_by_grpc_and_json() {
         ("kv/txn", nested("request_range"), r#""value":"MQ==""#),
         ("kv/range", key.clone(), r#""revision":"2""#),
     ] {
-        let said = post(&copy, path, &request);
-        assert!(said.contains(answer), "{path} {request}: {said}");
+        let response = post(&copy, path, &request);
+        assert!(response.contains(expected), "{path} {request}: {response}");
     }
 }
 
 #[tokio::test]
-async fn a_writable_copy_takes_keys_and_leases_but_no_members() {
-    let desk = Desk::with_snapshot().await;
-    let copy = desk.open("saved --writable");
-    assert_eq!(desk.ctl(&copy.endpoint, "put a 2; get a"), "OK\na\n2\n");
+async fn a_writable_copy_accepts_key_and_lease_writes_but_no_member_changes() {
+    let sandbox = Sandbox::with_snapshot().await;
+    let copy = sandbox.open("saved --writable");
+    assert_eq!(sandbox.ctl(&copy.endpoint, "put a 2; get a"), "OK\na\n2\n");
     check_calls(&copy, &format!("{READS} {WRITES}")).await;
 }
 
 #[tokio::test]
-async fn the_console_needs_its_secret_and_names_the_file() {
-    let desk = Desk::with_snapshot().await;
-    let copy = desk.open("saved");
-    let link = copy.greeting.lines().find_map(|line| line.strip_prefix("Console: http://127.0.0.1:"));
+async fn the_console_requires_its_secret_and_shows_the_file_name() {
+    let sandbox = Sandbox::with_snapshot().await;
+    let copy = sandbox.open("saved");
+    let link = copy.banner.lines().find_map(|line| line.strip_prefix("Console: http://127.0.0.1:"));
     let (port, secret) = link.and_then(|link| link.split_once("/ui/#secret=")).expect("a link");
-    let ask = |line: &str, secret: &str| {
+    let send = |line: &str, secret: &str| {
         let head = format!("{line} HTTP/1.1\r\nConnection: close\r\ndecklog-secret: {secret}");
         let request = format!("{head}\r\nContent-Length: 14\r\n\r\n{}", json!({ "key": "YQ==" }));
         http_client::raw(port.parse().expect("a port"), request.as_bytes()).expect("answered")
     };
-    assert_eq!(ask("POST /v3/kv/range", "wrong").status, 403);
-    assert!(ask("POST /v3/kv/range", secret).body.contains("MQ=="));
-    let session: Value = serde_json::from_str(&ask("GET /ui/session.json", secret).body).expect("JSON");
+    assert_eq!(send("POST /v3/kv/range", "wrong").status, 403);
+    assert!(send("POST /v3/kv/range", secret).body.contains("MQ=="));
+    let session: Value = serde_json::from_str(&send("GET /ui/session.json", secret).body).expect("JSON");
     assert_eq!(session, json!({ "endpoints": ["Temporary copy of saved"], "user": null, "read_only": true }));
 }
 
 #[tokio::test]
-async fn the_copy_has_no_port() {
-    let desk = Desk::with_snapshot().await;
+async fn the_copy_opens_no_tcp_socket() {
+    let sandbox = Sandbox::with_snapshot().await;
     let script = "readlink /proc/$PPID/fd/*; cat /proc/net/tcp* >&2";
-    let seen = succeeds(desk.command("open saved -- sh -c").arg(script));
-    let (descriptors, tcp) = (seen.stdout_text(), seen.stderr_text());
+    let result = succeeds(sandbox.command("open saved -- sh -c").arg(script));
+    let (descriptors, tcp) = (result.stdout_text(), result.stderr_text());
     assert!(descriptors.contains("socket:["), "{descriptors}");
     for inode in tcp.lines().filter_map(|line| line.split_whitespace().nth(9)) {
         assert!(!descriptors.contains(&format!("socket:[{inode}]")), "{descriptors}");
@@ -129,14 +129,14 @@ async fn another_user_cannot_connect() {
         return skip_on_this_machine(TEST, "another user needs root");
     }
     let Some(etcdctl) = peer_or_skip(TEST, "etcdctl") else { return };
-    let desk = Desk::with_snapshot().await;
-    let copy = desk.open("saved");
+    let sandbox = Sandbox::with_snapshot().await;
+    let copy = sandbox.open("saved");
     // The private folder alone must suffice, whatever the umask is.
-    for path in [desk.path(""), desk.copies()[0].join("socket")] {
+    for path in [sandbox.path(""), sandbox.copy_dirs()[0].join("socket")] {
         fs::set_permissions(path, PermissionsExt::from_mode(0o777)).expect("changed");
     }
-    copy_program(&etcdctl, &desk.path("etcdctl"));
-    let mut get = Command::new(desk.path("etcdctl"));
-    let said = output(get.args(["get", "a", "--endpoints", &copy.endpoint]).uid(NOBODY).gid(NOBODY));
-    assert!(said.stdout.is_empty() && said.stderr_text().contains("permission denied"), "{said:?}");
+    copy_executable(&etcdctl, &sandbox.path("etcdctl"));
+    let mut get = Command::new(sandbox.path("etcdctl"));
+    let result = output(get.args(["get", "a", "--endpoints", &copy.endpoint]).uid(NOBODY).gid(NOBODY));
+    assert!(result.stdout.is_empty() && result.stderr_text().contains("permission denied"), "{result:?}");
 }

@@ -5,7 +5,7 @@ use decklog::wire::etcdserverpb::kv_client::KvClient;
 use decklog::wire::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
 use serde_json::{Value, json};
 
-use super::{Desk, is_refused, output};
+use super::{Sandbox, assert_refused, output};
 use crate::support::server::{Server, decklog_program};
 
 /// A Namespace that has only a name, and one whose deletion began 100 s after 1970.
@@ -39,13 +39,13 @@ const OUTSIDE: [&str; 13] = [
 ];
 
 struct Cluster {
-    desk: Desk,
+    sandbox: Sandbox,
     server: Server,
 }
 
 impl Cluster {
     async fn start() -> Self {
-        Self { desk: Desk::new(), server: Server::start(decklog_program(), &[]).await }
+        Self { sandbox: Sandbox::new(), server: Server::start(decklog_program(), &[]).await }
     }
 
     async fn put(&self, key: &str, value: &[u8]) {
@@ -55,7 +55,7 @@ impl Cluster {
     }
 
     async fn save_and_delete_all(&self) {
-        self.desk.ctl(&self.server.launch.client_url(), "snapshot save saved");
+        self.sandbox.ctl(&self.server.launch.client_url(), "snapshot save saved");
         self.delete_all().await;
     }
 
@@ -67,11 +67,11 @@ impl Cluster {
     /// From the first that was written.
     fn keys(&self) -> Vec<String> {
         let keys =
-            self.desk.ctl(&self.server.launch.client_url(), "get / --prefix --keys-only --sort-by=CREATE");
+            self.sandbox.ctl(&self.server.launch.client_url(), "get / --prefix --keys-only --sort-by=CREATE");
         keys.split_whitespace().map(str::to_owned).collect()
     }
 
-    fn restore(&self, flags: &str) -> String {
+    fn restore_args(&self, flags: &str) -> String {
         format!(
             "restore --from saved --into {} --command-timeout=60s {flags}",
             self.server.launch.client_url()
@@ -79,16 +79,16 @@ impl Cluster {
     }
 
     fn run(&self, flags: &str) -> String {
-        self.desk.run(&self.restore(flags))
+        self.sandbox.run(&self.restore_args(flags))
     }
 
-    fn refuses(&self, flags: &str, reason: &str) {
-        is_refused(&mut self.desk.command(&self.restore(flags)), reason);
+    fn assert_fails(&self, flags: &str, reason: &str) {
+        assert_refused(&mut self.sandbox.command(&self.restore_args(flags)), reason);
     }
 }
 
 #[tokio::test]
-async fn a_namespace_comes_back_first_and_with_only_its_own_objects() {
+async fn a_namespace_is_restored_first_and_with_only_its_own_objects() {
     let cluster = Cluster::start().await;
     let names =
         ["shop", "specs", "endpoints", "clusterthings", "customresourcedefinitions", "minions", "clients"];
@@ -119,11 +119,11 @@ async fn a_namespace_comes_back_first_and_with_only_its_own_objects() {
         assert!(cluster.run(&format!("--namespace {name}")).contains("Unchanged keys: 8\nKeys restored: 0"));
         cluster.delete_all().await;
     }
-    cluster.refuses("--namespace sho --only /registry/minions/shop", "no namespace \"sho\"");
+    cluster.assert_fails("--namespace sho --only /registry/minions/shop", "no namespace \"sho\"");
 }
 
 #[tokio::test]
-async fn a_terminating_namespace_is_refused_on_either_side() {
+async fn a_namespace_terminating_in_the_snapshot_or_the_cluster_is_refused() {
     let cluster = Cluster::start().await;
     for (name, value) in [("shop", ACTIVE), ("proto", TERMINATING), ("json", TERMINATING_JSON)] {
         cluster.put(&format!("/kubernetes.io/namespaces/{name}"), value).await;
@@ -131,20 +131,20 @@ async fn a_terminating_namespace_is_refused_on_either_side() {
     }
     cluster.save_and_delete_all().await;
     for name in ["proto", "json"] {
-        cluster.refuses(&format!("--namespace {name}"), "from before 1970-01-01T00:01:40Z");
+        cluster.assert_fails(&format!("--namespace {name}"), "from before 1970-01-01T00:01:40Z");
     }
     cluster.put("/kubernetes.io/namespaces/shop", TERMINATING).await;
     for flags in ["--namespace shop", "--namespace shop --overwrite", "--namespace shop --dry-run"] {
-        cluster.refuses(flags, "still terminating in the cluster");
+        cluster.assert_fails(flags, "still terminating in the cluster");
     }
     assert_eq!(cluster.keys(), ["/kubernetes.io/namespaces/shop"]);
     cluster.put("/kubernetes.io/namespaces/shop", b"k8s:enc:aesgcm:v1:key:...").await;
-    let said = cluster.run("--namespace shop");
-    assert!(said.contains("not terminating now") && said.contains("Keys restored: 1"), "{said}");
+    let stdout = cluster.run("--namespace shop");
+    assert!(stdout.contains("not terminating now") && stdout.contains("Keys restored: 1"), "{stdout}");
 }
 
 #[tokio::test]
-async fn a_terminating_object_neither_comes_back_nor_replaces_a_live_one() {
+async fn a_terminating_object_is_not_restored_and_replaces_no_live_one() {
     // Its timestamp is the end of a grace period of 30 s.
     const POD: &[u8] = b"k8s\0\x12\x08\x0a\x06\x4a\x02\x08\x64\x50\x1e";
     let cluster = Cluster::start().await;
@@ -161,24 +161,24 @@ async fn a_terminating_object_neither_comes_back_nor_replaces_a_live_one() {
     }
     cluster.save_and_delete_all().await;
     cluster.put("/registry/example.com/things/shop/live", b"live").await;
-    cluster.refuses("--only /registry/pods/shop/old --dry-run", "delete them again: 1.");
-    let skipped = output(&mut cluster.desk.command(&cluster.restore("--namespace shop")));
+    cluster.assert_fails("--only /registry/pods/shop/old --dry-run", "delete them again: 1.");
+    let skipped = output(&mut cluster.sandbox.command(&cluster.restore_args("--namespace shop")));
     // The custom resource is a failure, but the pod is not.
     assert!(skipped.code == Some(1) && skipped.stderr_text().contains("again: 1."), "{skipped:?}");
-    let said = skipped.stdout_text();
+    let stdout = skipped.stdout_text();
     for part in [
         "terminating, skipped  /registry/pods/shop/old: its deletion began at 1970-01-01T00:01:10Z",
         "terminating, skipped  /registry/example.com/things/shop/live: its deletion began at 1970-01-01T00:01:40Z",
         "or in an unknown encoding: 1.",
         "Keys restored: 3",
     ] {
-        assert!(said.contains(part) && !said.contains("--overwrite"), "{said}");
+        assert!(stdout.contains(part) && !stdout.contains("--overwrite"), "{stdout}");
     }
-    cluster.refuses("--prefix / --overwrite", "delete them again: 3.");
+    cluster.assert_fails("--prefix / --overwrite", "delete them again: 3.");
     let keys = cluster.keys();
     assert!(keys.len() == 5 && keys[4] == "/other-program", "{keys:?}");
     let live = "get /registry/example.com/things/shop/live --print-value-only";
-    assert_eq!(cluster.desk.ctl(&cluster.server.launch.client_url(), live), "live\n");
+    assert_eq!(cluster.sandbox.ctl(&cluster.server.launch.client_url(), live), "live\n");
 }
 
 #[tokio::test]
@@ -191,7 +191,7 @@ async fn a_terminating_pod_does_not_fail_the_restore_of_its_namespace() {
 }
 
 /// A custom resource whose owners have these UIDs.
-fn thing(uid: &str, owners: &[&str], size: u32) -> Vec<u8> {
+fn custom_resource(uid: &str, owners: &[&str], size: u32) -> Vec<u8> {
     let owners: Vec<_> =
         owners.iter().map(|uid| json!({ "kind": "Thing", "name": "db", "uid": uid })).collect();
     let metadata = json!({ "uid": uid, "ownerReferences": owners });
@@ -206,19 +206,23 @@ async fn overwrite_replaces_an_object_only_if_its_uid_and_owners_are_unchanged()
     let calico =
         |uid| plain(&format!(r#"{{"kind":"IPPool","apiVersion":"v3","metadata":{{"uid":"{uid}"}}}}"#));
     let kept = [
-        ("/registry/recreated", thing("a", &[], 1), thing("b", &[], 1)),
-        ("/registry/adopted", thing("a", &["x"], 1), thing("a", &["y"], 1)),
-        ("/registry/orphaned", thing("a", &["x"], 1), thing("a", &[], 1)),
+        ("/registry/recreated", custom_resource("a", &[], 1), custom_resource("b", &[], 1)),
+        ("/registry/adopted", custom_resource("a", &["x"], 1), custom_resource("a", &["y"], 1)),
+        ("/registry/orphaned", custom_resource("a", &["x"], 1), custom_resource("a", &[], 1)),
         ("/registry/encrypted", plain("k8s:enc:aesgcm:v1:key:1"), plain("k8s:enc:aesgcm:v1:key:2")),
-        ("/registry/encrypted-since", thing("a", &[], 1), plain("k8s:enc:aesgcm:v1:key:2")),
+        ("/registry/encrypted-since", custom_resource("a", &[], 1), plain("k8s:enc:aesgcm:v1:key:2")),
         ("/registry/cbor", b"\xd9\xd9\xf7\x01".to_vec(), b"\xd9\xd9\xf7\x02".to_vec()),
-        ("/own-root/recreated", thing("a", &[], 1), thing("b", &[], 1)),
+        ("/own-root/recreated", custom_resource("a", &[], 1), custom_resource("b", &[], 1)),
         ("/own-root/managed", managed("a"), managed("b")),
     ];
     let replaced = [
-        ("/registry/edited", thing("a", &["x", "y"], 1), thing("a", &["y", "x"], 2)),
+        ("/registry/edited", custom_resource("a", &["x", "y"], 1), custom_resource("a", &["y", "x"], 2)),
         ("/registry/damaged", ACTIVE.to_vec(), plain("oops")),
-        ("/registry/configmaps/persistentvolumes/data", thing("a", &[], 1), thing("a", &[], 2)),
+        (
+            "/registry/configmaps/persistentvolumes/data",
+            custom_resource("a", &[], 1),
+            custom_resource("a", &[], 2),
+        ),
         ("/registry/other-program", plain("10.0.0.1:80"), plain("10.0.0.2:80")),
         ("/app/json", plain(r#"{"apiVersion":1}"#), plain(r#"{"apiVersion":2}"#)),
         ("/app/yaml", plain("apiVersion: 1"), plain("apiVersion: 2")),
@@ -232,12 +236,15 @@ async fn overwrite_replaces_an_object_only_if_its_uid_and_owners_are_unchanged()
     for (key, _, live) in kept.iter().chain(&replaced) {
         cluster.put(key, live).await;
     }
-    let said = cluster.run("--only /registry/recreated");
-    assert!(said.contains("changed, stays") && said.contains("decklog open"), "{said}");
-    assert!(!said.contains("--overwrite") && cluster.run("--prefix /").contains("add --overwrite"), "{said}");
+    let stdout = cluster.run("--only /registry/recreated");
+    assert!(stdout.contains("changed, stays") && stdout.contains("decklog open"), "{stdout}");
+    assert!(
+        !stdout.contains("--overwrite") && cluster.run("--prefix /").contains("add --overwrite"),
+        "{stdout}"
+    );
     // The prefixes overlap, so some keys are compared twice.
     for flags in ["--prefix / --overwrite --dry-run", "--prefix / --prefix /registry/ --overwrite"] {
-        cluster.refuses(flags, &format!("may have been recreated: {}.", kept.len()));
+        cluster.assert_fails(flags, &format!("may have been recreated: {}.", kept.len()));
     }
     let expected = kept.map(|(key, _, live)| (key, live)).into_iter();
     for (key, value) in expected.chain(replaced.map(|(key, old, _)| (key, old))) {
@@ -252,17 +259,19 @@ async fn an_object_without_its_owner_gets_a_warning() {
     const OWNER: &str = "/registry/example.com/things/shop/db";
     const DEPENDENT: &str = "/registry/example.com/things/shop/part";
     let cluster = Cluster::start().await;
-    cluster.put(OWNER, &thing("a", &[], 1)).await;
-    cluster.put(DEPENDENT, &thing("b", &["a"], 1)).await;
+    cluster.put(OWNER, &custom_resource("a", &[], 1)).await;
+    cluster.put(DEPENDENT, &custom_resource("b", &["a"], 1)).await;
     cluster.save_and_delete_all().await;
     let warns = |flags: &str| {
-        let said = cluster.run(&format!("--only {DEPENDENT} {flags}"));
-        said.contains(&format!("{DEPENDENT} is owned by Thing db with UID a,"))
+        let stdout = cluster.run(&format!("--only {DEPENDENT} {flags}"));
+        stdout.contains(&format!("{DEPENDENT} is owned by Thing db with UID a,"))
     };
     let with_owner = format!("--dry-run --only {OWNER}");
     assert!(warns("--dry-run") && !warns(&with_owner));
     let terminating = br#"{"metadata":{"uid":"a","deletionTimestamp":"1970-01-01T00:01:40Z"}}"#.to_vec();
-    for (live, is_lost) in [(thing("a", &[], 2), false), (thing("new", &[], 1), true), (terminating, true)] {
+    for (live, is_lost) in
+        [(custom_resource("a", &[], 2), false), (custom_resource("new", &[], 1), true), (terminating, true)]
+    {
         cluster.put(OWNER, &live).await;
         assert_eq!(warns(&with_owner), is_lost, "{}", String::from_utf8_lossy(&live));
     }
@@ -272,7 +281,7 @@ async fn an_object_without_its_owner_gets_a_warning() {
     } });
     cluster.put(DEPENDENT, terminating.to_string().as_bytes()).await;
     assert!(warns("--dry-run --overwrite"));
-    cluster.put(DEPENDENT, &thing("b", &["a"], 2)).await;
+    cluster.put(DEPENDENT, &custom_resource("b", &["a"], 2)).await;
     assert!(!warns("--dry-run --overwrite"), "an active object has its owner");
 }
 
@@ -282,19 +291,19 @@ async fn persistent_volumes_are_never_written() {
         ["/own-root", "/registry", "/registry/prod"].map(|root| format!("{root}/persistentvolumes/data"));
     let cluster = Cluster::start().await;
     for key in &volumes[..2] {
-        cluster.put(key, &thing("a", &[], 1)).await;
+        cluster.put(key, &custom_resource("a", &[], 1)).await;
     }
     // No earlier revision is advised for a terminating volume, because that one would be skipped too.
     cluster.put(&volumes[2], TERMINATING).await;
     cluster.save_and_delete_all().await;
-    cluster.refuses("--prefix /", "could erase their storage: 3.");
+    cluster.assert_fails("--prefix /", "could erase their storage: 3.");
     assert!(cluster.keys().is_empty());
     for key in &volumes {
-        cluster.put(key, &thing("a", &[], 2)).await;
+        cluster.put(key, &custom_resource("a", &[], 2)).await;
     }
-    cluster.refuses("--prefix / --overwrite", "could erase their storage: 3.");
-    let said = cluster.run("--prefix /");
-    assert!(said.matches("changed, stays").count() == 3 && !said.contains("--overwrite"), "{said}");
+    cluster.assert_fails("--prefix / --overwrite", "could erase their storage: 3.");
+    let stdout = cluster.run("--prefix /");
+    assert!(stdout.matches("changed, stays").count() == 3 && !stdout.contains("--overwrite"), "{stdout}");
 }
 
 #[tokio::test]
@@ -317,7 +326,7 @@ async fn an_object_without_its_namespace_gets_a_warning() {
     assert!(!warns("--dry-run"));
 
     // This user cannot read the Namespace, and needs no right to it.
-    cluster.desk.ctl(
+    cluster.sandbox.ctl(
         &cluster.server.launch.client_url(),
         &format!(
             "user add root:root; user add ann:ann; role add web; user grant-role ann web; \
@@ -328,14 +337,15 @@ async fn an_object_without_its_namespace_gets_a_warning() {
 }
 
 #[tokio::test]
-async fn no_object_comes_back_if_its_namespace_is_refused() {
+async fn no_object_is_restored_if_its_namespace_is_refused() {
     let cluster = Cluster::start().await;
     let large = format!(r#"{{"metadata":{{"name":"{}"}}}}"#, "x".repeat(5000));
     cluster.put("/registry/namespaces/shop", large.as_bytes()).await;
     cluster.put("/registry/pods/shop/web", b"pod").await;
     cluster.save_and_delete_all().await;
-    let refused =
-        output(&mut cluster.desk.command(&cluster.restore("--namespace shop --max-request-bytes=4000")));
+    let refused = output(
+        &mut cluster.sandbox.command(&cluster.restore_args("--namespace shop --max-request-bytes=4000")),
+    );
     assert!(
         refused.code == Some(1) && refused.stdout_text().contains("other keys were skipped"),
         "{refused:?}"
@@ -344,7 +354,7 @@ async fn no_object_comes_back_if_its_namespace_is_refused() {
 }
 
 #[tokio::test]
-async fn only_takes_one_key_and_the_key_of_its_encryption_is_named() {
+async fn only_flag_restores_one_key_and_reports_its_encryption_key() {
     let cluster = Cluster::start().await;
     cluster.put("/secrets/till", b"k8s:enc:aescbc:v1:key-2024:\xff:\x00").await;
     cluster.put("/secrets/till-old", b"k8s:enc:kms:v2:vault:\x0a").await;
@@ -354,11 +364,11 @@ async fn only_takes_one_key_and_the_key_of_its_encryption_is_named() {
         preview.contains("aescbc key \"key-2024\": 1.") && preview.contains("kms provider \"vault\""),
         "{preview}"
     );
-    cluster.refuses("--only /secrets/", "--only matches an exact key");
-    let said = cluster.run("--only /secrets/till --only /secrets/none -w json");
-    let lines = said.lines().map(|line| serde_json::from_str::<Value>(line).expect("JSON"));
+    cluster.assert_fails("--only /secrets/", "--only matches an exact key");
+    let stdout = cluster.run("--only /secrets/till --only /secrets/none -w json");
+    let lines = stdout.lines().map(|line| serde_json::from_str::<Value>(line).expect("JSON"));
     let names: Vec<_> =
         lines.filter(|line| line["kind"] == "encrypted").map(|line| line["name"].clone()).collect();
-    assert!(names == ["key-2024"] && said.contains("no key /secrets/none"), "{said}");
+    assert!(names == ["key-2024"] && stdout.contains("no key /secrets/none"), "{stdout}");
     assert_eq!(cluster.keys(), ["/secrets/till"]);
 }

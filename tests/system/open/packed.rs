@@ -3,50 +3,53 @@
 use std::fs;
 use std::process::Command;
 
-use super::{Desk, is_refused, output, succeeds};
+use super::{Sandbox, assert_refused, output, succeeds};
 use crate::support::peers::peer_or_skip;
 use crate::support::server::{Server, decklog_program};
 use crate::support::small_disk::SmallDisk;
 
 /// A desk with the snapshot `saved`, and a cluster that lacks its key.
 struct Packer {
-    desk: Desk,
+    sandbox: Sandbox,
     target: Server,
 }
 
 impl Packer {
     async fn new(test: &str) -> Option<Self> {
-        for program in ["gzip", "zip", "zstd", "tar"] {
-            peer_or_skip(test, program)?;
+        for tool in ["gzip", "zip", "zstd", "tar"] {
+            peer_or_skip(test, tool)?;
         }
-        Some(Self { desk: Desk::with_snapshot().await, target: Server::start(decklog_program(), &[]).await })
+        Some(Self {
+            sandbox: Sandbox::with_snapshot().await,
+            target: Server::start(decklog_program(), &[]).await,
+        })
     }
 
     /// Writes the output of a script to the file `packed`, through a pipe.
     fn pack(&self, script: &str) -> Vec<u8> {
         let script = format!("set -eo pipefail; rm -f made.zip; ({script}) | cat >packed");
-        succeeds(Command::new("bash").args(["-c", &script]).current_dir(&self.desk.0));
-        fs::read(self.desk.path("packed")).expect("it was written")
+        succeeds(Command::new("bash").args(["-c", &script]).current_dir(&self.sandbox.0));
+        fs::read(self.sandbox.path("packed")).expect("it was written")
     }
 
     fn restore(&self, flags: &str) -> Command {
         let into = self.target.launch.client_url();
-        self.desk
+        self.sandbox
             .command(&format!("restore --from packed --only a --command-timeout=60s --into {into}{flags}"))
     }
 
     /// Puts the key back, and returns its value after deleting it again.
     fn restored_value(&self, flags: &str) -> String {
         succeeds(&mut self.restore(flags));
-        self.desk
+        self.sandbox
             .ctl(&self.target.launch.client_url(), "get a --print-value-only; del a")
             .replacen("\n1\n", "", 1)
     }
 
-    fn both_refuse(&self, reason: &str) {
-        is_refused(&mut self.desk.command("open packed"), reason);
-        is_refused(&mut self.restore(""), reason);
-        assert!(self.desk.copies().is_empty());
+    fn assert_open_and_restore_fail(&self, reason: &str) {
+        assert_refused(&mut self.sandbox.command("open packed"), reason);
+        assert_refused(&mut self.restore(""), reason);
+        assert!(self.sandbox.copy_dirs().is_empty());
     }
 }
 
@@ -78,43 +81,51 @@ async fn each_format_is_recognized_by_its_content() {
         packer.pack(script);
         assert_eq!(packer.restored_value(""), "1", "{script}");
     }
-    let opened = succeeds(&mut packer.desk.command("open packed -- decklog ctl --command-timeout=60s get a"));
+    let opened =
+        succeeds(&mut packer.sandbox.command("open packed -- decklog ctl --command-timeout=60s get a"));
     assert_eq!(opened.stdout_text(), "a\n1\n");
     assert!(opened.stderr_text().starts_with("Opened sparse in packed: revision 2"), "{opened:?}");
-    assert!(packer.desk.copies().is_empty());
-    is_refused(&mut packer.desk.command("open backup"), "specify the file, such as backup/snapshot.db");
+    assert!(packer.sandbox.copy_dirs().is_empty());
+    assert_refused(
+        &mut packer.sandbox.command("open backup"),
+        "specify the file, such as backup/snapshot.db",
+    );
 }
 
 #[tokio::test]
-async fn several_snapshots_are_listed_and_their_names_are_no_paths() {
-    let Some(packer) = Packer::new("several_snapshots_are_listed_and_their_names_are_no_paths").await else {
+async fn several_snapshots_are_listed_and_names_are_not_used_as_paths() {
+    let Some(packer) = Packer::new("several_snapshots_are_listed_and_names_are_not_used_as_paths").await
+    else {
         return;
     };
-    let (desk, url) = (&packer.desk, packer.target.launch.client_url());
-    desk.ctl(&url, "put a 2; snapshot save second; del a");
+    let (sandbox, url) = (&packer.sandbox, packer.target.launch.client_url());
+    sandbox.ctl(&url, "put a 2; snapshot save second; del a");
     packer.pack(r"zip -q made.zip second; tar -czP --transform 's,saved,../out\nside,' saved made.zip");
-    for mut command in [desk.command("open packed"), packer.restore(""), packer.restore(" --entry 3")] {
+    for mut command in [sandbox.command("open packed"), packer.restore(""), packer.restore(" --entry 3")] {
         let output = output(&mut command);
-        let said = output.stderr_text();
-        let lines: Vec<&str> = said.lines().collect();
-        assert!(output.code == Some(1) && lines.len() == 3 && lines[0].contains("--entry NUMBER"), "{said}");
+        let stderr = output.stderr_text();
+        let lines: Vec<&str> = stderr.lines().collect();
+        assert!(
+            output.code == Some(1) && lines.len() == 3 && lines[0].contains("--entry NUMBER"),
+            "{stderr}"
+        );
         assert!(
             lines[1].starts_with(r"  1: ../out\nside, ") && lines[2].starts_with("  2: second in made.zip, "),
-            "{said}"
+            "{stderr}"
         );
     }
     assert_eq!([" --entry 1", " --entry 2"].map(|flag| packer.restored_value(flag)), ["1", "2"]);
-    assert!(!desk.path("out\nside").exists() && desk.copies().is_empty());
+    assert!(!sandbox.path("out\nside").exists() && sandbox.copy_dirs().is_empty());
     // The user may have meant the damaged one.
     packer.pack("(head -c 4096 /dev/zero; cat second) >newer.db; tar -c saved newer.db");
-    let said = succeeds(&mut packer.restore(" --dry-run")).stderr_text();
-    assert!(said.contains("skipped newer.db in packed"), "{said}");
-    is_refused(&mut desk.command("open saved --entry 1"), "saved is not an archive");
+    let stderr = succeeds(&mut packer.restore(" --dry-run")).stderr_text();
+    assert!(stderr.contains("skipped newer.db in packed"), "{stderr}");
+    assert_refused(&mut sandbox.command("open saved --entry 1"), "saved is not an archive");
 }
 
 #[tokio::test]
-async fn a_damaged_or_cut_file_gets_one_line_and_changes_nothing() {
-    let Some(packer) = Packer::new("a_damaged_or_cut_file_gets_one_line_and_changes_nothing").await else {
+async fn a_damaged_or_truncated_file_fails_and_changes_nothing() {
+    let Some(packer) = Packer::new("a_damaged_or_truncated_file_fails_and_changes_nothing").await else {
         return;
     };
     // Without its digest, only the checksum of the packing protects a database.
@@ -126,8 +137,8 @@ async fn a_damaged_or_cut_file_gets_one_line_and_changes_nothing() {
         let mut flipped = whole.clone();
         flipped[whole.len() / 2] ^= 1;
         for bytes in [&flipped, &whole[..whole.len() / 2], &whole[..whole.len() - 3], &whole[..5]] {
-            fs::write(packer.desk.path("packed"), bytes).expect("written");
-            packer.both_refuse("cannot unpack");
+            fs::write(packer.sandbox.path("packed"), bytes).expect("written");
+            packer.assert_open_and_restore_fail("cannot unpack");
         }
     }
     for (script, reason) in [
@@ -142,14 +153,14 @@ async fn a_damaged_or_cut_file_gets_one_line_and_changes_nothing() {
         ),
     ] {
         packer.pack(script);
-        packer.both_refuse(reason);
+        packer.assert_open_and_restore_fail(reason);
     }
-    let mut archive = tar::Builder::new(fs::File::create(packer.desk.path("packed")).expect("created"));
+    let mut archive = tar::Builder::new(fs::File::create(packer.sandbox.path("packed")).expect("created"));
     let mut header = tar::Header::new_gnu();
     header.set_size(0);
     archive.append_data(&mut header, "a".repeat(20 << 20), &[][..]).expect("written");
     drop(archive);
-    packer.both_refuse("a header is too long");
+    packer.assert_open_and_restore_fail("a header is too long");
     assert_eq!(packer.target.metric("etcd_mvcc_put_total"), 0.0);
 }
 
@@ -161,8 +172,8 @@ async fn unpacking_stops_before_the_disk_is_full() {
     // The header of this file promises less than it holds.
     packer.pack("(cat saved; head -c 200M /dev/zero) | zstd");
     for ((name, mebibytes), reason) in disks.into_iter().zip(["the copy needs", "it is nearly full after"]) {
-        let Some(disk) = SmallDisk::mount(TEST, &packer.desk.path(name), mebibytes) else { return };
-        is_refused(packer.restore("").env("TMPDIR", &disk.path), reason);
+        let Some(disk) = SmallDisk::mount(TEST, &packer.sandbox.path(name), mebibytes) else { return };
+        assert_refused(packer.restore("").env("TMPDIR", &disk.path), reason);
         assert_eq!(fs::read_dir(&disk.path).expect("listed").count(), 0);
     }
 }

@@ -2,14 +2,14 @@
 
 use std::path::Path;
 
-use super::{Desk, grant, is_refused};
+use super::{Sandbox, assert_refused, grant_lease};
 use crate::support::peers::peer_or_skip;
 use crate::support::server::{Server, decklog_program};
 
-async fn check_undo_in(program: &Path) {
-    let (desk, server) = (Desk::new(), Server::start(program, &[]).await);
-    let ctl = |commands| desk.ctl(&server.launch.client_url(), commands).replace('\n', " ");
-    grant(&server.channel, 7, 600).await;
+async fn check_undo_in(binary: &Path) {
+    let (sandbox, server) = (Sandbox::new(), Server::start(binary, &[]).await);
+    let ctl = |commands| sandbox.ctl(&server.launch.client_url(), commands).replace('\n', " ");
+    grant_lease(&server.channel, 7, 600).await;
     ctl(
         "put /a 1; put /gone 1; put /a 2; del /gone; put /b 1; del /b; put /b 2; put /c 1 --lease=7; put other 1",
     );
@@ -24,7 +24,7 @@ async fn check_undo_in(program: &Path) {
         ("--prefix=/ --overwrite", "/a 2 /b 2 /c 1 /new 1 "),
         ("--prefix=/ --overwrite --revision=3", "/a 1 /b 2 /c 1 /gone 1 /new 1 "),
     ] {
-        desk.run(&restore(flags));
+        sandbox.run(&restore(flags));
         assert_eq!(ctl("get / --from-key"), expected, "{flags}");
     }
     let lease = ctl("lease timetolive 7 --keys");
@@ -34,14 +34,14 @@ async fn check_undo_in(program: &Path) {
         ("--prefix=/ --revision=2", "only revisions 3 to 10"),
         ("--prefix=/ --revision=11", "only revisions 3 to 10"),
     ] {
-        is_refused(&mut desk.command(&restore(flags)), reason);
+        assert_refused(&mut sandbox.command(&restore(flags)), reason);
     }
 }
 
 #[tokio::test]
-async fn the_newest_versions_come_back_and_deleted_keys_do_not() {
+async fn the_newest_versions_are_restored_and_deleted_keys_are_not() {
     check_undo_in(decklog_program()).await;
-    if let Some(etcd) = peer_or_skip("the_newest_versions_come_back_and_deleted_keys_do_not", "etcd") {
+    if let Some(etcd) = peer_or_skip("the_newest_versions_are_restored_and_deleted_keys_are_not", "etcd") {
         check_undo_in(&etcd).await;
     }
 }

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::put;
+use crate::support::binaries::copy_executable;
 use crate::support::captured::CapturedProcess;
-use crate::support::programs::copy_program;
 use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::LIMIT;
 
@@ -16,9 +16,9 @@ use crate::support::until::LIMIT;
 const NOBODY: u32 = 65534;
 
 /// The folder and everything below it.
-fn tree(folder: &Path) -> Vec<PathBuf> {
-    let mut found = vec![folder.to_owned()];
-    for entry in fs::read_dir(folder).expect("a folder") {
+fn tree(dir: &Path) -> Vec<PathBuf> {
+    let mut found = vec![dir.to_owned()];
+    for entry in fs::read_dir(dir).expect("a folder") {
         let path = entry.expect("an entry").path();
         if path.is_dir() { found.extend(tree(&path)) } else { found.push(path) }
     }
@@ -29,8 +29,8 @@ fn is_root() -> bool {
     fs::metadata("/proc/self").is_ok_and(|found| std::os::unix::fs::MetadataExt::uid(&found) == 0)
 }
 
-fn start_command(launch: &Launch, program: &Path) -> Command {
-    let mut command = Command::new(program);
+fn start_command(launch: &Launch, binary: &Path) -> Command {
+    let mut command = Command::new(binary);
     command.args(launch.args()).current_dir(launch.folder.path());
     command
 }
@@ -44,14 +44,14 @@ fn last_error(mut command: Command) -> String {
 
 /// Prevents this bug: the server started, and ended later at the first file of another user.
 #[tokio::test]
-async fn read_only_files_are_reported_at_the_start() {
+async fn read_only_files_are_reported_at_startup() {
     let server = Server::start(decklog_program(), &[]).await;
     put(&server, "key").await;
     let launch = server.stop().await;
     let data = launch.data_dir();
     // A copy that every user may run.
-    let program = launch.folder.path().join("decklog");
-    copy_program(decklog_program(), &program);
+    let binary = launch.folder.path().join("decklog");
+    copy_executable(decklog_program(), &binary);
     if is_root() {
         tree(launch.folder.path()).iter().for_each(|path| chown(path, Some(NOBODY), None).expect("root may"));
     }
@@ -65,7 +65,7 @@ async fn read_only_files_are_reported_at_the_start() {
         }
         let mode = fs::metadata(&path).expect("it exists").permissions().mode();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o400)).expect("the owner may");
-        let mut command = start_command(&launch, &program);
+        let mut command = start_command(&launch, &binary);
         if is_root() {
             command.uid(NOBODY);
         }
@@ -77,7 +77,7 @@ async fn read_only_files_are_reported_at_the_start() {
 
 /// A separate disk for the data or the log contains a folder `lost+found`, which only root may read.
 #[tokio::test]
-async fn lost_and_found_folder_is_ignored() {
+async fn lost_and_found_directory_is_ignored() {
     for has_wal_dir in [false, true] {
         let mut launch = Launch::new(decklog_program(), &[]);
         let mut wal = launch.data_dir().join("member/wal");
@@ -85,10 +85,10 @@ async fn lost_and_found_folder_is_ignored() {
             wal = launch.folder.path().join("log-disk");
             launch.more_flags.push(format!("--wal-dir={}", wal.display()));
         }
-        for folder in [&launch.data_dir(), &wal] {
-            fs::create_dir_all(folder.join("lost+found")).expect("the folder is created");
+        for dir in [&launch.data_dir(), &wal] {
+            fs::create_dir_all(dir.join("lost+found")).expect("the folder is created");
             let no_access = fs::Permissions::from_mode(0o000);
-            fs::set_permissions(folder.join("lost+found"), no_access).expect("the owner may");
+            fs::set_permissions(dir.join("lost+found"), no_access).expect("the owner may");
         }
         for _ in 0..2 {
             let server = Server::launch(launch).await;

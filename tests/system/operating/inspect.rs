@@ -16,7 +16,7 @@ fn inspect(launch: &Launch, flags: &[&str]) -> (Option<i32>, String) {
 }
 
 #[tokio::test]
-async fn inspect_shows_the_end_of_the_log_first() {
+async fn inspect_shows_the_end_of_the_wal_first() {
     let server = Server::start(decklog_program(), &[]).await;
     for number in 0..100 {
         put(&server, &number.to_string()).await;
@@ -48,13 +48,14 @@ async fn inspect_shows_the_end_of_the_log_first() {
 async fn a_signal_leaves_no_copy_of_the_store() {
     let launch = Server::start(decklog_program(), &[]).await.stop().await;
     // This file takes no space, but copying it takes minutes.
-    let endless = fs::File::create(launch.data_dir().join("member/store/endless")).expect("the store exists");
-    endless.set_len(1 << 40).expect("a sparse file");
-    let place = tempfile::tempdir().expect("a temporary folder");
-    let copies = || fs::read_dir(&place).expect("listed").count();
+    let huge_file =
+        fs::File::create(launch.data_dir().join("member/store/endless")).expect("the store exists");
+    huge_file.set_len(1 << 40).expect("a sparse file");
+    let temp_dir = tempfile::tempdir().expect("a temporary folder");
+    let copies = || fs::read_dir(&temp_dir).expect("listed").count();
     let mut command = Command::new(decklog_program());
     let process =
-        CapturedProcess::spawn(command.arg("inspect").arg(launch.data_dir()).env("TMPDIR", place.path()));
+        CapturedProcess::spawn(command.arg("inspect").arg(launch.data_dir()).env("TMPDIR", temp_dir.path()));
     until("the copy begins", async || copies() == 1).await;
     process.signal("TERM");
     assert_eq!(process.wait_for_end(LIMIT).expect("it ends").code, Some(143));

@@ -7,8 +7,8 @@ use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::until;
 
 /// The members of a new cluster, not yet started. Each has its own metrics port.
-pub fn new_members<const COUNT: usize>(program: &Path, names: [&str; COUNT]) -> [Launch; COUNT] {
-    let mut launches = names.map(|_| Launch::new(program, &[]));
+pub fn new_members<const COUNT: usize>(binary: &Path, names: [&str; COUNT]) -> [Launch; COUNT] {
+    let mut launches = names.map(|_| Launch::new(binary, &[]));
     let urls: Vec<String> = names
         .iter()
         .zip(&launches)
@@ -32,7 +32,7 @@ pub fn metrics_port(launch: &Launch) -> u16 {
 
 /// Starts a cluster of Decklog, and waits until all members serve.
 pub async fn start_cluster<const COUNT: usize>(names: [&str; COUNT]) -> [Server; COUNT] {
-    let mut servers = new_members(decklog_program(), names).map(Server::begin);
+    let mut servers = new_members(decklog_program(), names).map(Server::spawn);
     for server in &mut servers {
         server.wait_until_it_serves().await;
     }

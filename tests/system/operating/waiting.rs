@@ -13,7 +13,7 @@ use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::LIMIT;
 
 /// Several, because the bug below lost the reason in three of four starts.
-const STARTS: usize = 5;
+const STARTUP_ATTEMPTS: usize = 5;
 
 /// Runs a member that must fail. Returns its last line on stderr.
 fn last_error(launch: &Launch) -> String {
@@ -32,19 +32,19 @@ fn copy(from: &std::path::Path, to: &std::path::Path) {
 
 /// Prevents this bug: often the only reason was "not ready: server stopped".
 #[tokio::test]
-async fn member_with_old_data_names_the_lost_entry() {
+async fn member_with_old_data_reports_the_lost_entry() {
     let [one, two, three] = start_cluster(["a", "b", "c"]).await;
     put(&two, "before").await;
     let launch = one.stop().await;
     let (data, old) = (launch.data_dir(), launch.folder.path().join("old"));
     copy(&data, &old);
-    let mut one = Server::begin(launch);
+    let mut one = Server::spawn(launch);
     one.wait_until_it_serves().await;
     for number in 0..20 {
         put(&one, &number.to_string()).await;
     }
     let launch = one.stop().await;
-    for _ in 0..STARTS {
+    for _ in 0..STARTUP_ATTEMPTS {
         fs::remove_dir_all(&data).expect("the data directory exists");
         copy(&old, &data);
         let error = last_error(&launch);
@@ -55,9 +55,9 @@ async fn member_with_old_data_names_the_lost_entry() {
 
 /// Prevents this bug: one line in ten minutes, without the names of the missing members. SIGTERM ends the wait.
 #[tokio::test]
-async fn missing_members_are_named() {
+async fn missing_members_are_logged() {
     let [first, second, _] = new_members(decklog_program(), ["alpha", "beta", "gamma"]);
-    let member = Server::begin(first);
+    let member = Server::spawn(first);
     wait_for_log(&member.launch, "waiting for enough of the other members").await;
     let log = member.launch.log();
     let line = log.lines().find(|line| line.contains("waiting for enough")).expect("a warning");
@@ -70,7 +70,7 @@ async fn missing_members_are_named() {
 
 /// A member was added with a mistyped URL, and the quorum is lost. The log contains the URL.
 #[tokio::test]
-async fn added_member_that_never_starts_is_named() {
+async fn added_member_that_never_starts_is_logged() {
     let server = Server::start(decklog_program(), &[]).await;
     let peer_ur_ls = vec!["http://127.0.0.1:1".to_owned()];
     let request = MemberAddRequest { peer_ur_ls, is_learner: false };
@@ -94,9 +94,9 @@ async fn rejoin_fails_in_a_cluster_of_two() {
     // Follows the advice of the error message.
     let mut other = two.stop().await;
     other.more_flags.push("--force-new-cluster".to_owned());
-    let mut other = Server::begin(other);
+    let mut other = Server::spawn(other);
     other.wait_until_it_serves().await;
-    let mut one = Server::begin(launch);
+    let mut one = Server::spawn(launch);
     one.wait_until_it_serves().await;
     assert_eq!(super::count_keys(&other).await, 1);
 }

@@ -39,7 +39,7 @@ fn all_spellings_give_the_same_rules() {
 }
 
 #[test]
-fn a_malformed_rule_is_named_with_its_remedy() {
+fn a_malformed_rule_is_reported_with_its_remedy() {
     for (rules, remedy) in [
         (
             &["/a/", "=1MB", "/a/:1MB", "/a/=1MB /b/=1MB", "/a/=1MB;/b/=1MB"][..],
@@ -80,7 +80,7 @@ fn compact_when_full_needs_a_time_and_a_quota() {
 proptest! {
     #![proptest_config(properties(256))]
     #[test]
-    fn any_text_gives_rules_or_one_line(rules in "([/*%2aä \n]{0,6}=?[0-9._ä-]{0,3}(keys|MiB|b|i)?,?){0,3}") {
+    fn any_text_parses_or_gives_a_one_line_error(rules in "([/*%2aä \n]{0,6}=?[0-9._ä-]{0,3}(keys|MiB|b|i)?,?){0,3}") {
         let error = load(&format!("--prefix-quota={rules}"), &[]).err();
         prop_assert!(error.is_none_or(|error| error.lines().count() == 1));
     }

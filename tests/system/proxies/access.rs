@@ -13,7 +13,7 @@ use pb::kv_client::KvClient;
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 
-use super::start::refusal;
+use super::start::startup_error;
 use super::{create, next, proxied, put, read, watch, with_token};
 use crate::support::certificates::{Authority, CertificateOptions};
 use crate::support::http_client::get;
@@ -50,7 +50,7 @@ async fn log_in(channel: &Channel, name: &str) -> String {
 }
 
 #[tokio::test]
-async fn each_call_has_only_the_rights_of_its_own_token() {
+async fn each_call_has_only_the_permissions_of_its_own_token() {
     let (server, proxy) = proxied(&[]).await;
     let channel = proxy.channel();
     put(&channel, "a", "secret").await.expect("written");
@@ -106,12 +106,13 @@ async fn an_abandoned_call_keeps_the_login() {
 }
 
 #[tokio::test]
-async fn a_certificate_with_a_name_is_refused_at_the_start_and_later() {
-    let (_folder, authority) = authority();
+async fn a_certificate_with_a_common_name_is_refused_at_startup_and_on_reload() {
+    let (_dir, authority) = authority();
     authority.sign("root", &CertificateOptions::default());
     let named = format!("--cert={} --key={}", authority.file("root.crt"), authority.file("root.key"));
     assert!(
-        refusal(&format!("grpc-proxy start {named}")).contains("cert has non empty Common Name (\"root\")")
+        startup_error(&format!("grpc-proxy start {named}"))
+            .contains("cert has non empty Common Name (\"root\")")
     );
 
     let trust = format!("--trusted-ca-file={}", authority.file("ca.crt"));
@@ -120,7 +121,7 @@ async fn a_certificate_with_a_name_is_refused_at_the_start_and_later() {
     let server = Server::launch(launch).await;
     enable_users(&server);
     let proxy = Proxy::grpc_with_tls(&[url], &authority, &[&trust]).await;
-    let assert_no_rights = async || {
+    let assert_no_permissions = async || {
         let channel = secure_channel(&proxy, &client_tls(&authority, "root"));
         let refused = read(&channel, "", "a", "").await;
         assert_eq!(refused.expect_err("no certificate names the user").code(), Code::PermissionDenied);
@@ -140,20 +141,20 @@ async fn a_certificate_with_a_name_is_refused_at_the_start_and_later() {
             assert_eq!(refused.expect("there is no user").message(), "etcdserver: user name is empty");
         }
     };
-    assert_no_rights().await;
-    for ending in [".crt", ".key"] {
-        fs::copy(authority.file(&format!("root{ending}")), authority.file(ending)).expect("copied");
+    assert_no_permissions().await;
+    for extension in [".crt", ".key"] {
+        fs::copy(authority.file(&format!("root{extension}")), authority.file(extension)).expect("copied");
     }
     until("the new certificate is refused", async || proxy.log().contains("non empty Common Name")).await;
-    assert_no_rights().await;
+    assert_no_permissions().await;
     authority.sign("", &CertificateOptions::default());
     until("a renewed one is used", async || proxy.log().contains("certificate files are in use")).await;
-    assert_no_rights().await;
+    assert_no_permissions().await;
 }
 
 #[tokio::test]
-async fn a_trusted_ca_alone_demands_client_certificates() {
-    let (folder, authority) = authority();
+async fn a_trusted_ca_alone_requires_client_certificates() {
+    let (dir, authority) = authority();
     let (launch, url) = with_tls(decklog_program(), &authority, &[]);
     let _server = Server::launch(launch).await;
     authority.sign("lost", &CertificateOptions { serial: 9, ..CertificateOptions::default() });
@@ -162,12 +163,12 @@ async fn a_trusted_ca_alone_demands_client_certificates() {
     let second = format!("https://127.0.0.1:{}", crate::support::ports::free_port());
     let flags = ["--trusted-ca-file", &trust, "--client-crl-file", &list, "--metrics-addr", &second];
     let proxy = Proxy::grpc_with_tls(&[url], &authority, &flags).await;
-    let stranger = Authority::new(&folder.path().join("other"));
-    stranger.sign("client", &CertificateOptions::default());
+    let other_ca = Authority::new(&dir.path().join("other"));
+    other_ca.sign("client", &CertificateOptions::default());
     let trusted = client_tls(&authority, "client");
     for refused in [
         TlsArguments { cert: None, key: None, ..trusted.clone() },
-        TlsArguments { cacert: trusted.cacert.clone(), ..client_tls(&stranger, "client") },
+        TlsArguments { cacert: trusted.cacert.clone(), ..client_tls(&other_ca, "client") },
         client_tls(&authority, "lost"),
     ] {
         assert!(put(&secure_channel(&proxy, &refused), "a", "1").await.is_err(), "{refused:?}");
@@ -182,15 +183,15 @@ async fn a_trusted_ca_alone_demands_client_certificates() {
 
 #[tokio::test]
 async fn members_need_a_trusted_certificate() {
-    let ((_folder, authority), (_other, stranger)) = (authority(), authority());
-    let (launch, url) = with_tls(decklog_program(), &stranger, &[]);
+    let ((_dir, authority), (_other_dir, other_ca)) = (authority(), authority());
+    let (launch, url) = with_tls(decklog_program(), &other_ca, &[]);
     let (_server, members) = (Server::launch(launch).await, [url]);
     let proxy = Proxy::grpc(&members, &["--cacert", &authority.file("ca.crt")]).await;
     assert_eq!(put(&proxy.channel(), "a", "1").await.expect_err("untrusted").code(), Code::Unavailable);
     until("the log has the cause", async || proxy.log().contains("not signed by a trusted CA")).await;
 
     let proxy = Proxy::grpc(&members, &["--insecure-skip-tls-verify", "--auto-tls"]).await;
-    let careless = TlsArguments { insecure_skip_tls_verify: true, ..TlsArguments::default() };
-    put(&secure_channel(&proxy, &careless), "a", "1").await.expect("written");
-    assert!(proxy.folder.path().join("default.proxy/fixtures/proxy/cert.pem").exists());
+    let unverified = TlsArguments { insecure_skip_tls_verify: true, ..TlsArguments::default() };
+    put(&secure_channel(&proxy, &unverified), "a", "1").await.expect("written");
+    assert!(proxy.directory.path().join("default.proxy/fixtures/proxy/cert.pem").exists());
 }

@@ -12,7 +12,7 @@ use pb::watch_request::RequestUnion;
 use tokio_stream::StreamExt;
 use tonic::Code;
 
-use super::{create, in_time, next, pair_text, proxied, put, read, watch};
+use super::{create, next, pair_text, proxied, put, read, watch, with_timeout};
 use crate::support::http_client::{get, post};
 use crate::support::peers::peer_or_skip;
 use crate::support::ports::free_port;
@@ -21,7 +21,7 @@ use crate::support::server::{Server, decklog_program};
 use crate::support::until::until;
 
 #[tokio::test]
-async fn a_write_past_the_proxy_is_seen_at_once() {
+async fn a_write_that_bypasses_the_proxy_is_visible_immediately() {
     let (server, proxy) = proxied(&[]).await;
     for value in ["old", "new"] {
         put(&server.channel, "a", value).await.expect("written");
@@ -43,8 +43,8 @@ async fn progress_requests_watch_ids_range_streams_and_promotions_pass() {
     assert_eq!((progress.watch_id, progress.header.expect("a header").revision), (-1, revision));
 
     let range = pb::RangeRequest { key: "a".into(), ..Default::default() };
-    let mut pieces = KvClient::new(channel.clone()).range_stream(range).await.expect("it opens").into_inner();
-    assert_eq!(pair_text(&next(&mut pieces).await.range_response.expect("a piece").kvs[0]), "a=1");
+    let mut chunks = KvClient::new(channel.clone()).range_stream(range).await.expect("it opens").into_inner();
+    assert_eq!(pair_text(&next(&mut chunks).await.range_response.expect("a piece").kvs[0]), "a=1");
     let refused = ClusterClient::new(channel).member_promote(pb::MemberPromoteRequest { id: 7 }).await;
     assert_eq!(refused.expect_err("there is no such member").message(), "etcdserver: member not found");
 }
@@ -61,12 +61,12 @@ async fn the_lock_of_a_silent_client_ends_with_its_lease() {
     let one_renewal = tokio_stream::once(pb::LeaseKeepAliveRequest { id: 1 }).chain(tokio_stream::pending());
     let mut open = leases.lease_keep_alive(one_renewal).await.expect("it opens").into_inner();
     assert_eq!(next(&mut open).await.id, 1);
-    in_time(locks.lock(lock(2))).await.expect("the next client gets the lock");
+    with_timeout(locks.lock(lock(2))).await.expect("the next client gets the lock");
     drop(open);
 }
 
 #[tokio::test]
-async fn the_list_of_members_names_the_proxy() {
+async fn member_list_advertises_the_proxy() {
     let server = Server::start(decklog_program(), &[]).await;
     let member = server.launch.client_url();
     for flags in [&[][..], &["--advertise-client-url=proxy.example:1"], &["--advertise-client-url="]] {
@@ -108,19 +108,22 @@ async fn large_messages_pass_up_to_the_limits() {
 }
 
 #[tokio::test]
-async fn pages_show_health_and_metrics_and_nothing_else() {
+async fn http_serves_only_health_and_metrics() {
     let second = free_port();
     let (server, proxy) = proxied(&[&format!("--metrics-addr=http://127.0.0.1:{second}")]).await;
     put(&proxy.channel(), "a", "1").await.expect("written");
     let counted = r#"grpc_server_handled_total{grpc_code="OK",grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"} 1"#;
     for port in [proxy.port, second] {
         for path in ["/health", "/proxy/health"] {
-            let answer = get(port, path);
-            assert_eq!((answer.status, answer.body.as_str()), (200, r#"{"health":"true","reason":""}"#));
+            let response = get(port, path);
+            assert_eq!((response.status, response.body.as_str()), (200, r#"{"health":"true","reason":""}"#));
         }
         assert!(get(port, "/metrics").body.contains("\netcd_mvcc_put_total 1\n"));
-        let own = get(port, "/proxy/metrics").body;
-        assert!(own.contains(counted) && !own.contains("etcd_server_has_leader"), "{own}");
+        let proxy_metrics = get(port, "/proxy/metrics").body;
+        assert!(
+            proxy_metrics.contains(counted) && !proxy_metrics.contains("etcd_server_has_leader"),
+            "{proxy_metrics}"
+        );
         assert_eq!(post(port, "/v3/kv/range", r#"{"key":"YQ=="}"#).status, 404);
     }
     let at_second = crate::cluster::members::channel(&format!("http://127.0.0.1:{second}"));
@@ -131,8 +134,8 @@ async fn pages_show_health_and_metrics_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn both_work_in_front_of_etcd() {
-    let Some(etcd) = peer_or_skip("both_work_in_front_of_etcd", "etcd") else { return };
+async fn both_proxies_work_in_front_of_etcd() {
+    let Some(etcd) = peer_or_skip("both_proxies_work_in_front_of_etcd", "etcd") else { return };
     let server = Server::start(&etcd, &["--unsafe-no-fsync"]).await;
     let members = [server.launch.client_url()];
     for proxy in [Proxy::gateway(&members, &[]).await, Proxy::grpc(&members, &["--namespace=shop/"]).await] {

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tonic::Code;
 
-use super::{create, in_time, next, proxied, put, read, watch};
+use super::{create, next, proxied, put, read, watch, with_timeout};
 use crate::support::peers::peer_or_skip;
 use crate::support::proxy::Proxy;
 use crate::support::server::{Server, decklog_program};
@@ -36,7 +36,7 @@ impl FakeMember {
     }
 
     async fn accept(&self) -> FakeConnection {
-        let (socket, _) = in_time(self.0.accept()).await.expect("the proxy connects");
+        let (socket, _) = with_timeout(self.0.accept()).await.expect("the proxy connects");
         let (sender, calls) = mpsc::channel(8);
         let task = tokio::spawn(async move {
             let mut connection = server::handshake(socket).await.expect("the proxy speaks HTTP/2");
@@ -50,7 +50,7 @@ impl FakeMember {
 
 impl FakeConnection {
     async fn call(&mut self) -> Call {
-        in_time(self.calls.recv()).await.expect("a call arrives")
+        with_timeout(self.calls.recv()).await.expect("a call arrives")
     }
 }
 
@@ -73,13 +73,13 @@ fn send(client: &mut client::SendRequest<Bytes>, token: &str) -> client::Respons
 #[tokio::test]
 async fn an_error_stays_one_frame() {
     let (_server, proxy) = proxied(&[]).await;
-    let response = in_time(send(&mut raw_client(&proxy).await.0, "")).await.expect("an answer");
+    let response = with_timeout(send(&mut raw_client(&proxy).await.0, "")).await.expect("an answer");
     assert_eq!(response.headers()["grpc-status"], "3");
     assert!(response.body().is_end_stream());
 }
 
 #[tokio::test]
-async fn a_message_may_arrive_in_any_pieces() {
+async fn a_message_may_arrive_in_arbitrary_chunks() {
     let (server, proxy) = proxied(&["--namespace=shop/"]).await;
     let (mut client, _task) = raw_client(&proxy).await;
     let request =
@@ -91,16 +91,16 @@ async fn a_message_may_arrive_in_any_pieces() {
         body.send_data(vec![byte].into(), false).expect("the stream is open");
     }
     body.send_data(Bytes::new(), true).expect("the stream is open");
-    in_time(response).await.expect("an answer");
+    with_timeout(response).await.expect("an answer");
     assert_eq!(read(&server.channel, "", "\0", "\0").await.expect("read"), ["shop/a="]);
 }
 
 /// A member that is sick or starts accepts connections, and closes them.
 #[tokio::test]
-async fn no_write_goes_to_a_sick_member() {
-    let sick = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    let address = sick.local_addr().expect("it is bound").to_string();
-    tokio::spawn(async move { while sick.accept().await.is_ok() {} });
+async fn no_write_goes_to_an_unhealthy_member() {
+    let unhealthy = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let address = unhealthy.local_addr().expect("it is bound").to_string();
+    tokio::spawn(async move { while unhealthy.accept().await.is_ok() {} });
     let server = Server::start(decklog_program(), &[]).await;
     let proxy = Proxy::grpc(&[address, server.launch.client_url()], &[]).await;
     put(&proxy.channel(), "a", "1").await.expect("the next member gets it");
@@ -108,7 +108,7 @@ async fn no_write_goes_to_a_sick_member() {
 }
 
 #[tokio::test]
-async fn clients_share_no_connection_and_their_ends_reach_the_member() {
+async fn clients_share_no_connection_and_cancellations_reach_the_member() {
     let (member, proxy) = FakeMember::behind_proxy().await;
     let mut all = Vec::new();
     for token in ["one", "two"] {
@@ -121,10 +121,10 @@ async fn clients_share_no_connection_and_their_ends_reach_the_member() {
     }
     for (_client, task, response, connection, mut respond) in all {
         drop(response);
-        let reset = in_time(std::future::poll_fn(|context| respond.poll_reset(context))).await;
+        let reset = with_timeout(std::future::poll_fn(|context| respond.poll_reset(context))).await;
         assert_eq!(reset.expect("the call is cancelled"), h2::Reason::CANCEL);
         task.abort();
-        in_time(connection.task).await.expect("the member's connection ends with that of the client");
+        with_timeout(connection.task).await.expect("the member's connection ends with that of the client");
     }
 }
 
@@ -138,7 +138,7 @@ async fn a_call_that_may_have_arrived_is_not_repeated() {
         let (request, _respond) = connection.call().await;
         assert_eq!(request.headers()["token"], token);
         connection.task.abort();
-        let response = in_time(response).await.expect("an answer");
+        let response = with_timeout(response).await.expect("an answer");
         let status = tonic::Status::from_header_map(response.headers()).expect("a status");
         assert!(status.code() == Code::Unavailable && status.message().contains("lost"), "{status}");
     }
@@ -159,18 +159,18 @@ async fn unfinished_requests_in_a_namespace_have_a_limit() {
             (response, body)
         })
         .unzip();
-    let response = in_time(futures_util::future::select_all(responses)).await.0.expect("an answer");
+    let response = with_timeout(futures_util::future::select_all(responses)).await.0.expect("an answer");
     let status = tonic::Status::from_header_map(response.headers()).expect("a status");
     assert!(status.message().contains("too many unfinished requests"), "{status}");
 }
 
 #[tokio::test]
-async fn plain_http_with_the_type_of_grpc_reaches_no_member() {
+async fn plain_http_with_the_grpc_content_type_reaches_no_member() {
     let (_server, proxy) = proxied(&[]).await;
     let (mut client, _task) = raw_client(&proxy).await;
     let request = Request::get("http://proxy/version").header("content-type", "application/grpc");
     let (response, _body) = client.send_request(request.body(()).expect("valid"), true).expect("it is open");
-    assert_eq!(in_time(response).await.expect("an answer").status(), 404);
+    assert_eq!(with_timeout(response).await.expect("an answer").status(), 404);
 }
 
 /// Clients take a closed connection for `Unavailable`, but a status after half a message for an internal error.
@@ -183,15 +183,15 @@ async fn half_a_message_closes_the_connection() {
     let mut body =
         connection.call().await.1.send_response(Response::new(()), false).expect("the call is open");
     body.send_data(vec![0, 0, 0, 0, 9, 1].into(), false).expect("the stream is open");
-    let mut received = in_time(response).await.expect("the headers arrive").into_body();
-    in_time(received.data()).await.expect("a part arrives").expect("no error yet");
+    let mut received = with_timeout(response).await.expect("the headers arrive").into_body();
+    with_timeout(received.data()).await.expect("a part arrives").expect("no error yet");
     connection.task.abort();
-    let error = in_time(received.data()).await.expect("no regular end").expect_err("no more data");
+    let error = with_timeout(received.data()).await.expect("no regular end").expect_err("no more data");
     assert!(error.is_io(), "{error}");
 }
 
 #[tokio::test]
-async fn streams_end_with_their_member_and_the_connection_goes_on() {
+async fn member_failure_closes_streams_but_not_the_client_connection() {
     let (first, second) =
         tokio::join!(Server::start(decklog_program(), &[]), Server::start(decklog_program(), &[]));
     let proxy = Proxy::grpc(&[first.launch.client_url(), second.launch.client_url()], &[]).await;
@@ -206,7 +206,7 @@ async fn streams_end_with_their_member_and_the_connection_goes_on() {
         TcpStream::connect(("127.0.0.1", launch.client_port)).await.is_err()
     })
     .await;
-    assert_eq!(in_time(stream.message()).await.expect_err("the stream ends").code(), Code::Unavailable);
+    assert_eq!(with_timeout(stream.message()).await.expect_err("the stream ends").code(), Code::Unavailable);
     put(&channel, "a", "1").await.expect("the other member answers");
 
     // A member that stops announces it first.
@@ -216,15 +216,15 @@ async fn streams_end_with_their_member_and_the_connection_goes_on() {
             == "there is no connection available"
     })
     .await;
-    let began = Instant::now();
+    let started = Instant::now();
     put(&channel, "a", "2").await.expect_err("no member runs");
-    assert!(began.elapsed() >= Duration::from_millis(500), "Go's client would use up its 100 attempts");
+    assert!(started.elapsed() >= Duration::from_millis(500), "Go's client would use up its 100 attempts");
     let _server = Server::launch(launch).await;
     put(&channel, "a", "3").await.expect("a failed member is tried again at once");
 }
 
 #[tokio::test]
-async fn clients_leave_a_hanging_member() {
+async fn clients_fail_over_from_a_hung_member() {
     let (first, second) =
         tokio::join!(Server::start(decklog_program(), &[]), Server::start(decklog_program(), &[]));
     let members = [first.launch.client_url(), second.launch.client_url()];
@@ -238,8 +238,8 @@ async fn clients_leave_a_hanging_member() {
     }
     // This client gives up each call before the next ping.
     until("the old connection has another member", async || {
-        let answer = tokio::time::timeout(Duration::from_secs(1), put(&channel, "a", "3")).await;
-        answer.is_ok_and(|answer| answer.is_ok_and(|header| header.member_id != id))
+        let result = tokio::time::timeout(Duration::from_secs(1), put(&channel, "a", "3")).await;
+        result.is_ok_and(|result| result.is_ok_and(|header| header.member_id != id))
     })
     .await;
     assert_eq!(proxy.log().matches("deactivated endpoint").count(), 1, "{}", proxy.log());

@@ -4,7 +4,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::access::secure_channel;
-use super::{in_time, put};
+use super::{put, with_timeout};
 use crate::support::ports::free_port;
 use crate::support::proxy::Proxy;
 use crate::support::server::{Server, decklog_program};
@@ -12,14 +12,14 @@ use crate::support::until::until;
 use crate::tls::{authority, client_tls, with_tls};
 
 /// Serves a port. Each connection gets `answer` after its first byte. Without an answer, connections stay silent.
-async fn member(port: u16, answer: Option<&'static [u8]>) -> String {
+async fn fake_member(port: u16, response: Option<&'static [u8]>) -> String {
     let listener = TcpListener::bind(("127.0.0.1", port)).await.expect("a free port");
     tokio::spawn(async move {
         let mut silent = Vec::new();
         while let Ok((mut socket, _)) = listener.accept().await {
             socket.read_u8().await.expect("the client speaks first");
-            match answer {
-                Some(answer) => socket.write_all(answer).await.expect("the client waits"),
+            match response {
+                Some(response) => socket.write_all(response).await.expect("the client waits"),
                 None => silent.push(socket),
             }
         }
@@ -28,58 +28,59 @@ async fn member(port: u16, answer: Option<&'static [u8]>) -> String {
 }
 
 /// The answer to one byte, on a new connection whose sending side is then closed.
-async fn ask(gateway: &Proxy) -> String {
+async fn exchange(gateway: &Proxy) -> String {
     let mut socket = TcpStream::connect(("127.0.0.1", gateway.port)).await.expect("the gateway listens");
     socket.write_all(b"?").await.expect("it is buffered");
     socket.shutdown().await.expect("it is open");
-    let mut answer = String::new();
+    let mut response = String::new();
     // A refusal may be a reset.
-    drop(in_time(socket.read_to_string(&mut answer)).await);
-    answer
+    drop(with_timeout(socket.read_to_string(&mut response)).await);
+    response
 }
 
 #[tokio::test]
-async fn members_take_turns_and_a_dead_one_is_skipped() {
+async fn members_are_used_round_robin_and_a_dead_one_is_skipped() {
     let dead = format!("http://127.0.0.1:{}/", free_port());
-    let members = [member(free_port(), Some(b"a")).await, dead, member(free_port(), Some(b"b")).await];
+    let members =
+        [fake_member(free_port(), Some(b"a")).await, dead, fake_member(free_port(), Some(b"b")).await];
     let gateway = Proxy::gateway(&members, &[]).await;
-    let mut answers = String::new();
+    let mut responses = String::new();
     for _ in 0..6 {
-        answers += &ask(&gateway).await;
+        responses += &exchange(&gateway).await;
     }
-    assert_eq!(answers, "ababab");
+    assert_eq!(responses, "ababab");
 }
 
 #[tokio::test]
 async fn a_failed_member_is_tried_if_no_other_is_left_or_after_the_delay() {
     let (first, second) = (free_port(), free_port());
     let members = [first, second].map(|port| format!("127.0.0.1:{port}"));
-    let (patient, eager) =
+    let (default_delay, short_delay) =
         (Proxy::gateway(&members, &[]).await, Proxy::gateway(&members, &["--retry-delay=1s"]).await);
-    assert_eq!([ask(&patient).await, ask(&eager).await], ["", ""]);
-    member(second, Some(b"b")).await;
-    assert_eq!([ask(&patient).await, ask(&eager).await], ["b", "b"]);
-    member(first, Some(b"a")).await;
-    assert_eq!(ask(&patient).await, "b");
-    until("the delay is over", async || ask(&eager).await == "a").await;
+    assert_eq!([exchange(&default_delay).await, exchange(&short_delay).await], ["", ""]);
+    fake_member(second, Some(b"b")).await;
+    assert_eq!([exchange(&default_delay).await, exchange(&short_delay).await], ["b", "b"]);
+    fake_member(first, Some(b"a")).await;
+    assert_eq!(exchange(&default_delay).await, "b");
+    until("the delay is over", async || exchange(&short_delay).await == "a").await;
 }
 
 /// A sick member of Decklog closes the connection, with TLS after an alert.
 #[tokio::test]
-async fn new_connections_avoid_a_member_that_is_sick_or_hangs() {
-    for answer in [Some(&b""[..]), Some(b"\x15"), None] {
-        let members = [member(free_port(), answer).await, member(free_port(), Some(b"b")).await];
+async fn new_connections_avoid_an_unhealthy_or_hung_member() {
+    for response in [Some(&b""[..]), Some(b"\x15"), None] {
+        let members = [fake_member(free_port(), response).await, fake_member(free_port(), Some(b"b")).await];
         let gateway = Proxy::gateway(&members, &[]).await;
         let mut first = TcpStream::connect(("127.0.0.1", gateway.port)).await.expect("the gateway listens");
         first.write_all(b"?").await.expect("it is buffered");
         until("the gateway notices", async || gateway.log().contains("deactivated endpoint")).await;
-        assert_eq!([ask(&gateway).await, ask(&gateway).await, ask(&gateway).await], ["b"; 3]);
+        assert_eq!([exchange(&gateway).await, exchange(&gateway).await, exchange(&gateway).await], ["b"; 3]);
     }
 }
 
 #[tokio::test]
 async fn tls_and_client_certificates_reach_the_member() {
-    let (_folder, authority) = authority();
+    let (_dir, authority) = authority();
     let trust = format!("--trusted-ca-file={}", authority.file("ca.crt"));
     let (launch, url) = with_tls(decklog_program(), &authority, &[&trust]);
     let (_server, gateway) = (Server::launch(launch).await, Proxy::gateway(&[url], &[]).await);

@@ -20,12 +20,12 @@ const OUTSIDE: [&str; 5] = ["a", "shop", "shop/", "shop0", "z"];
 async fn call(channel: &Channel, path: &str, message: Vec<u8>) -> Result<Bytes, Status> {
     let mut client = Grpc::new(channel.clone());
     client.ready().await.expect("the proxy listens");
-    let answer = client.unary(Request::new(message.into()), path.parse().expect("a path"), RawCodec).await;
-    answer.map(tonic::Response::into_inner)
+    let response = client.unary(Request::new(message.into()), path.parse().expect("a path"), RawCodec).await;
+    response.map(tonic::Response::into_inner)
 }
 
 #[tokio::test]
-async fn all_keys_are_only_those_of_the_namespace() {
+async fn requests_for_all_keys_cover_only_the_namespace() {
     let (server, proxy) = proxied(&["--namespace=shop/"]).await;
     let channel = proxy.channel();
     let all = pb::WatchCreateRequest { range_end: "\0".into(), prev_kv: true, ..Default::default() };
@@ -47,9 +47,9 @@ async fn all_keys_are_only_those_of_the_namespace() {
 
     let mut kv = KvClient::new(channel.clone());
     let range = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
-    let mut pieces = kv.range_stream(range).await.expect("it opens").into_inner();
-    let piece = next(&mut pieces).await.range_response.expect("a piece");
-    assert_eq!(piece.kvs.iter().map(pair_text).collect::<Vec<_>>(), ["a="]);
+    let mut chunks = kv.range_stream(range).await.expect("it opens").into_inner();
+    let chunk = next(&mut chunks).await.range_response.expect("a piece");
+    assert_eq!(chunk.kvs.iter().map(pair_text).collect::<Vec<_>>(), ["a="]);
     let delete =
         |key: &'static str| pb::DeleteRangeRequest { key: key.into(), range_end: "\0".into(), prev_kv: true };
     assert_eq!(kv.delete_range(delete("")).await.expect_err("no key").code(), Code::InvalidArgument);
@@ -86,9 +86,10 @@ async fn compressed_and_repeated_keys_get_the_prefix() {
 async fn other_calls_and_bad_messages_are_refused() {
     let (server, proxy) = proxied(&["--namespace=shop/"]).await;
     let channel = proxy.channel();
-    let own = RPCS.iter().filter(|(service, ..)| service.starts_with("decklog"));
-    let own: Vec<_> = own.map(|(service, method, ..)| format!("/{service}/{method}")).collect();
-    assert!(own.len() > 5);
+    let decklog_rpcs = RPCS.iter().filter(|(service, ..)| service.starts_with("decklog"));
+    let decklog_rpcs: Vec<_> =
+        decklog_rpcs.map(|(service, method, ..)| format!("/{service}/{method}")).collect();
+    assert!(decklog_rpcs.len() > 5);
     let others = [
         "/etcdserverpb.KV/New",
         "/etcdserverpb.Lease/New",
@@ -96,7 +97,7 @@ async fn other_calls_and_bad_messages_are_refused() {
         "//etcdserverpb.KV/Put",
     ];
     let message = pb::PutRequest { key: "a".into(), ..Default::default() }.encode_to_vec();
-    for path in own.iter().map(String::as_str).chain(others).chain(["/v3/kv/put"]) {
+    for path in decklog_rpcs.iter().map(String::as_str).chain(others).chain(["/v3/kv/put"]) {
         let refused = call(&channel, path, message.clone()).await.expect_err(path);
         assert!(
             refused.code() == Code::Unimplemented && refused.message().contains("namespace"),

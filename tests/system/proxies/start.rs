@@ -12,12 +12,12 @@ use crate::support::ports::free_port;
 use crate::support::server::{Server, decklog_program};
 use crate::support::until::{LIMIT, until};
 
-fn run(program: &Path, words: &str) -> Output {
-    CapturedProcess::run(Command::new(program).args(words.split(' ')), "", LIMIT).expect("the command ends")
+fn run(binary: &Path, words: &str) -> Output {
+    CapturedProcess::run(Command::new(binary).args(words.split(' ')), "", LIMIT).expect("the command ends")
 }
 
 /// The only line of a start that fails. `PORT` stands for the port of the listener.
-pub(super) fn refusal(words: &str) -> String {
+pub(super) fn startup_error(words: &str) -> String {
     let (command, flags) = words.split_once(" start").expect("the words have a verb");
     let endpoints = if flags.contains("--endpoints") { "" } else { " --endpoints=unix:///none" };
     let words = format!("{command} start --listen-addr=127.0.0.1:PORT{endpoints}{flags}");
@@ -29,7 +29,7 @@ pub(super) fn refusal(words: &str) -> String {
 
 #[test]
 fn mistakes_are_refused_in_one_line() {
-    let of_both = [
+    let common_cases = [
         ("--endpoints=http://127.0.0.1:PORT", "is this proxy itself"),
         ("--endpoints=localhost:PORT", "is this proxy itself"),
         ("--endpoints=0.0.0.0:PORT", "is this proxy itself"),
@@ -39,7 +39,7 @@ fn mistakes_are_refused_in_one_line() {
         ("--endpoints=ftp://127.0.0.1:1", "expected HOST:PORT"),
         ("--listen-addr=127.0.0.1", "set --listen-addr to a free HOST:PORT"),
     ];
-    let of_grpc = [
+    let grpc_cases = [
         ("--resolver-prefix=a --resolver-ttl=9", "--resolver-prefix is not supported: remove it"),
         ("--experimental-leasing-prefix=a", "--experimental-leasing-prefix is not supported"),
         ("--experimental-serializable-ordering", "use linearizable reads"),
@@ -53,17 +53,19 @@ fn mistakes_are_refused_in_one_line() {
         ("--auto-tls --listen-cipher-suites=NONE", "--listen-cipher-suites"),
         ("--auto-tls --self-signed-cert-validity=0", "number of years"),
     ];
-    for (command, rows) in [("gateway", &of_both[..]), ("grpc-proxy", &of_both), ("grpc-proxy", &of_grpc)] {
+    for (command, rows) in
+        [("gateway", &common_cases[..]), ("grpc-proxy", &common_cases), ("grpc-proxy", &grpc_cases)]
+    {
         for (flags, expected) in rows {
-            let line = refusal(&format!("{command} start {flags}"));
+            let line = startup_error(&format!("{command} start {flags}"));
             assert!(line.contains(expected), "{command} {flags}: {line}");
         }
     }
 }
 
 #[test]
-fn every_flag_of_etcd_is_known() {
-    let Some(etcd) = peer_or_skip("every_flag_of_etcd_is_known", "etcd") else { return };
+fn every_etcd_flag_is_known() {
+    let Some(etcd) = peer_or_skip("every_etcd_flag_is_known", "etcd") else { return };
     for command in ["gateway", "grpc-proxy"] {
         let help = run(&etcd, &format!("{command} start --help")).stdout_text();
         let flags = help.lines().filter_map(|line| line.trim().strip_prefix("--")?.split(' ').next());
@@ -94,7 +96,7 @@ async fn flags_without_effect_get_a_warning() {
 
 /// Hosts often set etcdctl's variables for all processes. They must give the proxy neither a user nor other members.
 #[tokio::test]
-async fn a_unit_of_etcd_starts_and_stops() {
+async fn proxies_start_and_stop_under_a_systemd_unit_for_etcd() {
     let server = Server::start(decklog_program(), &[]).await;
     let socket = server.launch.folder.path().join("notify");
     let systemd = UnixDatagram::bind(&socket).expect("a free path");

@@ -15,21 +15,21 @@ use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::LIMIT;
 
 /// Returns the exit code, and the line of the error or else the output.
-fn outcome(program: &Path, folder: &Path, line: &str) -> (i32, String) {
-    let mut command = Command::new(program);
-    command.arg0("etcdutl").current_dir(folder).args(line.split(' '));
+fn outcome(binary: &Path, dir: &Path, line: &str) -> (i32, String) {
+    let mut command = Command::new(binary);
+    command.arg0("etcdutl").current_dir(dir).args(line.split(' '));
     let output = CapturedProcess::run(&mut command, "", LIMIT).expect("the program ends");
     let error = output.stderr_text().lines().find(|line| line.starts_with("Error: ")).map(str::to_owned);
     (output.code.expect("no signal ends it"), error.unwrap_or_else(|| output.stdout_text()))
 }
 
-fn ours(launch: &Launch, line: &str) -> (i32, String) {
+fn run_utl(launch: &Launch, line: &str) -> (i32, String) {
     outcome(decklog_program(), launch.folder.path(), line)
 }
 
 #[track_caller]
 fn assert_refused(launch: &Launch, line: &str, code: i32, cause: &str) {
-    let (found, text) = ours(launch, line);
+    let (found, text) = run_utl(launch, line);
     assert!(found == code && text.contains(cause), "{line}: {found}, {text}");
 }
 
@@ -61,7 +61,7 @@ async fn errors_match_those_of_etcdutl() {
         "snapshot restore saved --data-dir new --bump-revision 5",
     ] {
         assert_eq!(
-            ours(&server.launch, line),
+            run_utl(&server.launch, line),
             outcome(&etcdutl, server.launch.folder.path(), line),
             "{line}"
         );
@@ -78,15 +78,16 @@ async fn hashes_of_files_match_those_of_etcd() {
     let saved = fs::read(launch.folder.path().join("saved")).expect("the snapshot exists");
     let (hash, revision, compacted) = (state.hash, state.revision, state.compacted);
     for revision in [compacted + 1, compacted + 9, revision] {
-        let answer = MaintenanceClient::new(server.channel.clone()).hash_kv(HashKvRequest { revision }).await;
-        let expected = format!("{}, {revision}, {compacted}\n", answer.expect("a hash").into_inner().hash);
-        assert_eq!(ours(&launch, &format!("hashkv saved --rev {revision}")), (0, expected));
+        let response =
+            MaintenanceClient::new(server.channel.clone()).hash_kv(HashKvRequest { revision }).await;
+        let expected = format!("{}, {revision}, {compacted}\n", response.expect("a hash").into_inner().hash);
+        assert_eq!(run_utl(&launch, &format!("hashkv saved --rev {revision}")), (0, expected));
     }
     let json = format!("{{\"hash\":{hash},\"hashRevision\":{revision},\"compactRevision\":{compacted}}}\n");
-    assert_eq!(ours(&launch, "hashkv saved -w json"), (0, json.clone()));
+    assert_eq!(run_utl(&launch, "hashkv saved -w json"), (0, json.clone()));
     let fields =
         format!("\"Hash\" : {hash}\n\"Hash revision\" : {revision}\n\"Compact revision\" : {compacted}\n");
-    assert_eq!(ours(&launch, "hashkv saved -w fields"), (0, fields));
+    assert_eq!(run_utl(&launch, "hashkv saved -w fields"), (0, fields));
     assert_refused(&launch, "hashkv saved --rev 1", 1, "mvcc: required revision has been compacted");
     assert_refused(&launch, "hashkv saved --rev 999", 1, "mvcc: required revision is a future revision");
     assert!(
@@ -96,13 +97,13 @@ async fn hashes_of_files_match_those_of_etcd() {
 
     assert_refused(&launch, "hashkv data/member/snap/db --timeout 1ms", 1, "in use by a running server");
     server.stop().await;
-    assert_eq!(ours(&launch, "hashkv data/member/snap/db -w json"), (0, json));
+    assert_eq!(run_utl(&launch, "hashkv data/member/snap/db -w json"), (0, json));
     assert_refused(&launch, "defrag --data-dir data", 1, "is an etcd bbolt directory");
     assert_refused(&launch, "migrate --data-dir data --target-version 3.6", 1, "is an etcd bbolt directory");
 }
 
 #[tokio::test]
-async fn a_member_with_a_separate_log_is_defragmented() {
+async fn a_member_with_a_separate_wal_dir_is_defragmented() {
     let server = Server::start(decklog_program(), &["--wal-dir=log-disk"]).await;
     fill(&server).await;
     let before = read_state(&server).await;
@@ -111,13 +112,13 @@ async fn a_member_with_a_separate_log_is_defragmented() {
     let old_database = current();
     assert_refused(&launch, "defrag --data-dir data --wal-dir typo", 1, "there is no WAL in typo");
     assert_eq!(current(), old_database);
-    assert_eq!(ours(&launch, "defrag --data-dir data --wal-dir log-disk"), (0, String::new()));
+    assert_eq!(run_utl(&launch, "defrag --data-dir data --wal-dir log-disk"), (0, String::new()));
     assert_ne!(current(), old_database);
     assert!(read_state(&Server::launch(launch.clone()).await).await == before, "the data differs");
 }
 
 #[tokio::test]
-async fn defragmented_and_restored_directories_serve_the_same() {
+async fn defragmented_and_restored_directories_serve_the_same_data() {
     let server = Server::start(decklog_program(), &[]).await;
     fill(&server).await;
     save(&server);
@@ -126,11 +127,11 @@ async fn defragmented_and_restored_directories_serve_the_same() {
     let launch = server.kill();
     let current = || fs::read(launch.data_dir().join("member/store/CURRENT")).expect("the store exists");
     let old_database = current();
-    assert_eq!(ours(&launch, "defrag --data-dir data"), (0, String::new()));
+    assert_eq!(run_utl(&launch, "defrag --data-dir data"), (0, String::new()));
     assert_ne!(current(), old_database);
     assert!(read_state(&Server::launch(launch.clone()).await).await == before, "the data differs");
 
-    assert_eq!(ours(&launch, "migrate --data-dir data --target-version 3.7"), (0, String::new()));
+    assert_eq!(run_utl(&launch, "migrate --data-dir data --target-version 3.7"), (0, String::new()));
     assert_refused(&launch, "migrate --data-dir data --target-version 3.6 --force", 1, "belongs to Decklog");
     assert_refused(&launch, "migrate --data-dir data --target-version 3.4", 128, "Minimal \"3.5\"");
     assert_refused(&launch, "migrate --data-dir data --target-version 3", 128, "wrong target version format");
@@ -144,14 +145,14 @@ async fn defragmented_and_restored_directories_serve_the_same() {
     let peer = launch.peer_url();
     let flags = format!("--name one --initial-cluster one={peer} --initial-advertise-peer-urls {peer}");
     assert_eq!(
-        ours(&launch, &format!("snapshot restore saved --data-dir data --wal-dir= {flags}")),
+        run_utl(&launch, &format!("snapshot restore saved --data-dir data --wal-dir= {flags}")),
         (0, String::new())
     );
     assert!(read_state(&Server::launch(launch).await).await == before, "the data differs");
 }
 
 #[tokio::test]
-async fn a_restore_under_the_names_of_etcd_says_that_etcd_cannot_use_it() {
+async fn restore_as_etcdctl_or_etcdutl_warns_that_etcd_cannot_use_the_data() {
     let server = Server::start(decklog_program(), &[]).await;
     save(&server);
     for (name, warns) in [("etcdctl", true), ("etcdutl", true), ("decklog", false)] {

@@ -6,7 +6,7 @@ use std::process::Command;
 use crate::support::server::{Server, decklog_program};
 
 #[tokio::test]
-async fn a_snapshot_passes_through_pipes_only_whole() {
+async fn only_complete_snapshots_pass_through_pipes() {
     let server = Server::start(decklog_program(), &[]).await;
     let save = || {
         let mut command = Command::new(decklog_program());
@@ -20,8 +20,8 @@ async fn a_snapshot_passes_through_pipes_only_whole() {
     let full = File::options().write(true).open("/dev/full").expect("a full device");
     assert_eq!(save().stdout(full).output().expect("it runs").status.code(), Some(5));
 
-    let folder = tempfile::tempdir().expect("a folder");
-    let (sent, received) = (folder.path().join("sent"), folder.path().join("received"));
+    let dir = tempfile::tempdir().expect("a folder");
+    let (sent, received) = (dir.path().join("sent"), dir.path().join("received"));
     let receives = |bytes: &[u8]| {
         fs::write(&sent, bytes).expect("written");
         let mut command = Command::new(decklog_program());
@@ -29,7 +29,7 @@ async fn a_snapshot_passes_through_pipes_only_whole() {
         command.output().expect("it runs").status.success()
     };
     assert!(!receives(&saved.stdout[..saved.stdout.len() - 32]) && !receives(b""));
-    assert_eq!(fs::read_dir(folder.path()).expect("a folder").count(), 1);
+    assert_eq!(fs::read_dir(dir.path()).expect("a folder").count(), 1);
     assert!(receives(&saved.stdout));
     assert_eq!(fs::read(&received).expect("it exists"), saved.stdout);
 }

@@ -38,8 +38,8 @@ async fn restore((server, tool): (&Path, &Path), file: &Path, flags: &str) -> Se
 
 async fn put(server: &Server, key: &'static str, lease: i64) -> i64 {
     let put = PutRequest { key: key.into(), value: "b".into(), lease, ..PutRequest::default() };
-    let answer = KvClient::new(server.channel.clone()).put(put).await.expect("written");
-    answer.into_inner().header.expect("a header").revision
+    let response = KvClient::new(server.channel.clone()).put(put).await.expect("written");
+    response.into_inner().header.expect("a header").revision
 }
 
 fn status(file: &Path) -> serde_json::Value {
@@ -49,17 +49,17 @@ fn status(file: &Path) -> serde_json::Value {
 
 /// etcd marks the raised revision with an empty pair. HashKV and later snapshots contain it.
 #[tokio::test]
-async fn raised_revision_gives_the_hash_of_etcd() {
-    let programs =
-        ["etcd", "etcdutl"].map(|name| peer_or_skip("raised_revision_gives_the_hash_of_etcd", name));
-    let [Some(etcd), Some(etcdutl)] = programs else { return };
+async fn bumped_revision_gives_the_same_hash_as_etcd() {
+    let binaries =
+        ["etcd", "etcdutl"].map(|name| peer_or_skip("bumped_revision_gives_the_same_hash_as_etcd", name));
+    let [Some(etcd), Some(etcdutl)] = binaries else { return };
     let (etcd, decklog) = ((&*etcd, &*etcdutl), (decklog_program(), decklog_program()));
-    let mut own = Server::start(decklog_program(), &[]).await;
-    let mut revision = put(&own, "a", 0).await;
+    let mut source = Server::start(decklog_program(), &[]).await;
+    let mut revision = put(&source, "a", 0).await;
     // The second restore meets the mark of the first. The third one only passes a mark on.
     for bump in [100, 10_000_000_000, 0] {
         let flags = if bump > 0 { format!("--bump-revision {bump} --mark-compacted") } else { String::new() };
-        let file = save(&own);
+        let file = save(&source);
         let (expected, restored) =
             tokio::join!(restore(etcd, &file, &flags), restore(decklog, &file, &flags));
         revision += bump;
@@ -80,9 +80,9 @@ async fn raised_revision_gives_the_hash_of_etcd() {
             put(server, "c", 0).await;
         }
         revision += 2;
-        own = Server::launch(restored.stop().await).await;
-        assert_eq!(read_state(&own).await, read_state(&expected).await, "{flags}");
-        assert_eq!(status(&save(&own))["totalKey"], status(&save(&expected))["totalKey"]);
+        source = Server::launch(restored.stop().await).await;
+        assert_eq!(read_state(&source).await, read_state(&expected).await, "{flags}");
+        assert_eq!(status(&save(&source))["totalKey"], status(&save(&expected))["totalKey"]);
     }
 }
 
@@ -123,24 +123,24 @@ async fn flags_of_runbooks_are_accepted() {
 #[tokio::test]
 async fn saved_snapshot_is_private() {
     let server = Server::start(decklog_program(), &[]).await;
-    for left in ["saved", "saved.part"].map(|name| server.launch.folder.path().join(name)) {
-        fs::write(&left, "of an earlier run").expect("written");
-        fs::set_permissions(&left, fs::Permissions::from_mode(0o644)).expect("the owner may");
+    for stale_file in ["saved", "saved.part"].map(|name| server.launch.folder.path().join(name)) {
+        fs::write(&stale_file, "of an earlier run").expect("written");
+        fs::set_permissions(&stale_file, fs::Permissions::from_mode(0o644)).expect("the owner may");
     }
     let mode = fs::metadata(save(&server)).expect("the snapshot exists").permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
 }
 
 #[tokio::test]
-async fn a_fresh_volume_takes_the_log() {
+async fn a_fresh_volume_is_accepted_as_wal_dir() {
     let (source, volume) =
         (Server::start(decklog_program(), &[]).await, tempfile::tempdir().expect("a folder"));
     let revision = put(&source, "a", 0).await;
     fs::create_dir(volume.path().join("lost+found")).expect("created");
-    let log = format!("--wal-dir={}", volume.path().display());
-    let (launch, file) = (Launch::new(decklog_program(), &[&log]), save(&source));
+    let wal_flag = format!("--wal-dir={}", volume.path().display());
+    let (launch, file) = (Launch::new(decklog_program(), &[&wal_flag]), save(&source));
     let data = format!("--data-dir={}", launch.data_dir().display());
-    run(decklog_program(), &["snapshot", "restore", file.to_str().expect("a plain name"), &data, &log]);
+    run(decklog_program(), &["snapshot", "restore", file.to_str().expect("a plain name"), &data, &wal_flag]);
     assert_eq!(put(&Server::launch(launch).await, "b", 0).await, revision + 1);
     assert!(volume.path().join("lost+found").exists());
 }

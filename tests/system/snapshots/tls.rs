@@ -31,29 +31,29 @@ const CASES: [(&str, &str, bool); 10] = [
 ];
 
 /// A command in `folder`. Words that begin with `ETCDCTL_` are variables.
-fn command(program: &Path, folder: &str, words: &str) -> Command {
-    let mut command = Command::new(program);
+fn command(binary: &Path, dir: &str, words: &str) -> Command {
+    let mut command = Command::new(binary);
     for word in words.split_whitespace() {
         match word.split_once('=').filter(|_| word.starts_with("ETCDCTL_")) {
             Some((name, value)) => command.env(name, value),
             None => command.arg(word),
         };
     }
-    command.current_dir(folder);
+    command.current_dir(dir);
     command
 }
 
 /// Runs a tool against a listener of the test. `tool` ends with the flag for the endpoint.
-async fn check_cases(program: &Path, tool: &str, cases: &[(&str, &str, bool)]) {
-    let (_folder, authority) = authority();
+async fn check_cases(binary: &Path, tool: &str, cases: &[(&str, &str, bool)]) {
+    let (_dir, authority) = authority();
     for (scheme, flags, has_tls) in cases {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("it is bound");
         let words = format!("{tool}={scheme}{address} --user=root:secret {flags}");
-        let _running = CapturedProcess::spawn(&mut command(program, &authority.file(""), &words));
+        let _running = CapturedProcess::spawn(&mut command(binary, &authority.file(""), &words));
         let first = timeout(LIMIT, async { listener.accept().await?.0.read_u8().await }).await;
         let first = first.unwrap_or_else(|_| panic!("{words}: no connection")).expect("the tool sends");
-        assert_eq!(first == HANDSHAKE, *has_tls, "{} {words}", program.display());
+        assert_eq!(first == HANDSHAKE, *has_tls, "{} {words}", binary.display());
     }
 }
 
@@ -71,7 +71,7 @@ async fn tools_use_tls_when_etcdctl_does() {
 
 #[tokio::test]
 async fn variables_of_etcdctl_reach_a_secure_server() {
-    let (_folder, authority) = authority();
+    let (_dir, authority) = authority();
     let trusted = format!("--trusted-ca-file={}", authority.file("ca.crt"));
     let (launch, url) = with_tls(decklog_program(), &authority, &[&trusted]);
     let server = Server::launch(launch).await;

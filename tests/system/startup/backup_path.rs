@@ -17,7 +17,7 @@ fn working_directory(launch: &Launch) -> PathBuf {
 }
 
 #[tokio::test]
-async fn a_first_start_is_refused() {
+async fn a_new_member_refuses_to_start() {
     let launch = Launch::new(decklog_program(), &[]);
     let here = working_directory(&launch);
     let relative = ["\"/b\"", "'/b'", "\"/b\"/c", "`pwd`/b", "$HOME/b", "${HOME}/b", "~/b", "~user/b", " /b"];

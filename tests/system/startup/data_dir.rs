@@ -2,14 +2,14 @@
 
 mod layout;
 mod location;
-mod rights;
+mod permissions;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
-use super::{LIMIT, assert_refused, names_in, run_in};
+use super::{LIMIT, assert_refused, list_names, run_in};
 use crate::support::captured::CapturedProcess;
 use crate::support::peers::peer_or_skip;
 use crate::support::server::{Launch, Server, decklog_program};
@@ -30,10 +30,10 @@ fn flags(launch: &Launch) -> [String; 6] {
 }
 
 /// The paths and contents of everything in a folder.
-fn content(folder: &Path) -> Vec<(String, Vec<u8>)> {
+fn content(dir: &Path) -> Vec<(String, Vec<u8>)> {
     let mut found = Vec::new();
-    for name in names_in(folder) {
-        let path = folder.join(&name);
+    for name in list_names(dir) {
+        let path = dir.join(&name);
         if path.is_dir() {
             found.push((name.clone(), Vec::new()));
             found.extend(content(&path).into_iter().map(|(below, bytes)| (format!("{name}/{below}"), bytes)));
@@ -47,14 +47,14 @@ fn content(folder: &Path) -> Vec<(String, Vec<u8>)> {
 #[test]
 fn default_directory_is_named_and_private() {
     let launch = Launch::new(decklog_program(), &[]);
-    let folder = launch.folder.path();
+    let dir = launch.folder.path();
     let mut command = Command::new(decklog_program());
-    let running = CapturedProcess::spawn(command.args(flags(&launch)).current_dir(folder));
+    let running = CapturedProcess::spawn(command.args(flags(&launch)).current_dir(dir));
     running.wait_for_stderr(READY, LIMIT).expect("the server starts");
     running.signal("TERM");
     assert_eq!(running.end(LIMIT).expect("the server stops").code, Some(0));
-    assert_eq!(names_in(folder), ["two.decklog"]);
-    let mode = fs::metadata(folder.join("two.decklog")).expect("the directory exists").permissions().mode();
+    assert_eq!(list_names(dir), ["two.decklog"]);
+    let mode = fs::metadata(dir.join("two.decklog")).expect("the directory exists").permissions().mode();
     assert_eq!(mode & 0o777, 0o700);
 }
 
@@ -74,7 +74,7 @@ async fn a_second_process_is_refused() {
     );
     assert_refused(&run_in(other.folder.path(), decklog_program(), &args, &[]), &line);
     assert_eq!(content(&data.join("member/wal")), before);
-    assert_eq!(names_in(other.folder.path()), Vec::<String>::new());
+    assert_eq!(list_names(other.folder.path()), Vec::<String>::new());
     first.stop().await;
 }
 
@@ -90,24 +90,24 @@ async fn a_port_in_use_prevents_any_write() {
         other.client_port
     );
     assert_refused(&run_in(other.folder.path(), decklog_program(), &args, &[]), &line);
-    assert_eq!(names_in(other.folder.path()), Vec::<String>::new());
+    assert_eq!(list_names(other.folder.path()), Vec::<String>::new());
     first.stop().await;
 }
 
 /// Starts Decklog on a folder that it must refuse and leave unchanged.
-fn assert_refused_unchanged(folder: &Path, line: &str) {
+fn assert_refused_unchanged(dir: &Path, line: &str) {
     let launch = Launch::new(decklog_program(), &[]);
-    let before = content(folder);
+    let before = content(dir);
     let mut args = flags(&launch).to_vec();
-    args.push(format!("--data-dir={}", folder.display()));
+    args.push(format!("--data-dir={}", dir.display()));
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
     assert_refused(&run_in(launch.folder.path(), decklog_program(), &args, &[]), line);
-    assert!(content(folder) == before, "{} was changed", folder.display());
+    assert!(content(dir) == before, "{} was changed", dir.display());
 }
 
 #[tokio::test]
-async fn data_of_etcd_is_refused() {
-    let Some(etcd) = peer_or_skip("data_of_etcd_is_refused", "etcd") else { return };
+async fn etcd_data_is_refused() {
+    let Some(etcd) = peer_or_skip("etcd_data_is_refused", "etcd") else { return };
     let launch = Server::start(&etcd, &["--unsafe-no-fsync"]).await.stop().await;
     let data = launch.data_dir();
     let line = format!(
@@ -150,8 +150,8 @@ async fn newer_formats_fail_and_older_ones_upgrade() {
 
 #[test]
 fn a_file_as_data_dir_is_refused() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let file = folder.path().join("file");
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let file = dir.path().join("file");
     fs::write(&file, "").expect("the file can be written");
     let launch = Launch::new(decklog_program(), &[]);
     for (path, why) in [
@@ -161,7 +161,7 @@ fn a_file_as_data_dir_is_refused() {
         let mut args = flags(&launch).to_vec();
         args.push(format!("--data-dir={}", path.display()));
         let args: Vec<&str> = args.iter().map(String::as_str).collect();
-        let output = run_in(folder.path(), decklog_program(), &args, &[]);
+        let output = run_in(dir.path(), decklog_program(), &args, &[]);
         assert_refused(&output, &format!("cannot use the data directory {}: {why}", path.display()));
     }
 }

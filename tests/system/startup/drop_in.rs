@@ -19,7 +19,7 @@ const SINCE_1_34: &[&str] =
     &["--feature-gates=InitialCorruptCheck=true", "--watch-progress-notify-interval=5s"];
 
 /// The flags of kubeadm for the first control-plane node, on loopback. The test adds a client URL without TLS.
-fn kubeadm(launch: &Launch, authority: &Authority, last: &[&str]) -> Vec<String> {
+fn kubeadm(launch: &Launch, authority: &Authority, version_flags: &[&str]) -> Vec<String> {
     let secure_client = format!("https://127.0.0.1:{}", free_port());
     let peer = format!("https://127.0.0.1:{}", launch.peer_port);
     let mut flags = vec![
@@ -41,17 +41,17 @@ fn kubeadm(launch: &Launch, authority: &Authority, last: &[&str]) -> Vec<String>
         "--snapshot-count=10000".to_owned(),
         format!("--trusted-ca-file={}", authority.file("ca.crt")),
     ];
-    flags.extend(last.iter().map(ToString::to_string));
+    flags.extend(version_flags.iter().map(ToString::to_string));
     flags
 }
 
 #[tokio::test]
-async fn flags_of_kubeadm_start_a_server() {
-    let (_folder, authority) = tls::authority();
+async fn kubeadm_flags_start_a_server() {
+    let (_dir, authority) = tls::authority();
     for minor in 28..=34 {
-        let last = if minor < 34 { BEFORE_1_34 } else { SINCE_1_34 };
+        let version_flags = if minor < 34 { BEFORE_1_34 } else { SINCE_1_34 };
         let mut launch = Launch::new(decklog_program(), &[]);
-        launch.more_flags = kubeadm(&launch, &authority, last);
+        launch.more_flags = kubeadm(&launch, &authority, version_flags);
         let launch = Server::launch(launch).await.stop().await;
         let log = launch.log();
         let deprecated = log.lines().filter(|line| line.contains("is deprecated: use --")).count();
@@ -63,7 +63,7 @@ async fn flags_of_kubeadm_start_a_server() {
 
 /// The file has the keys and values of the sample files of etcd 3.3 to 3.7.
 #[tokio::test]
-async fn sample_file_of_etcd_starts_a_server() {
+async fn etcd_sample_file_starts_a_server() {
     let mut launch = Launch::new(decklog_program(), &[]);
     let (client, peer) = (launch.client_url(), format!("http://127.0.0.1:{}", launch.peer_port));
     let security = "  ca-file:\n  cert-file:\n  key-file:\n  client-cert-auth: false\n  trusted-ca-file:\n  auto-tls: false\n";
@@ -93,7 +93,7 @@ async fn sample_file_of_etcd_starts_a_server() {
 }
 
 #[tokio::test]
-async fn variables_of_packages_start_a_server() {
+async fn package_variables_start_a_server() {
     let mut launch = Launch::new(decklog_program(), &[]);
     for (name, value) in [
         ("ETCD_ENABLE_V2", "true"),
@@ -117,13 +117,13 @@ async fn variables_of_packages_start_a_server() {
 async fn shortest_lease_matches_etcd() {
     let slow = ["--heartbeat-interval=1000", "--election-timeout=5000"];
     let etcd = peer_or_skip("shortest_lease_matches_etcd", "etcd");
-    for program in [Some(decklog_program().to_owned()), etcd].into_iter().flatten() {
-        let server = Server::start(&program, &slow).await;
+    for binary in [Some(decklog_program().to_owned()), etcd].into_iter().flatten() {
+        let server = Server::start(&binary, &slow).await;
         let request = LeaseGrantRequest { ttl: 1, id: 0 };
         let granted = LeaseClient::new(server.channel.clone())
             .lease_grant(request)
             .await
             .expect("the lease is granted");
-        assert_eq!(granted.into_inner().ttl, 7, "{}", program.display());
+        assert_eq!(granted.into_inner().ttl, 7, "{}", binary.display());
     }
 }

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use super::{assert_refused, names_in, run_in};
+use super::{assert_refused, list_names, run_in};
 use crate::support::server::{Launch, Server, decklog_program};
 use decklog::wire::etcdserverpb::MemberListRequest;
 use decklog::wire::etcdserverpb::cluster_client::ClusterClient;
@@ -29,7 +29,7 @@ async fn name_of(server: &Server) -> String {
 
 #[tokio::test]
 async fn yaml_durations_have_units() {
-    let server = serve(|client, peer, folder| {
+    let server = serve(|client, peer, dir| {
         format!(
             "name: from-yaml\ndata-dir: {}/yaml-data\nlisten-client-urls: {client}\nadvertise-client-urls: {client}\n\
              listen-peer-urls: {peer}\ninitial-advertise-peer-urls: {peer}\ninitial-cluster: from-yaml={peer}\n\
@@ -37,7 +37,7 @@ async fn yaml_durations_have_units() {
              heartbeat-interval: 50\nelection-timeout: 500\npre-vote: true\n\
              watch-progress-notify-interval: 1m30s\ngrpc-keepalive-interval: 2h\nlog-level: info\n\
              client-transport-security:\n  cert-file:\n  client-cert-auth: false\n",
-            folder.display()
+            dir.display()
         )
     })
     .await;
@@ -51,13 +51,13 @@ async fn yaml_durations_have_units() {
 
 #[tokio::test]
 async fn json_durations_are_nanoseconds() {
-    let server = serve(|client, peer, folder| {
+    let server = serve(|client, peer, dir| {
         format!(
             r#"{{"name": "from-json", "data-dir": "{}/json-data", "listen-client-urls": "{client}",
                 "advertise-client-urls": "{client}", "listen-peer-urls": ["{peer}"],
                 "initial-advertise-peer-urls": "{peer}", "initial-cluster": "from-json={peer}",
                 "watch-progress-notify-interval": 600000000000, "quota-backend-bytes": -1}}"#,
-            folder.display()
+            dir.display()
         )
     })
     .await;
@@ -140,35 +140,35 @@ const REFUSED: &[(&str, &str)] = &[
 
 #[test]
 fn invalid_files_are_refused() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let file = folder.path().join("config");
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let file = dir.path().join("config");
     let path = file.display();
     let flag = format!("--config-file={path}");
     for (text, reason) in REFUSED {
         fs::write(&file, text).expect("the file can be written");
         let line = format!("cannot use the configuration file {path}: {reason}");
-        assert_refused(&run_in(folder.path(), decklog_program(), &[&flag], &[]), &line);
+        assert_refused(&run_in(dir.path(), decklog_program(), &[&flag], &[]), &line);
         let by_variable = [("ETCD_CONFIG_FILE", file.to_str().expect("the folder's name is UTF-8"))];
-        assert_refused(&run_in(folder.path(), decklog_program(), &[], &by_variable), &line);
+        assert_refused(&run_in(dir.path(), decklog_program(), &[], &by_variable), &line);
     }
     fs::write(&file, b"name: one\nwal-dir: gr\xf6\xdfe\n").expect("the file can be written");
     let line = "line 2: the file is not UTF-8: save it in that encoding";
-    let output = run_in(folder.path(), decklog_program(), &[&flag], &[]);
+    let output = run_in(dir.path(), decklog_program(), &[&flag], &[]);
     assert_refused(&output, &format!("cannot use the configuration file {path}: {line}"));
-    assert_eq!(names_in(folder.path()), ["config"]);
+    assert_eq!(list_names(dir.path()), ["config"]);
 }
 
 #[test]
 fn a_missing_file_is_reported() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let output = run_in(folder.path(), decklog_program(), &["--config-file=none.yaml"], &[]);
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let output = run_in(dir.path(), decklog_program(), &["--config-file=none.yaml"], &[]);
     let line = "cannot use the configuration file none.yaml: No such file or directory (os error 2)";
     assert_refused(&output, line);
-    assert_eq!(names_in(folder.path()), Vec::<String>::new());
+    assert_eq!(list_names(dir.path()), Vec::<String>::new());
 }
 
 #[tokio::test]
-async fn the_password_and_the_backup_count_next_to_a_file() {
+async fn password_and_backup_variables_apply_despite_a_config_file() {
     let mut launch = Launch::new(decklog_program(), &[]);
     let path = |name: &str| launch.folder.path().join(name);
     let keys: Vec<_> = launch.args().iter().map(|flag| flag[2..].replacen('=', ": ", 1)).collect();

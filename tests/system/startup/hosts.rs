@@ -31,7 +31,7 @@ fn assert_each_prints(test: &str, flags: &[&str], text: &str) {
 }
 
 #[test]
-fn read_only_path_names_the_setting_of_systemd() {
+fn read_only_path_error_mentions_the_systemd_setting() {
     let flags = [
         "--data-dir=closed/data",
         "--wal-dir=closed",
@@ -39,12 +39,12 @@ fn read_only_path_names_the_setting_of_systemd() {
         "--audit-log=closed/audit.log",
         "--log-outputs=closed/log",
     ];
-    assert_each_prints("read_only_path_names_the_setting_of_systemd", &flags, "ReadWritePaths=");
+    assert_each_prints("read_only_path_error_mentions_the_systemd_setting", &flags, "ReadWritePaths=");
 }
 
 #[test]
-fn address_of_no_interface_is_not_reported_as_in_use() {
+fn unassigned_address_is_not_reported_as_in_use() {
     let flags = ["--listen-client-urls=http://192.0.2.1:2379"];
     let text = "no network interface on this host has that address";
-    assert_each_prints("address_of_no_interface_is_not_reported_as_in_use", &flags, text);
+    assert_each_prints("unassigned_address_is_not_reported_as_in_use", &flags, text);
 }

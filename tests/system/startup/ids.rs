@@ -37,17 +37,17 @@ async fn ids_match_etcd() {
         // The URLs are sorted before they are hashed.
         (&urls[..], vec![]),
     ] {
-        let theirs = launch(&etcd, urls, &flags, &["--unsafe-no-fsync"]);
-        let ours = Launch {
+        let etcd_member = launch(&etcd, urls, &flags, &["--unsafe-no-fsync"]);
+        let decklog_member = Launch {
             program: decklog_program().to_owned(),
-            more_flags: theirs.more_flags[1..].to_vec(),
+            more_flags: etcd_member.more_flags[1..].to_vec(),
             ..Launch::new(decklog_program(), &[])
         };
         // The servers run one after the other, because both have the same peer URLs.
-        let theirs = Server::launch(theirs).await;
-        let expected = ids_of(&theirs).await;
-        theirs.stop().await;
-        let found = ids_of(&Server::launch(ours).await).await;
+        let etcd_member = Server::launch(etcd_member).await;
+        let expected = ids_of(&etcd_member).await;
+        etcd_member.stop().await;
+        let found = ids_of(&Server::launch(decklog_member).await).await;
         assert_eq!(expected, found, "cluster and member with {flags:?}");
         seen.push(found);
     }
@@ -56,8 +56,8 @@ async fn ids_match_etcd() {
 }
 
 /// Describes a member with these peer URLs.
-fn launch(program: &std::path::Path, urls: &[String], flags: &[&str], first: &[&str]) -> Launch {
-    let mut launch = Launch::new(program, first);
+fn launch(binary: &std::path::Path, urls: &[String], flags: &[&str], first: &[&str]) -> Launch {
+    let mut launch = Launch::new(binary, first);
     launch.more_flags.extend(flags.iter().map(ToString::to_string));
     let name = flags.iter().find_map(|flag| flag.strip_prefix("--name=")).unwrap_or("one");
     let cluster: Vec<String> = urls.iter().map(|url| format!("{name}={url}")).collect();
@@ -80,10 +80,10 @@ async fn a_restart_ignores_initial_flags() {
         &["--initial-cluster-state=existing"],
         &["--name=renamed"],
     ];
-    let mut programs = vec![decklog_program().to_owned()];
-    programs.extend(peer_or_skip(test, "etcd"));
-    for program in programs {
-        let mut server = Server::start(&program, &[]).await;
+    let mut binaries = vec![decklog_program().to_owned()];
+    binaries.extend(peer_or_skip(test, "etcd"));
+    for binary in binaries {
+        let mut server = Server::start(&binary, &[]).await;
         let ids = ids_of(&server).await;
         let mut kv = KvClient::new(server.channel.clone());
         kv.put(PutRequest { key: "k".into(), value: "v".into(), ..Default::default() })
@@ -93,16 +93,16 @@ async fn a_restart_ignores_initial_flags() {
             let mut launch = server.stop().await;
             launch.more_flags = flags.iter().map(ToString::to_string).collect();
             server = Server::launch(launch).await;
-            assert_eq!(ids_of(&server).await, ids, "{}: {flags:?}", program.display());
+            assert_eq!(ids_of(&server).await, ids, "{}: {flags:?}", binary.display());
             let mut kv = KvClient::new(server.channel.clone());
-            let answer = kv
+            let response = kv
                 .range(RangeRequest { key: "k".into(), ..Default::default() })
                 .await
                 .expect("the range succeeds");
-            let answer = answer.into_inner();
-            let pair = answer.kvs.first().expect("the key exists").decode().expect("the pair is valid");
+            let response = response.into_inner();
+            let pair = response.kvs.first().expect("the key exists").decode().expect("the pair is valid");
             assert_eq!(
-                (answer.header.expect("an answer has a header").revision, pair.version, &pair.value[..]),
+                (response.header.expect("an answer has a header").revision, pair.version, &pair.value[..]),
                 (2, 1, &b"v"[..])
             );
         }

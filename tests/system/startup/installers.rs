@@ -29,14 +29,14 @@ struct Node {
     settings: String,
     client_url: String,
     peer_url: String,
-    folder: TempDir,
+    dir: TempDir,
 }
 
 impl Node {
     fn all() -> impl Iterator<Item = Self> {
         INSTALLERS.split("\n\n").skip(1).map(|section| {
             let (installer, settings) = section.split_once('\n').expect("a name and settings");
-            let (folder, authority) = tls::authority();
+            let (dir, authority) = tls::authority();
             if settings.contains("jwt") {
                 let key = KeyPair::generate_for(&PKCS_RSA_SHA256).expect("a key pair");
                 fs::write(authority.file("jwt.key"), key.serialize_pem()).expect("the file can be written");
@@ -47,30 +47,30 @@ impl Node {
                 settings.replace("{client}", &client).replace("{peer}", &peer).replace("{other}", &other);
             let scheme = if settings.contains("https") { "https" } else { "http" };
             let [client_url, peer_url] = [client, peer].map(|address| format!("{scheme}://{address}"));
-            Self { installer, settings, client_url, peer_url, folder }
+            Self { installer, settings, client_url, peer_url, dir }
         })
     }
 
     /// Starts the server, and waits until it is healthy.
-    async fn start(&self, program: &Path, more_flags: &[&str]) -> Process {
-        let (folder, mut settings) = (self.folder.path(), self.settings.clone());
-        if program != decklog_program() {
+    async fn start(&self, binary: &Path, more_flags: &[&str]) -> Process {
+        let (dir, mut settings) = (self.dir.path(), self.settings.clone());
+        if binary != decklog_program() {
             settings = IN_3_5.iter().fold(settings, |text, (new, old)| text.replace(new, old));
         }
         // This is how k0s tells that a node has joined.
-        let left_out = if folder.join("data/member/snap/db").exists() { "first:" } else { "later:" };
+        let left_out = if dir.join("data/member/snap/db").exists() { "first:" } else { "later:" };
         let lines = settings.lines().filter(|line| !line.starts_with(left_out) && !line.starts_with('#'));
-        let mut command = Command::new(program);
+        let mut command = Command::new(binary);
         for word in lines.flat_map(|line| line.split(' ')).filter(|word| !word.ends_with(':')) {
             match word.split_once('=').filter(|_| word.starts_with("ETCD")) {
                 Some((name, value)) => command.env(name, value),
                 None => command.arg(word),
             };
         }
-        let log = File::create(folder.join("log")).expect("a log file");
+        let log = File::create(dir.join("log")).expect("a log file");
         command
             .args(more_flags)
-            .current_dir(folder)
+            .current_dir(dir)
             .stdout(log.try_clone().expect("a second handle"))
             .stderr(log);
         let mut process = Process(command.spawn().expect("the program starts"));
@@ -78,12 +78,12 @@ impl Node {
             Some(_) => Some(false),
             None => (self.try_run(decklog_program(), "ctl endpoint health").code == Some(0)).then_some(true),
         });
-        let log = || fs::read_to_string(folder.join("log")).unwrap_or_default();
-        assert_eq!(is_healthy.await, Some(true), "{}, {program:?}: {}", self.installer, log());
+        let log = || fs::read_to_string(dir.join("log")).unwrap_or_default();
+        assert_eq!(is_healthy.await, Some(true), "{}, {binary:?}: {}", self.installer, log());
         process
     }
 
-    fn try_run(&self, program: &Path, words: &str) -> Output {
+    fn try_run(&self, binary: &Path, words: &str) -> Output {
         let mut variables = vec![
             ("ETCDCTL_ENDPOINTS", self.client_url.as_str()),
             ("ETCDCTL_API", "3"),
@@ -96,11 +96,11 @@ impl Node {
                 ("ETCDCTL_KEY", "pki/client.key"),
             ]);
         }
-        run_in(self.folder.path(), program, &words.split(' ').collect::<Vec<_>>(), &variables)
+        run_in(self.dir.path(), binary, &words.split(' ').collect::<Vec<_>>(), &variables)
     }
 
-    fn run(&self, program: &Path, words: &str) -> String {
-        let output = self.try_run(program, words);
+    fn run(&self, binary: &Path, words: &str) -> String {
+        let output = self.try_run(binary, words);
         assert_eq!(output.code, Some(0), "{}, {words}: {}", self.installer, output.stderr_text());
         output.stdout_text()
     }
@@ -110,7 +110,7 @@ impl Node {
     }
 
     fn wipe(&self) {
-        fs::remove_dir_all(self.folder.path().join("data")).expect("the data directory exists");
+        fs::remove_dir_all(self.dir.path().join("data")).expect("the data directory exists");
     }
 }
 
@@ -120,8 +120,8 @@ async fn installers_get_the_same_member_as_from_etcd() {
     let Some(etcd) = peer_or_skip("installers_get_the_same_member_as_from_etcd", "etcd") else { return };
     for node in Node::all() {
         let mut seen = Vec::new();
-        for founder in [etcd.as_path(), decklog_program()] {
-            let server = node.start(founder, &[]).await;
+        for first_binary in [etcd.as_path(), decklog_program()] {
+            let server = node.start(first_binary, &[]).await;
             node.ctl("put key value");
             seen.push(node.ctl("member list"));
             drop(server);
@@ -147,7 +147,7 @@ async fn installers_get_the_same_member_as_from_etcd() {
 
 /// Talos's runbook copies `member/snap/db`, and Talos restores that file with the library of etcdutl.
 #[tokio::test]
-async fn snap_db_says_that_it_is_no_backup_and_talos_recovers_from_a_rescue() {
+async fn snap_db_says_it_is_not_a_backup_and_talos_recovers_from_a_rescue() {
     let Some(etcdutl) = peer_or_skip("the recovery of Talos", "etcdutl") else { return };
     let node = Node::all().find(|node| node.installer == "Talos").expect("the list has Talos");
     let server = node.start(decklog_program(), &[]).await;
@@ -155,9 +155,12 @@ async fn snap_db_says_that_it_is_no_backup_and_talos_recovers_from_a_rescue() {
     drop(server);
     node.run(Path::new("cp"), "-r data copy");
     node.wipe();
-    let note =
-        fs::read_to_string(node.folder.path().join("copy/member/snap/db")).expect("the file is a text");
-    assert!(note.contains("NOT a backup") && note.contains("etcdctl snapshot save"), "{note}");
+    let placeholder =
+        fs::read_to_string(node.dir.path().join("copy/member/snap/db")).expect("the file is a text");
+    assert!(
+        placeholder.contains("NOT a backup") && placeholder.contains("etcdctl snapshot save"),
+        "{placeholder}"
+    );
     assert_ne!(node.try_run(&etcdutl, "snapshot status copy/member/snap/db").code, Some(0));
 
     node.run(decklog_program(), "rescue copy db.snapshot");

@@ -69,8 +69,8 @@ async fn log_level_filters_lines() {
 /// In these tests, stdout and stderr go to one file.
 #[tokio::test]
 async fn every_output_gets_all_lines() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let (one, two) = (folder.path().join("one"), folder.path().join("two"));
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let (one, two) = (dir.path().join("one"), dir.path().join("two"));
     let both = format!("--log-outputs={},{}", one.display(), two.display());
     assert_eq!(log_of(&[&both]).await, "");
     let first = fs::read_to_string(&one).expect("the log file exists");
@@ -85,7 +85,7 @@ async fn every_output_gets_all_lines() {
 
 /// The log goes only to a file, and the error of a failed start also to stderr.
 #[tokio::test]
-async fn a_failed_start_is_logged_and_printed() {
+async fn a_failed_startup_is_logged_and_printed() {
     let server = Server::start(decklog_program(), &[]).await;
     let other = tempfile::tempdir().expect("a temporary folder");
     let url = server.launch.client_url();
@@ -166,7 +166,7 @@ async fn waiting_member_logs_its_version_and_tells_systemd_why() {
     let path = launch.folder.path().join("notify");
     let socket = UnixDatagram::bind(&path).expect("the socket can be bound");
     launch.variables.push(("NOTIFY_SOCKET".into(), path.into()));
-    let mut server = Server::begin(launch);
+    let mut server = Server::spawn(launch);
     assert!(server.wait_for_log(r#""msg":"waiting""#).await);
     assert_eq!(
         line_of(&server.launch.log(), "starting Decklog")["version"],
@@ -177,7 +177,7 @@ async fn waiting_member_logs_its_version_and_tells_systemd_why() {
 }
 
 #[tokio::test]
-async fn log_names_the_data_and_the_limits() {
+async fn log_reports_directories_limits_and_ids() {
     let flags =
         ["--data-dir=data", "--wal-dir=wal", "--quota-backend-bytes=50000000", "--memory-limit=300000000"];
     let server = Server::start(decklog_program(), &flags).await;
@@ -196,8 +196,8 @@ async fn log_names_the_data_and_the_limits() {
 
 #[test]
 fn version_output_matches_etcd() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let output = run_in(folder.path(), decklog_program(), &["--version"], &[]);
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let output = run_in(dir.path(), decklog_program(), &["--version"], &[]);
     let text = output.stdout_text();
     assert_eq!((output.code, output.stderr_text().as_str()), (Some(0), ""));
     let keys = |text: &str| -> Vec<String> {
@@ -206,20 +206,20 @@ fn version_output_matches_etcd() {
     assert_eq!(keys(&text), ["etcd Version", "Git SHA", "Go Version", "Go OS/Arch"]);
     assert!(text.starts_with("etcd Version: 3.7.1\n") && text.contains("decklog 0."), "{text}");
     if let Some(etcd) = peer_or_skip("version_output_matches_etcd", "etcd") {
-        assert_eq!(keys(&run_in(folder.path(), &etcd, &["--version"], &[]).stdout_text()), keys(&text));
+        assert_eq!(keys(&run_in(dir.path(), &etcd, &["--version"], &[]).stdout_text()), keys(&text));
     }
 }
 
 /// Prevents this bug: the help of each tool described the whole project.
 #[test]
 fn help_of_each_tool_describes_it() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().expect("a temporary folder");
     for (tool, description) in [
         ("bench", "Benchmark a server and report throughput, latency, errors and server CPU time"),
         ("health", "Check the health of each endpoint. Exits with 0 if all are healthy, or 1 otherwise"),
         ("inspect", "Show a data directory's IDs, WAL, store, tables and checksums without modifying it"),
     ] {
-        let output = run_in(folder.path(), decklog_program(), &[tool, "--help"], &[]);
+        let output = run_in(dir.path(), decklog_program(), &[tool, "--help"], &[]);
         assert_eq!(output.code, Some(0), "{}", output.stderr_text());
         assert_eq!(output.stdout_text().lines().next(), Some(description));
     }
@@ -227,9 +227,9 @@ fn help_of_each_tool_describes_it() {
 
 #[test]
 fn help_lists_the_flags() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().expect("a temporary folder");
     for flag in ["--help", "-h", "-help"] {
-        let output = run_in(folder.path(), decklog_program(), &[flag], &[]);
+        let output = run_in(dir.path(), decklog_program(), &[flag], &[]);
         assert_eq!((output.code, output.stderr_text().as_str()), (Some(0), ""), "{flag}");
         for name in ["--name", "--data-dir", "--listen-client-urls", "--quota-backend-bytes", "--config-file"]
         {

@@ -11,7 +11,7 @@ use decklog::wire::etcdserverpb::cluster_client::ClusterClient;
 use mistakes::Refusal::{Extended, OnlyDecklog, Same};
 use mistakes::{INCONSISTENT_FLAGS, INVALID_URLS, MALFORMED_FLAGS, Mistake};
 
-use super::{assert_refused, names_in, run_in};
+use super::{assert_refused, list_names, run_in};
 use crate::support::peers::peer_or_skip;
 use crate::support::server::{Launch, Server, decklog_program};
 
@@ -33,30 +33,30 @@ fn inconsistent_flags_are_refused() {
 fn check(test: &str, mistakes: &[Mistake]) {
     let etcd = peer_or_skip(test, "etcd");
     for Mistake { args, variables, refusal } in mistakes {
-        let (theirs, ours) = match refusal {
+        let (etcd_text, decklog_text) = match refusal {
             Same(text) => (Some(text), text),
-            Extended(theirs, ours) => (Some(theirs), ours),
+            Extended(etcd_text, decklog_text) => (Some(etcd_text), decklog_text),
             OnlyDecklog(text) => (None, text),
         };
-        assert_decklog_refuses(args, variables, ours);
-        if let (Some(etcd), Some(theirs)) = (&etcd, theirs) {
-            assert_etcd_refuses(etcd, args, variables, theirs);
+        assert_decklog_refuses(args, variables, decklog_text);
+        if let (Some(etcd), Some(etcd_text)) = (&etcd, etcd_text) {
+            assert_etcd_refuses(etcd, args, variables, etcd_text);
         }
     }
 }
 
 fn assert_decklog_refuses(args: &[&str], variables: &[(&str, &str)], line: &str) {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    assert_refused(&run_in(folder.path(), decklog_program(), args, variables), line);
-    assert_eq!(names_in(folder.path()), Vec::<String>::new(), "{args:?}");
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    assert_refused(&run_in(dir.path(), decklog_program(), args, variables), line);
+    assert_eq!(list_names(dir.path()), Vec::<String>::new(), "{args:?}");
 }
 
 fn assert_etcd_refuses(etcd: &Path, args: &[&str], variables: &[(&str, &str)], text: &str) {
     // etcd binds its default ports before it finds some mistakes. A file lock also excludes tests in other processes.
     let lock = File::open(etcd).expect("the binary is readable");
     lock.lock().expect("the binary can be locked");
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let output = run_in(folder.path(), etcd, args, variables);
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let output = run_in(dir.path(), etcd, args, variables);
     let stderr = output.stderr_text();
     assert_ne!(output.code, Some(0), "{stderr}");
     // etcd logs the error as a JSON string.
@@ -68,15 +68,15 @@ fn assert_etcd_refuses(etcd: &Path, args: &[&str], variables: &[(&str, &str)], t
 
 #[test]
 fn joining_needs_the_url_of_a_member() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().expect("a temporary folder");
     let peer = "--listen-peer-urls=http://127.0.0.1:0";
     let client = ["--listen-client-urls=http://127.0.0.1:0", "--advertise-client-urls=http://127.0.0.1:1"];
     let args = [client[0], client[1], peer, "--name=one", "--initial-cluster=one=http://localhost:2380"];
     let args = [&args[..], &["--initial-cluster-state=existing"]].concat();
-    let output = run_in(folder.path(), decklog_program(), &args, &[]);
+    let output = run_in(dir.path(), decklog_program(), &args, &[]);
     let line = "cannot join the cluster: could not retrieve cluster information from the given URLs";
     assert_refused(&output, line);
-    assert!(names_in(folder.path()).is_empty(), "the server has created files");
+    assert!(list_names(dir.path()).is_empty(), "the server has created files");
 }
 
 /// The same URLs are invalid in flags and in requests that add or update a member.
@@ -84,32 +84,34 @@ fn joining_needs_the_url_of_a_member() {
 async fn member_add_refuses_invalid_urls() {
     let test = "member_add_refuses_invalid_urls";
     let bad = ["http://a b:1", "http://h:1:2", "http://h:+1", "http://127.0.0.1::2379", "h:1", "http://h:1/"];
-    let answer = async |server: &Server, url: &str| {
+    let add_error = async |server: &Server, url: &str| {
         let mut cluster = ClusterClient::new(server.channel.clone());
         let request = pb::MemberAddRequest { peer_ur_ls: vec![url.to_owned()], is_learner: true };
         let status = cluster.member_add(request).await.expect_err(url);
         (status.code(), status.message().to_owned())
     };
-    let ours = Server::start(decklog_program(), &[]).await;
+    let decklog_server = Server::start(decklog_program(), &[]).await;
     let etcd = peer_or_skip(test, "etcd");
-    let theirs = match &etcd {
+    let etcd_server = match &etcd {
         Some(etcd) => Some(Server::start(etcd, &["--unsafe-no-fsync"]).await),
         None => None,
     };
     let text = "etcdserver: given member URLs are invalid";
     for url in bad {
-        let refused = answer(&ours, url).await;
+        let refused = add_error(&decklog_server, url).await;
         assert_eq!(refused, (tonic::Code::InvalidArgument, text.to_owned()), "{url}");
-        if let Some(theirs) = &theirs {
-            assert_eq!(answer(theirs, url).await, refused, "{url}");
+        if let Some(etcd_server) = &etcd_server {
+            assert_eq!(add_error(etcd_server, url).await, refused, "{url}");
         }
         let flag = format!("--initial-advertise-peer-urls={url}");
         assert!(config_error(&flag).contains(&format!("{url:?}")), "{url}");
     }
-    let id = 1 + u64::from(ours.launch.peer_port);
+    let id = 1 + u64::from(decklog_server.launch.peer_port);
     let request = pb::MemberUpdateRequest { id, peer_ur_ls: vec![bad[0].to_owned()] };
-    let unknown =
-        ClusterClient::new(ours.channel.clone()).member_update(request).await.expect_err("the id is unknown");
+    let unknown = ClusterClient::new(decklog_server.channel.clone())
+        .member_update(request)
+        .await
+        .expect_err("the id is unknown");
     assert_eq!(unknown.message(), "etcdserver: member not found");
 }
 
@@ -129,7 +131,7 @@ async fn clusters_need_a_separate_peer_address() {
     let server = Server::launch(launch).await;
     let other = pb::MemberAddRequest { peer_ur_ls: vec!["http://127.0.0.1:1".to_owned()], is_learner: false };
     ClusterClient::new(server.channel.clone()).member_add(other).await.expect("the member is added");
-    let (status, launch) = Server::begin(server.stop().await).ended().await;
+    let (status, launch) = Server::spawn(server.stop().await).ended().await;
     assert_eq!(status.code(), Some(1), "{}", launch.log());
     let line = "client and peer listeners need different addresses";
     assert!(launch.log().contains(line), "{}", launch.log());
@@ -139,14 +141,14 @@ async fn clusters_need_a_separate_peer_address() {
 #[test]
 fn the_file_limit_error_is_one_line() {
     for files in 5..=22 {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let program = decklog_program().to_str().expect("the path is UTF-8");
-        let script = format!("ulimit -n {files}; exec {program} --log-level=error \"$@\"");
+        let dir = tempfile::tempdir().expect("a temporary folder");
+        let binary = decklog_program().to_str().expect("the path is UTF-8");
+        let script = format!("ulimit -n {files}; exec {binary} --log-level=error \"$@\"");
         let client_urls =
             ["--listen-client-urls=http://127.0.0.1:0", "--advertise-client-urls=http://127.0.0.1:1"];
         let args =
             [&["-c", &script, "decklog", "--listen-peer-urls=http://127.0.0.1:0"], &client_urls[..]].concat();
-        let output = run_in(folder.path(), Path::new("/bin/sh"), &args, &[]);
+        let output = run_in(dir.path(), Path::new("/bin/sh"), &args, &[]);
         let stderr = output.stderr_text();
         let is_clear = stderr.starts_with("decklog: ") && stderr.contains("Too many open files");
         assert!(output.code == Some(1) && stderr.lines().count() == 1 && is_clear, "limit {files}: {stderr}");

@@ -9,16 +9,16 @@ use std::path::Path;
 const LINK: &str = "fault";
 
 /// The variables for a server that loads the compiled `library`. Its disk works until `begin`.
-pub fn variables(library: &Path, folder: &Path) -> Vec<(OsString, OsString)> {
-    vec![("LD_PRELOAD".into(), library.into()), ("DECKLOG_BAD_DISK".into(), folder.join(LINK).into())]
+pub fn variables(library: &Path, directory: &Path) -> Vec<(OsString, OsString)> {
+    vec![("LD_PRELOAD".into(), library.into()), ("DECKLOG_BAD_DISK".into(), directory.join(LINK).into())]
 }
 
 /// Gives the fault to `place` and all files below it. `place` is relative to `folder`, and may contain `*`.
-pub fn begin(folder: &Path, fault: &str, place: &str) {
-    let lines = format!("{fault}\n{0}\n{0}/*", folder.join(place).display());
-    symlink(lines, folder.join(LINK)).expect("the disk has no other fault");
+pub fn inject(directory: &Path, fault: &str, pattern: &str) {
+    let lines = format!("{fault}\n{0}\n{0}/*", directory.join(pattern).display());
+    symlink(lines, directory.join(LINK)).expect("the disk has no other fault");
 }
 
-pub fn end(folder: &Path) {
-    fs::remove_file(folder.join(LINK)).expect("the disk has a fault");
+pub fn clear(directory: &Path) {
+    fs::remove_file(directory.join(LINK)).expect("the disk has a fault");
 }

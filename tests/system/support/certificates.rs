@@ -13,7 +13,7 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// A CA, with its certificate in `ca.crt` of its folder.
 pub struct Authority {
-    folder: PathBuf,
+    directory: PathBuf,
     issuer: Issuer<'static, KeyPair>,
 }
 
@@ -43,30 +43,30 @@ fn in_days(days: i32) -> SystemTime {
 }
 
 impl Authority {
-    pub fn new(folder: &Path) -> Self {
-        Self::with_params(folder, CertificateParams::default())
+    pub fn new(directory: &Path) -> Self {
+        Self::with_params(directory, CertificateParams::default())
     }
 
     /// A CA that expires after this many days.
-    pub fn ending_in(folder: &Path, days: i32) -> Self {
+    pub fn expiring_in(directory: &Path, days: i32) -> Self {
         let mut params = CertificateParams::default();
         params.not_after = in_days(days).into();
-        Self::with_params(folder, params)
+        Self::with_params(directory, params)
     }
 
-    fn with_params(folder: &Path, mut params: CertificateParams) -> Self {
-        fs::create_dir_all(folder).expect("a folder");
+    fn with_params(directory: &Path, mut params: CertificateParams) -> Self {
+        fs::create_dir_all(directory).expect("a folder");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        params.distinguished_name.push(DnType::CommonName, folder.display().to_string());
+        params.distinguished_name.push(DnType::CommonName, directory.display().to_string());
         let key = KeyPair::generate().expect("a key pair");
         let certificate = params.self_signed(&key).expect("the CA can sign itself");
-        fs::write(folder.join("ca.crt"), certificate.pem()).expect("the file can be written");
-        Self { folder: folder.to_owned(), issuer: Issuer::new(params, key) }
+        fs::write(directory.join("ca.crt"), certificate.pem()).expect("the file can be written");
+        Self { directory: directory.to_owned(), issuer: Issuer::new(params, key) }
     }
 
     pub fn file(&self, name: &str) -> String {
-        self.folder.join(name).display().to_string()
+        self.directory.join(name).display().to_string()
     }
 
     /// Writes `NAME.crt` and `NAME.key`; the certificate has the name as its Common Name.
@@ -82,9 +82,9 @@ impl Authority {
         }
         let key = KeyPair::generate().expect("a key pair");
         let certificate = params.signed_by(&key, &self.issuer).expect("the CA can sign");
-        fs::write(self.folder.join(format!("{name}.key")), key.serialize_pem())
+        fs::write(self.directory.join(format!("{name}.key")), key.serialize_pem())
             .expect("the file can be written");
-        fs::write(self.folder.join(format!("{name}.crt")), certificate.pem())
+        fs::write(self.directory.join(format!("{name}.crt")), certificate.pem())
             .expect("the file can be written");
     }
 
@@ -105,6 +105,6 @@ impl Authority {
             key_identifier_method: KeyIdMethod::Sha256,
         };
         let list = list.signed_by(&self.issuer).expect("the CA can sign");
-        fs::write(self.folder.join("crl.der"), list.der()).expect("the file can be written");
+        fs::write(self.directory.join("crl.der"), list.der()).expect("the file can be written");
     }
 }

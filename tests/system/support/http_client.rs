@@ -8,13 +8,13 @@ const LIMIT: Duration = Duration::from_secs(60);
 
 /// An answer with its header names in lower case.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct HttpResponse {
     pub status: u16,
     pub headers: Vec<(String, String)>,
     pub body: String,
 }
 
-impl Answer {
+impl HttpResponse {
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
     }
@@ -28,18 +28,18 @@ pub fn connect(port: u16) -> TcpStream {
     stream
 }
 
-pub fn get(port: u16, path: &str) -> Answer {
-    ask(port, "GET", path)
+pub fn get(port: u16, path: &str) -> HttpResponse {
+    send(port, "GET", path)
 }
 
 /// One request on a connection of its own.
-pub fn ask(port: u16, method: &str, path: &str) -> Answer {
+pub fn send(port: u16, method: &str, path: &str) -> HttpResponse {
     let request = format!("{method} {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n\r\n");
     raw(port, request.as_bytes()).unwrap_or_else(|error| panic!("{method} {path} on port {port}: {error}"))
 }
 
 /// One request with a body, on a connection of its own.
-pub fn post(port: u16, path: &str, body: &str) -> Answer {
+pub fn post(port: u16, path: &str, body: &str) -> HttpResponse {
     let head = "HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close";
     let request = format!("POST {path} {head}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
     raw(port, request.as_bytes()).unwrap_or_else(|error| panic!("POST {path} on port {port}: {error}"))
@@ -49,7 +49,7 @@ pub fn post(port: u16, path: &str, body: &str) -> Answer {
 ///
 /// # Errors
 /// Fails when the connection breaks or the answer is not HTTP.
-pub fn raw(port: u16, request: &[u8]) -> io::Result<Answer> {
+pub fn raw(port: u16, request: &[u8]) -> io::Result<HttpResponse> {
     let mut stream = connect(port);
     stream.write_all(request)?;
     read(&mut stream)
@@ -59,14 +59,14 @@ pub fn raw(port: u16, request: &[u8]) -> io::Result<Answer> {
 ///
 /// # Errors
 /// Fails when the connection breaks or the answer is not HTTP.
-pub fn read(stream: &mut TcpStream) -> io::Result<Answer> {
+pub fn read(stream: &mut TcpStream) -> io::Result<HttpResponse> {
     let mut bytes = Vec::new();
     stream.read_to_end(&mut bytes)?;
     let text = String::from_utf8_lossy(&bytes).into_owned();
     parse(&text).ok_or_else(|| io::Error::other(format!("the answer is not HTTP: {text:?}")))
 }
 
-fn parse(text: &str) -> Option<Answer> {
+fn parse(text: &str) -> Option<HttpResponse> {
     let (head, body) = text.split_once("\r\n\r\n")?;
     let mut lines = head.lines();
     let status = lines.next()?.strip_prefix("HTTP/1.")?.split(' ').nth(1)?.parse().ok()?;
@@ -76,7 +76,7 @@ fn parse(text: &str) -> Option<Answer> {
         .collect();
     let chunked = headers.iter().any(|(name, value)| name == "transfer-encoding" && value == "chunked");
     let body = if chunked { join_chunks(body)? } else { body.to_owned() };
-    Some(Answer { status, headers, body })
+    Some(HttpResponse { status, headers, body })
 }
 
 fn join_chunks(mut rest: &str) -> Option<String> {

@@ -9,10 +9,10 @@ pub use crate::support::peers::skip;
 ///
 /// # Panics
 /// `DECKLOG_REQUIRE_PEERS=1` forbids the skip, so that the gate cannot pass without a compiler.
-pub fn library_or_skip(test: &str, name: &str, folder: &Path) -> Option<PathBuf> {
+pub fn library_or_skip(test: &str, name: &str, directory: &Path) -> Option<PathBuf> {
     let source =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/system/crash").join(name).with_extension("c");
-    let library = folder.join(name).with_extension("so");
+    let library = directory.join(name).with_extension("so");
     let compiled = Command::new("cc")
         .args(["-Wall", "-O2", "-shared", "-fPIC", "-o"])
         .args([&library, &source])

@@ -20,7 +20,7 @@ pub fn limit(launch: &mut Launch) {
         skip_on_this_machine("the limits of a container", "this process cannot create a cgroup");
         return launch.more_flags.push(format!("--memory-limit={MEMORY_BYTES}"));
     }
-    let program = std::mem::replace(&mut launch.program, SCRIPT.into());
+    let binary = std::mem::replace(&mut launch.program, SCRIPT.into());
     launch.variables.extend(limits.map(|(name, value)| (name.into(), value.into())));
-    launch.variables.push(("LIMITED_PROGRAM".into(), program.into()));
+    launch.variables.push(("LIMITED_PROGRAM".into(), binary.into()));
 }

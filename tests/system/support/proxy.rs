@@ -16,7 +16,7 @@ pub struct Proxy {
     pub port: u16,
     args: Vec<String>,
     /// The working directory, with the log.
-    pub folder: TempDir,
+    pub directory: TempDir,
 }
 
 impl Proxy {
@@ -43,18 +43,18 @@ impl Proxy {
     }
 
     async fn start(command: &str, endpoints: &[String], flags: &[&str]) -> Self {
-        let (port, folder) = (free_port(), tempfile::tempdir().expect("a temporary folder"));
+        let (port, directory) = (free_port(), tempfile::tempdir().expect("a temporary folder"));
         let addresses =
             [format!("--listen-addr=127.0.0.1:{port}"), format!("--endpoints={}", endpoints.join(","))];
         let args = [&[command, "start", &addresses[0], &addresses[1]], flags].concat();
         let args: Vec<_> = args.into_iter().map(str::to_owned).collect();
-        Self { process: launch(&args, &folder).await, port, args, folder }
+        Self { process: launch(&args, &directory).await, port, args, directory }
     }
 
     pub async fn kill_and_start(&mut self) {
         self.process.signal("KILL");
         self.process.ended().await.expect("the proxy ends");
-        self.process = launch(&self.args, &self.folder).await;
+        self.process = launch(&self.args, &self.directory).await;
     }
 
     pub fn url(&self) -> String {
@@ -71,17 +71,17 @@ impl Proxy {
     }
 
     pub fn log(&self) -> String {
-        fs::read_to_string(self.folder.path().join("log")).expect("the log is readable")
+        fs::read_to_string(self.directory.path().join("log")).expect("the log is readable")
     }
 }
 
 /// Waits for the lines that scripts wait for.
-async fn launch(args: &[String], folder: &TempDir) -> Process {
-    let path = folder.path().join("log");
+async fn launch(args: &[String], directory: &TempDir) -> Process {
+    let path = directory.path().join("log");
     let mut command = Command::new(decklog_program());
     command
         .args(args)
-        .current_dir(folder)
+        .current_dir(directory)
         .stdin(Stdio::null())
         .stderr(File::create(&path).expect("a log file"));
     let mut process = Process(command.spawn().expect("the program starts"));

@@ -20,7 +20,7 @@ use crate::support::until::{LIMIT, wait_for};
 /// The key that the client writes and watches. Its value is empty.
 pub const KEY: &str = "roaming";
 /// After this time, the calls are made again. They may wait at a member that is not sick yet.
-const PATIENCE: Duration = Duration::from_secs(8);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
 
 pub struct RoamingClient {
     endpoints: Vec<Channel>,
@@ -42,23 +42,27 @@ impl RoamingClient {
         let mut failure = None;
         let revision = wait_for(async || {
             while let Some(message) = self.watch.message().now_or_never() {
-                self.take(message).await;
+                self.handle_watch_message(message).await;
             }
-            timeout(PATIENCE, self.call_all()).await.ok()?.map_err(|status| failure = Some(status)).ok()
+            timeout(ATTEMPT_TIMEOUT, self.call_all())
+                .await
+                .ok()?
+                .map_err(|status| failure = Some(status))
+                .ok()
         })
         .await;
         let revision = revision.unwrap_or_else(|| panic!("a client with all endpoints fails: {failure:?}"));
         while self.seen < revision {
             let message = timeout(LIMIT, self.watch.message()).await.expect("no watch stays open and silent");
-            self.take(message).await;
+            self.handle_watch_message(message).await;
         }
     }
 
-    async fn take(&mut self, message: Result<Option<pb::WatchResponse>, Status>) {
+    async fn handle_watch_message(&mut self, message: Result<Option<pb::WatchResponse>, Status>) {
         match message {
             Ok(Some(response)) if response.events.is_empty() => {}
             Ok(Some(response)) => self.seen = response.header.expect("a header").revision,
-            Err(status) if repeats_read(&status) => {
+            Err(status) if is_retryable_read(&status) => {
                 self.watch = watch(&self.endpoints[1..], self.seen + 1).await;
                 if is_disconnected(&status) {
                     self.endpoints.remove(0);
@@ -72,7 +76,7 @@ impl RoamingClient {
     pub async fn put(&self, key: &'static str, bytes: usize) -> Result<i64, Status> {
         let put = pb::PutRequest { key: key.into(), value: vec![7; bytes].into(), ..Default::default() };
         let call = async |channel| KvClient::new(channel).put(put.clone()).await;
-        Ok(in_turn(&self.endpoints, is_disconnected, call)
+        Ok(try_endpoints(&self.endpoints, is_disconnected, call)
             .await?
             .into_inner()
             .header
@@ -84,14 +88,14 @@ impl RoamingClient {
         let revision = self.put(KEY, 0).await?;
         let range = pb::RangeRequest { key: KEY.into(), ..Default::default() };
         let read = async |channel| KvClient::new(channel).range(range.clone()).await;
-        let found = in_turn(&self.endpoints, repeats_read, read).await?.into_inner();
+        let found = try_endpoints(&self.endpoints, is_retryable_read, read).await?.into_inner();
         assert!(found.header.expect("a header").revision >= revision, "the read is stale");
         // The answer for an unknown lease takes the same way through the leader.
         let renew = async |channel| {
             let renewals = once(pb::LeaseKeepAliveRequest { id: i64::MAX });
             LeaseClient::new(channel).lease_keep_alive(renewals).await?.into_inner().message().await
         };
-        in_turn(&self.endpoints, repeats_read, renew).await?;
+        try_endpoints(&self.endpoints, is_retryable_read, renew).await?;
         Ok(revision)
     }
 }
@@ -100,17 +104,17 @@ async fn watch(endpoints: &[Channel], start_revision: i64) -> Streaming<pb::Watc
     let create = pb::WatchCreateRequest { key: KEY.into(), start_revision, ..Default::default() };
     let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let open = async |channel| WatchClient::new(channel).watch(once(create.clone()).chain(pending())).await;
-    in_turn(endpoints, repeats_read, open).await.expect("a member accepts the watch").into_inner()
+    try_endpoints(endpoints, is_retryable_read, open).await.expect("a member accepts the watch").into_inner()
 }
 
-async fn in_turn<T>(
+async fn try_endpoints<T>(
     endpoints: &[Channel],
-    repeats: fn(&Status) -> bool,
+    is_retryable: fn(&Status) -> bool,
     call: impl AsyncFn(Channel) -> Result<T, Status>,
 ) -> Result<T, Status> {
     for endpoint in endpoints {
         match call(endpoint.clone()).await {
-            Err(status) if repeats(&status) => {}
+            Err(status) if is_retryable(&status) => {}
             result => return result,
         }
     }
@@ -122,6 +126,6 @@ fn is_disconnected(status: &Status) -> bool {
     status.source().is_some()
 }
 
-fn repeats_read(status: &Status) -> bool {
+fn is_retryable_read(status: &Status) -> bool {
     is_disconnected(status) || status.code() == Code::Unavailable
 }

@@ -16,12 +16,12 @@ pub struct MeasuredServer {
 }
 
 impl MeasuredServer {
-    pub async fn start(program: &Path, more_flags: &[&str]) -> Self {
+    pub async fn start(binary: &Path, more_flags: &[&str]) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free loopback port");
         let address = listener.local_addr().expect("a bound address").to_string();
         drop(listener);
         let metrics = format!("--listen-metrics-urls=http://{address}");
-        let server = Server::start(program, &[more_flags, &[metrics.as_str()]].concat()).await;
+        let server = Server::start(binary, &[more_flags, &[metrics.as_str()]].concat()).await;
         Self { server, address }
     }
 
@@ -34,9 +34,9 @@ impl MeasuredServer {
         let mut stream = TcpStream::connect(&self.address).await.expect("the server listens");
         let request = format!("GET {path} HTTP/1.0\r\nHost: {}\r\n\r\n", self.address);
         stream.write_all(request.as_bytes()).await.expect("the server reads");
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.expect("the server answers");
-        answer
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.expect("the server answers");
+        response
     }
 }
 
@@ -75,8 +75,8 @@ pub struct Scrape {
 
 impl Scrape {
     pub async fn of(server: &MeasuredServer) -> Self {
-        let answer = server.get("/metrics").await;
-        let (head, body) = answer.split_once("\r\n\r\n").expect("an HTTP answer");
+        let response = server.get("/metrics").await;
+        let (head, body) = response.split_once("\r\n\r\n").expect("an HTTP answer");
         assert!(head.starts_with("HTTP/1.0 200 OK"), "{head}");
         Self::parse(body)
     }
@@ -103,8 +103,8 @@ impl Scrape {
             metric.series.push((labels, value));
             return;
         }
-        let (base, part) = name.rsplit_once('_').expect("a part of a histogram");
-        let metric = self.metrics.get_mut(base).unwrap_or_else(|| panic!("{name} has no type"));
+        let (histogram, part) = name.rsplit_once('_').expect("a part of a histogram");
+        let metric = self.metrics.get_mut(histogram).unwrap_or_else(|| panic!("{name} has no type"));
         match part {
             "bucket" => drop(metric.bounds.insert(labels.remove("le").expect("a bound"))),
             "sum" => metric.sums.push((labels, value)),

@@ -53,19 +53,19 @@ impl Process {
 impl Server {
     /// Starts `program` with `more_flags` after the usual ones, and waits until it has a leader.
     /// Panics with the server's log after the time limit.
-    pub async fn start(program: &Path, more_flags: &[&str]) -> Self {
-        Self::launch(Launch::new(program, more_flags)).await
+    pub async fn start(binary: &Path, more_flags: &[&str]) -> Self {
+        Self::launch(Launch::new(binary, more_flags)).await
     }
 
     /// Starts a server and waits until it has a leader. Panics with its log after the time limit.
     pub async fn launch(launch: Launch) -> Self {
-        let mut server = Self::begin(launch);
+        let mut server = Self::spawn(launch);
         server.wait_until_it_serves().await;
         server
     }
 
     /// Starts a server without waiting for it to serve.
-    pub fn begin(launch: Launch) -> Self {
+    pub fn spawn(launch: Launch) -> Self {
         let process = launch.spawn();
         let channel = Endpoint::from_shared(launch.client_url()).expect("a valid address").connect_lazy();
         Self { process, launch, channel }
@@ -75,11 +75,11 @@ impl Server {
     pub async fn wait_until_it_serves(&mut self) {
         let mut client = MaintenanceClient::new(self.channel.clone());
         let serves = wait_for(async || {
-            if let Some(end) = self.end() {
-                panic!("the server ended: {end}");
+            if let Some(report) = self.exit_report() {
+                panic!("the server ended: {report}");
             }
             match client.status(StatusRequest {}).await {
-                Ok(answer) => (answer.get_ref().leader != 0).then_some(()),
+                Ok(response) => (response.get_ref().leader != 0).then_some(()),
                 // With authentication on, this error comes only after the server has found a leader.
                 Err(status) => (status.message() == "etcdserver: user name is empty").then_some(()),
             }
@@ -101,7 +101,7 @@ impl Server {
     }
 
     /// The exit status and the last lines of the log, once the server has ended.
-    pub fn end(&mut self) -> Option<String> {
+    pub fn exit_report(&mut self) -> Option<String> {
         let status = self.process.status()?;
         let log = self.launch.log();
         let tail: Vec<&str> = log.lines().rev().take(LAST_LINES).collect();

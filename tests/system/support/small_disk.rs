@@ -59,7 +59,8 @@ impl SmallDisk {
     fn mount_by(kind: &str, path: &Path, commands: &mut [&mut Command]) -> Option<Self> {
         fs::create_dir(path).expect("the folder can be created");
         for command in commands {
-            if !rustix::process::geteuid().is_root() || !command.output().is_ok_and(|it| it.status.success())
+            if !rustix::process::geteuid().is_root()
+                || !command.output().is_ok_and(|output| output.status.success())
             {
                 skip_on_this_machine(&format!("data on {kind}"), &format!("it needs root and {command:?}"));
                 return None;
@@ -87,7 +88,7 @@ impl SmallDisk {
         file.set_len(length.checked_sub(bytes).expect("that much was free")).expect("the file is shortened");
     }
 
-    pub fn make_room(&self) {
+    pub fn free_space(&self) {
         fs::remove_file(self.foreign_file()).expect("the disk was filled before");
     }
 }

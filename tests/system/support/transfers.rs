@@ -8,10 +8,10 @@ use tonic::transport::Channel;
 use tonic::{Request, Status};
 
 /// Raft gives up a transfer after an election timeout. As in etcd, the call then waits until its caller gives up, too.
-const ATTEMPT_TIME: Duration = Duration::from_secs(3);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub async fn try_transfer(leader: Channel, target_id: u64) -> Result<(), Status> {
     let mut request = Request::new(MoveLeaderRequest { target_id });
-    request.set_timeout(ATTEMPT_TIME);
+    request.set_timeout(ATTEMPT_TIMEOUT);
     MaintenanceClient::new(leader).move_leader(request).await.map(drop)
 }

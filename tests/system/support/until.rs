@@ -7,17 +7,17 @@ pub const LIMIT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Polls until `look` returns a value. Returns `None` after the time limit.
-pub async fn wait_for<T>(look: impl AsyncFnMut() -> Option<T>) -> Option<T> {
-    wait_for_within(LIMIT, look).await
+pub async fn wait_for<T>(probe: impl AsyncFnMut() -> Option<T>) -> Option<T> {
+    wait_for_within(LIMIT, probe).await
 }
 
 /// Like `wait_for`, with another time limit.
-pub async fn wait_for_within<T>(limit: Duration, mut look: impl AsyncFnMut() -> Option<T>) -> Option<T> {
+pub async fn wait_for_within<T>(limit: Duration, mut probe: impl AsyncFnMut() -> Option<T>) -> Option<T> {
     let mut polls = tokio::time::interval(POLL_INTERVAL);
     let polling = async {
         loop {
             polls.tick().await;
-            if let Some(value) = look().await {
+            if let Some(value) = probe().await {
                 return value;
             }
         }
@@ -26,12 +26,12 @@ pub async fn wait_for_within<T>(limit: Duration, mut look: impl AsyncFnMut() -> 
 }
 
 /// Like `wait_for` for a synchronous `look`. The future is `Send`, so that a spawned task can await it.
-pub async fn wait_for_sync<T>(mut look: impl FnMut() -> Option<T>) -> Option<T> {
+pub async fn wait_for_sync<T>(mut probe: impl FnMut() -> Option<T>) -> Option<T> {
     let mut polls = tokio::time::interval(POLL_INTERVAL);
     let polling = async {
         loop {
             polls.tick().await;
-            if let Some(value) = look() {
+            if let Some(value) = probe() {
                 return value;
             }
         }

@@ -12,7 +12,7 @@ use decklog::net::tls::TlsArguments;
 
 #[tokio::test]
 async fn auto_tls_creates_and_keeps_a_certificate() {
-    let (_folder, authority) = authority();
+    let (_dir, authority) = authority();
     let (mut launch, url) = with_tls(decklog_program(), &authority, &[]);
     launch.more_flags.retain(|flag| !flag.contains("cert-file") && !flag.contains("key-file"));
     launch.more_flags.push("--auto-tls".to_owned());
@@ -35,7 +35,7 @@ async fn auto_tls_creates_and_keeps_a_certificate() {
 #[tokio::test]
 async fn etcdctl_works_with_tls() {
     let Some(etcdctl) = peer_or_skip("etcdctl_works_with_tls", "etcdctl") else { return };
-    let (_folder, authority) = authority();
+    let (_dir, authority) = authority();
     let ca = authority.file("ca.crt");
     let flags = [format!("--trusted-ca-file={ca}"), "--client-cert-auth".to_owned()];
     let (launch, url) = with_tls(decklog_program(), &authority, &flags.each_ref().map(String::as_str));

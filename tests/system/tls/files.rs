@@ -14,7 +14,7 @@ const REJECTED: &str = "changed certificate files cannot be used";
 /// Kubernetes renews the certificates of its members in place once a year. etcd does not notice a new CA.
 #[tokio::test]
 async fn changed_files_are_reloaded() {
-    let (folder, authority) = authority();
+    let (dir, authority) = authority();
     let flags = [
         format!("--trusted-ca-file={}", authority.file("ca.crt")),
         format!("--client-crl-file={}", authority.file("crl.der")),
@@ -23,8 +23,8 @@ async fn changed_files_are_reloaded() {
     authority.sign("server", &CertificateOptions { to: 10, ..CertificateOptions::default() });
     let (launch, url) = with_tls(decklog_program(), &authority, &flags.each_ref().map(String::as_str));
     let server = Server::launch(launch).await;
-    let ends = r#"decklog_certificate_not_after_timestamp_seconds{certificate="cert-file"}"#;
-    let first_end = server.metric(ends);
+    let expiry = r#"decklog_certificate_not_after_timestamp_seconds{certificate="cert-file"}"#;
+    let first_expiry = server.metric(expiry);
     let log = || server.launch.log();
     until("a certificate expires soon", async || log().contains("a certificate expires soon")).await;
 
@@ -35,12 +35,12 @@ async fn changed_files_are_reloaded() {
     fs::write(authority.file("server.key"), key).expect("written");
 
     authority.sign("server", &CertificateOptions::default());
-    until("the new certificate ends later", async || server.metric(ends) > first_end + 86_400.0).await;
+    until("the new certificate ends later", async || server.metric(expiry) > first_expiry + 86_400.0).await;
 
     authority.revoke(&[2]);
     until("the revocation", async || get(&url, &client_tls(&authority, "client")).await.is_err()).await;
 
-    let other = Authority::new(&folder.path().join("other"));
+    let other = Authority::new(&dir.path().join("other"));
     other.sign("client", &CertificateOptions { serial: 3, ..CertificateOptions::default() });
     let mut tls = client_tls(&other, "client");
     tls.cacert = Some(authority.file("ca.crt").into());
@@ -53,15 +53,15 @@ async fn changed_files_are_reloaded() {
 
 #[tokio::test]
 async fn only_allowed_hostnames_are_accepted() {
-    let (_folder, authority) = authority();
+    let (_dir, authority) = authority();
     authority.sign("web", &CertificateOptions { hosts: &["web.example"], ..CertificateOptions::default() });
     let ca = format!("--trusted-ca-file={}", authority.file("ca.crt"));
     let etcd = peer_or_skip("only_allowed_hostnames_are_accepted", "etcd");
-    for program in [Some(decklog_program().to_owned()), etcd].into_iter().flatten() {
+    for binary in [Some(decklog_program().to_owned()), etcd].into_iter().flatten() {
         let flags = [ca.as_str(), "--client-cert-allowed-hostname=web.example"];
-        let (launch, url) = with_tls(&program, &authority, &flags);
+        let (launch, url) = with_tls(&binary, &authority, &flags);
         let server = Server::launch(launch).await;
-        let name = program.display();
+        let name = binary.display();
         assert_eq!(get(&url, &client_tls(&authority, "web")).await.as_deref(), Ok("HTTP/1.1 200"), "{name}");
         assert!(get(&url, &client_tls(&authority, "client")).await.is_err(), "{name}");
         drop(server);
@@ -70,15 +70,15 @@ async fn only_allowed_hostnames_are_accepted() {
 
 /// Users save certificates on Windows, join them in one file, use one file for everything, or confuse them.
 #[tokio::test]
-async fn unusual_files_work_or_name_the_problem() {
-    let (folder, authority) = authority();
+async fn unusual_files_work_or_report_the_problem() {
+    let (dir, authority) = authority();
     let text = |name: &str| fs::read_to_string(authority.file(name)).expect("the file exists");
     let (certificate, key) = (text("server.crt"), text("server.key"));
     let utf16: Vec<u8> =
         [0xfeff].into_iter().chain(certificate.encode_utf16()).flat_map(u16::to_le_bytes).collect();
     let both = format!("{key}{certificate}");
     let other_key = text("client.key");
-    let path = |name: &str| folder.path().join(name).display().to_string();
+    let path = |name: &str| dir.path().join(name).display().to_string();
     let cases: [(&str, Vec<u8>, String, Option<&str>); 9] = [
         ("utf16", utf16, key.clone(), None),
         ("crlf", certificate.replace('\n', "\r\n").into(), key.replace('\n', "\r\n"), None),

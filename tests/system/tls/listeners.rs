@@ -44,8 +44,8 @@ fn sign_all(authority: &Authority) {
 }
 
 /// A server that requires client certificates. Returns an https URL for each listener.
-fn with_required_certificates(program: &std::path::Path, authority: &Authority) -> (Launch, Vec<String>) {
-    let mut launch = Launch::new(program, &[]);
+fn with_required_certificates(binary: &std::path::Path, authority: &Authority) -> (Launch, Vec<String>) {
+    let mut launch = Launch::new(binary, &[]);
     let urls: Vec<_> = LISTENERS.iter().map(|_| format!("https://127.0.0.1:{}", free_port())).collect();
     let mut flags = vec![
         format!("--listen-client-urls={},{}", launch.client_url(), urls[0]),
@@ -68,16 +68,16 @@ fn with_required_certificates(program: &std::path::Path, authority: &Authority) 
 
 #[tokio::test]
 async fn listeners_accept_only_valid_certificates() {
-    let (folder, authority) = authority();
+    let (dir, authority) = authority();
     sign_all(&authority);
-    let other = Authority::new(&folder.path().join("other"));
+    let other = Authority::new(&dir.path().join("other"));
     other.sign("stranger", &CertificateOptions::default());
     let etcd = peer_or_skip("listeners_accept_only_valid_certificates", "etcd");
-    for program in [Some(decklog_program().to_owned()), etcd].into_iter().flatten() {
-        let (launch, urls) = with_required_certificates(&program, &authority);
+    for binary in [Some(decklog_program().to_owned()), etcd].into_iter().flatten() {
+        let (launch, urls) = with_required_certificates(&binary, &authority);
         let server = Server::launch(launch).await;
         for (listener, url) in LISTENERS.iter().zip(&urls) {
-            let place = format!("{listener} of {}", program.display());
+            let context = format!("{listener} of {}", binary.display());
             for name in ["client", "marked-as-ca"] {
                 let tls = client_tls(&authority, name);
                 // With separate URLs for HTTP, etcd serves only gRPC on the others.
@@ -86,7 +86,7 @@ async fn listeners_accept_only_valid_certificates() {
                 } else {
                     get(url, &tls).await.map(drop)
                 };
-                assert_eq!(accepted, Ok(()), "{place} refuses {name}");
+                assert_eq!(accepted, Ok(()), "{context} refuses {name}");
             }
             for (name, reason) in REFUSED {
                 let mut tls = client_tls(if name == "stranger" { &other } else { &authority }, name);
@@ -96,16 +96,16 @@ async fn listeners_accept_only_valid_certificates() {
                 }
                 let before = server.launch.log().matches(reason).count();
                 let refused = get(url, &tls).await;
-                assert!(refused.is_err(), "{place} accepts {name}: {refused:?}");
-                if program == decklog_program() {
+                assert!(refused.is_err(), "{context} accepts {name}: {refused:?}");
+                if binary == decklog_program() {
                     let is_logged = async || server.launch.log().matches(reason).count() > before;
-                    until(&format!("{place} logs about {name}: {reason}"), is_logged).await;
+                    until(&format!("{context} logs about {name}: {reason}"), is_logged).await;
                 }
             }
             let plain = get(&url.replace("https", "http"), &client_tls(&authority, "client")).await;
-            assert!(plain.is_err(), "{place} accepts plain text: {plain:?}");
+            assert!(plain.is_err(), "{context} accepts plain text: {plain:?}");
         }
-        if program == decklog_program() {
+        if binary == decklog_program() {
             let logged =
                 || server.launch.log().matches("uses plain text, but this port accepts only TLS").count();
             until("the log reports it for each listener", async || logged() == LISTENERS.len()).await;
@@ -116,38 +116,38 @@ async fn listeners_accept_only_valid_certificates() {
 /// In etcd, unfinished handshakes blocked all other clients until it had a deadline.
 #[tokio::test]
 async fn silent_clients_do_not_block_others() {
-    let (_folder, authority) = authority();
+    let (_dir, authority) = authority();
     let (launch, url) = with_tls(decklog_program(), &authority, &[]);
     let server = Server::launch(launch).await;
     let address = url.trim_start_matches("https://");
     let mut silent: Vec<_> = (0..300).map(|_| TcpStream::connect(address).expect("connected")).collect();
-    let began = Instant::now();
+    let started = Instant::now();
     get(&url, &client_tls(&authority, "client")).await.expect("the server answers");
-    assert!(began.elapsed() < Duration::from_secs(5), "after {:?}", began.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(5), "after {:?}", started.elapsed());
     // They are disconnected after ten seconds.
     let last = silent.pop().expect("there are 300");
     last.set_read_timeout(Some(LIMIT)).expect("a limit");
     let end = tokio::task::spawn_blocking(move || (&last).read(&mut [0])).await.expect("no panic");
     assert_eq!(end.ok(), Some(0));
-    assert!(began.elapsed() > Duration::from_secs(8), "after {:?}", began.elapsed());
+    assert!(started.elapsed() > Duration::from_secs(8), "after {:?}", started.elapsed());
     assert!(server.launch.log().contains("did not finish the TLS handshake within 10 s"));
 }
 
 /// The server waits for a limited number of handshakes.
 #[tokio::test]
-async fn slowest_handshake_ends_at_the_limit() {
-    let (_folder, authority) = authority();
+async fn oldest_handshake_is_closed_at_the_concurrency_limit() {
+    let (_dir, authority) = authority();
     let (launch, url) = with_tls(decklog_program(), &authority, &[]);
     let server = Server::launch(launch).await;
     decklog::process::use_all_files().expect("the limit can be raised");
     let address = url.trim_start_matches("https://");
-    let began = Instant::now();
+    let started = Instant::now();
     let silent: Vec<_> = (0..1050).map(|_| TcpStream::connect(address).expect("connected")).collect();
     get(&url, &client_tls(&authority, "client")).await.expect("the server answers");
     let mut first = &silent[0];
     first.set_read_timeout(Some(LIMIT)).expect("a limit");
     assert_eq!(first.read(&mut [0]).ok(), Some(0));
-    assert!(began.elapsed() < Duration::from_secs(8), "after {:?}", began.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(8), "after {:?}", started.elapsed());
     until("the log reports the limit", async || server.launch.log().contains("the slowest of 1000")).await;
     // The newest connections are still open.
     let last = &silent[1049];
@@ -158,7 +158,7 @@ async fn slowest_handshake_ends_at_the_limit() {
 /// During a migration from plain text to TLS, one address may accept both.
 #[tokio::test]
 async fn one_address_accepts_plain_text_and_tls() {
-    let (_folder, authority) = authority();
+    let (_dir, authority) = authority();
     let (mut launch, _) = with_tls(decklog_program(), &authority, &[]);
     let (plain, secure) = (launch.client_url(), launch.client_url().replace("http", "https"));
     launch.more_flags.push(format!("--listen-client-urls={plain},{secure}"));
@@ -175,10 +175,10 @@ async fn one_address_accepts_plain_text_and_tls() {
 
 #[tokio::test]
 async fn only_allowed_versions_and_suites_are_accepted() {
-    let (_folder, authority) = authority();
+    let (_dir, authority) = authority();
     let etcd = peer_or_skip("only_allowed_versions_and_suites_are_accepted", "etcd");
     let suite = "--cipher-suites=TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256";
-    for program in [Some(decklog_program().to_owned()), etcd].into_iter().flatten() {
+    for binary in [Some(decklog_program().to_owned()), etcd].into_iter().flatten() {
         for (flags, offered, is_accepted) in [
             (vec![], "-tls1_1", false),
             (vec![], "-tls1_2", true),
@@ -188,14 +188,14 @@ async fn only_allowed_versions_and_suites_are_accepted() {
             (vec![suite], "-tls1_2 -cipher ECDHE-ECDSA-AES128-GCM-SHA256", true),
             (vec![suite], "-tls1_2 -cipher ECDHE-ECDSA-AES256-GCM-SHA384", false),
         ] {
-            let (launch, url) = with_tls(&program, &authority, &flags);
+            let (launch, url) = with_tls(&binary, &authority, &flags);
             let server = Server::launch(launch).await;
             let mut openssl = Command::new("openssl");
             openssl.args(["s_client", "-connect", url.trim_start_matches("https://")]);
             let output =
                 CapturedProcess::run(openssl.args(offered.split(' ')), "", LIMIT).expect("openssl ends");
             let has_connected = output.stdout_text().contains("BEGIN CERTIFICATE");
-            assert_eq!(has_connected, is_accepted, "{} {flags:?} {offered}: {output:?}", program.display());
+            assert_eq!(has_connected, is_accepted, "{} {flags:?} {offered}: {output:?}", binary.display());
             drop(server);
         }
     }

@@ -8,11 +8,11 @@ use crate::support::until::until;
 
 #[tokio::test]
 async fn allowed_names_in_a_file_keep_other_clients_out() {
-    let (folder, authority) = authority();
+    let (dir, authority) = authority();
     authority.sign("stranger", &CertificateOptions::default());
     let etcd = peer_or_skip("allowed_names_in_a_file_keep_other_clients_out", "etcd");
-    for program in [Some(decklog_program().to_owned()), etcd].into_iter().flatten() {
-        let (mut launch, url) = with_tls(&program, &authority, &[]);
+    for binary in [Some(decklog_program().to_owned()), etcd].into_iter().flatten() {
+        let (mut launch, url) = with_tls(&binary, &authority, &[]);
         let settings = serde_json::json!({
             "data-dir": launch.data_dir(),
             "listen-peer-urls": launch.peer_url(),
@@ -25,26 +25,26 @@ async fn allowed_names_in_a_file_keep_other_clients_out() {
                 "allowed-cn": ["server", "client"],
             },
         });
-        let file = folder.path().join("settings.json");
+        let file = dir.path().join("settings.json");
         std::fs::write(&file, settings.to_string()).expect("the file can be written");
         launch.more_flags = vec![format!("--config-file={}", file.display())];
         let _server = Server::launch(launch).await;
         until("the client is served", async || get(&url, &client_tls(&authority, "client")).await.is_ok())
             .await;
-        assert!(get(&url, &client_tls(&authority, "stranger")).await.is_err(), "{}", program.display());
+        assert!(get(&url, &client_tls(&authority, "stranger")).await.is_err(), "{}", binary.display());
     }
 }
 
 #[tokio::test]
 async fn allowed_names_without_a_ca_get_a_warning() {
-    let (_folder, authority) = authority();
+    let (_dir, authority) = authority();
     let (launch, _) = with_tls(decklog_program(), &authority, &["--client-cert-allowed-cn=client"]);
     assert!(Server::launch(launch).await.wait_for_log("--client-cert-allowed-cn has no effect").await);
 }
 
 #[tokio::test]
 async fn the_log_shows_protections_and_an_open_peer_port() {
-    let (_folder, authority) = authority();
+    let (_dir, authority) = authority();
     let [root, child, peer_cas, password] =
         ["root.crt", "child.crt", "peers.crt", "password"].map(|name| authority.file(name));
     let [(root_params, root_key), (child_params, child_key)] = ["root", "child"].map(|name| {

@@ -11,8 +11,8 @@ use crate::support::until::LIMIT;
 
 #[tokio::test]
 async fn unix_sockets_work_like_ports() {
-    let (folder, authority) = authority();
-    let path = |name: &str| folder.path().join(name).display().to_string();
+    let (dir, authority) = authority();
+    let path = |name: &str| dir.path().join(name).display().to_string();
     let peer = format!("unix://{}", path("peer"));
     let flags = [
         format!("--listen-client-http-urls=unixs://{}", path("http")),

@@ -59,36 +59,45 @@ const CAUSES: [&str; 7] = [
     "such as SHA-1: sign it again",
 ];
 
-const PLACES: [&str; 3] = ["the client port", "the peer port", "a called server"];
+const SCENARIOS: [&str; 3] = ["the client port", "the peer port", "a called server"];
 /// etcd calls each member 20 times per second. With this many, the test hardly waits.
-const CALLED_MEMBERS: usize = 16;
+const FAKE_PEERS: usize = 16;
 /// Chains with several random changes, in addition to the systematic ones.
-const MIXTURES: u64 = 100;
+const RANDOM_CHAINS: u64 = 100;
 
 #[tokio::test]
-async fn chains_are_judged_as_in_etcd() {
-    let Some(etcd) = peer_or_skip("chains_are_judged_as_in_etcd", "etcd") else { return };
-    let chains = chains::generate(&mut StdRng::seed_from_u64(seed()), cases(MIXTURES) as usize);
-    let (_folder, authority) = authority();
+async fn chains_are_validated_as_in_etcd() {
+    let Some(etcd) = peer_or_skip("chains_are_validated_as_in_etcd", "etcd") else { return };
+    let chains = chains::generate(&mut StdRng::seed_from_u64(seed()), cases(RANDOM_CHAINS) as usize);
+    let (_dir, authority) = authority();
     write_files(&authority, &chains);
 
-    let ((theirs, _), (ours, log)) = tokio::join!(
-        ask_ports(&etcd, &authority, &chains),
-        ask_ports(decklog_program(), &authority, &chains)
+    let ((etcd_verdicts, _), (decklog_verdicts, log)) = tokio::join!(
+        probe_ports(&etcd, &authority, &chains),
+        probe_ports(decklog_program(), &authority, &chains)
     );
-    let called = tokio::join!(be_called_by_etcd(&etcd, &authority, &chains), be_called(&authority, &chains));
+    let outgoing = tokio::join!(
+        probe_etcd_dialer(&etcd, &authority, &chains),
+        probe_decklog_dialer(&authority, &chains)
+    );
     let (mut wrong, mut seen) = (Vec::new(), BTreeSet::new());
-    let answers = theirs.into_iter().zip(ours).chain([called]);
-    for (place, (theirs, ours)) in PLACES.iter().zip(answers) {
-        assert_eq!((&theirs[..3], &ours[..3]), (&[true; 3][..], &[true; 3][..]), "ordinary chains, {place}");
-        let accepted = ours.iter().filter(|is_accepted| **is_accepted).count();
-        println!("{place}: {accepted} of {} chains are accepted", chains.len());
-        for ((Chain { plan, .. }, by_etcd), by_decklog) in chains.iter().zip(theirs).zip(ours) {
+    let verdicts = etcd_verdicts.into_iter().zip(decklog_verdicts).chain([outgoing]);
+    for (scenario, (etcd_verdicts, decklog_verdicts)) in SCENARIOS.iter().zip(verdicts) {
+        assert_eq!(
+            (&etcd_verdicts[..3], &decklog_verdicts[..3]),
+            (&[true; 3][..], &[true; 3][..]),
+            "ordinary chains, {scenario}"
+        );
+        let accepted = decklog_verdicts.iter().filter(|is_accepted| **is_accepted).count();
+        println!("{scenario}: {accepted} of {} chains are accepted", chains.len());
+        for ((Chain { plan, .. }, by_etcd), by_decklog) in
+            chains.iter().zip(etcd_verdicts).zip(decklog_verdicts)
+        {
             let known: Vec<_> = DIFFERENCES.iter().filter(|(change, _)| plan.has(change)).collect();
             match (by_etcd, by_decklog) {
-                (false, true) => wrong.push(format!("only Decklog accepts, {place}: {plan}")),
+                (false, true) => wrong.push(format!("only Decklog accepts, {scenario}: {plan}")),
                 (true, false) if known.is_empty() => {
-                    wrong.push(format!("only etcd accepts, {place}: {plan}"))
+                    wrong.push(format!("only etcd accepts, {scenario}: {plan}"))
                 }
                 (true, false) if known.len() == 1 => seen.extend(known),
                 _ => {}
@@ -118,8 +127,8 @@ fn write_files(authority: &Authority, chains: &[Chain]) {
 }
 
 /// A member with TLS on both sides, and the URLs of its two ports.
-fn member(program: &Path, authority: &Authority) -> (Launch, [String; 2]) {
-    let (mut launch, client_url) = with_tls(program, authority, &["--tls-max-version=TLS1.3"]);
+fn member(binary: &Path, authority: &Authority) -> (Launch, [String; 2]) {
+    let (mut launch, client_url) = with_tls(binary, authority, &["--tls-max-version=TLS1.3"]);
     let peer_url = launch.peer_url().replace("http", "https");
     launch.more_flags.extend([
         format!("--listen-peer-urls={peer_url}"),
@@ -143,55 +152,55 @@ fn provider() -> Arc<CryptoProvider> {
 }
 
 /// Whether each chain is accepted on the client port and on the peer port, and the log. The versions of TLS alternate.
-async fn ask_ports(program: &Path, authority: &Authority, chains: &[Chain]) -> ([Vec<bool>; 2], String) {
-    let (launch, urls) = member(program, authority);
+async fn probe_ports(binary: &Path, authority: &Authority, chains: &[Chain]) -> ([Vec<bool>; 2], String) {
+    let (launch, urls) = member(binary, authority);
     let server = Server::launch(launch).await;
     let mut roots = RootCertStore::empty();
     roots
         .add(CertificateDer::from_pem_file(authority.file("server.crt")).expect("a CA"))
         .expect("a valid CA");
-    let mut answers = [Vec::new(), Vec::new()];
+    let mut verdicts = [Vec::new(), Vec::new()];
     for (number, chain) in chains.iter().enumerate() {
         for (port, url) in urls.iter().enumerate() {
             let config = ClientConfig::builder_with_provider(provider())
                 .with_protocol_versions(&[[&TLS12, &TLS13][(number + port) % 2]])
                 .expect("a known version")
                 .with_root_certificates(roots.clone())
-                .with_client_cert_resolver(chain.shown.clone());
-            let answer = timeout(LIMIT, is_served(url, config)).await;
-            answers[port].push(answer.unwrap_or_else(|_| panic!("{url} does not answer: {}", chain.plan)));
+                .with_client_cert_resolver(chain.presented.clone());
+            let verdict = timeout(LIMIT, is_served(url, config)).await;
+            verdicts[port].push(verdict.unwrap_or_else(|_| panic!("{url} does not answer: {}", chain.plan)));
         }
     }
-    (answers, server.stop().await.log())
+    (verdicts, server.stop().await.log())
 }
 
 async fn is_served(url: &str, config: ClientConfig) -> bool {
     let socket = TcpStream::connect(url.trim_start_matches("https://")).await.expect("the server runs");
     socket.set_nodelay(true).expect("a socket");
-    let answer = async {
+    let verdict = async {
         let host = ServerName::try_from("127.0.0.1").expect("an address");
         let mut stream = TlsConnector::from(Arc::new(config)).connect(host, socket).await?;
         stream.write_all(b"GET /version HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").await?;
         stream.read_u8().await
     };
-    answer.await.is_ok()
+    verdict.await.is_ok()
 }
 
 /// etcd calls the other members of its cluster again and again. They are all this test.
-async fn be_called_by_etcd(etcd: &Path, authority: &Authority, chains: &[Chain]) -> Vec<bool> {
+async fn probe_etcd_dialer(etcd: &Path, authority: &Authority, chains: &[Chain]) -> Vec<bool> {
     let (mut tasks, (sender, calls)) = (JoinSet::new(), mpsc::channel(1));
-    let (mut launch, [_, own_url]) = member(etcd, authority);
-    let mut cluster = format!("--initial-cluster=one={own_url}");
-    for number in 0..CALLED_MEMBERS {
+    let (mut launch, [_, peer_url]) = member(etcd, authority);
+    let mut cluster = format!("--initial-cluster=one={peer_url}");
+    for number in 0..FAKE_PEERS {
         cluster += &format!(",m{number}={}", listen(&mut tasks, sender.clone()).await);
     }
     launch.more_flags.push(cluster);
     let _etcd = launch.spawn();
-    show(chains, calls).await
+    present_chains(chains, calls).await
 }
 
 /// Members and tools make all their calls in this way.
-async fn be_called(authority: &Authority, chains: &[Chain]) -> Vec<bool> {
+async fn probe_decklog_dialer(authority: &Authority, chains: &[Chain]) -> Vec<bool> {
     let (mut tasks, (sender, calls)) = (JoinSet::new(), mpsc::channel(1));
     let target = Target::of(&listen(&mut tasks, sender).await).expect("a valid URL");
     let arguments =
@@ -203,7 +212,7 @@ async fn be_called(authority: &Authority, chains: &[Chain]) -> Vec<bool> {
             drop(target.connect(&tls, WireProtocol::Members).await);
         }
     });
-    show(chains, calls).await
+    present_chains(chains, calls).await
 }
 
 /// Passes on the connections to a new port. Returns its URL.
@@ -217,17 +226,17 @@ async fn listen(tasks: &mut JoinSet<()>, calls: mpsc::Sender<TcpStream>) -> Stri
 }
 
 /// Shows each chain to one caller. Returns whether it is accepted. A caller that leaves without an alert does not count.
-async fn show(chains: &[Chain], mut calls: mpsc::Receiver<TcpStream>) -> Vec<bool> {
-    let mut answers = Vec::new();
+async fn present_chains(chains: &[Chain], mut calls: mpsc::Receiver<TcpStream>) -> Vec<bool> {
+    let mut verdicts = Vec::new();
     for chain in chains {
         let mut config = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&TLS13])
             .expect("a known version")
             .with_no_client_auth()
-            .with_cert_resolver(chain.shown.clone());
+            .with_cert_resolver(chain.presented.clone());
         config.send_tls13_tickets = 0;
         let acceptor = TlsAcceptor::from(Arc::new(config));
-        let answer = async {
+        let verdict = async {
             loop {
                 let socket = calls.recv().await.expect("the ports are open");
                 let Err(error) = acceptor.accept(socket).await else { return true };
@@ -236,7 +245,7 @@ async fn show(chains: &[Chain], mut calls: mpsc::Receiver<TcpStream>) -> Vec<boo
                 }
             }
         };
-        answers.push(timeout(LIMIT, answer).await.unwrap_or_else(|_| panic!("no caller: {}", chain.plan)));
+        verdicts.push(timeout(LIMIT, verdict).await.unwrap_or_else(|_| panic!("no caller: {}", chain.plan)));
     }
-    answers
+    verdicts
 }

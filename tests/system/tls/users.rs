@@ -13,7 +13,7 @@ use crate::support::server::{Server, decklog_program};
 use crate::support::until::{LIMIT, until};
 
 /// Without a certificate, before authentication is enabled.
-const PREPARATIONS: [&str; 7] = [
+const SETUP_CALLS: [&str; 7] = [
     "user add root:secret",
     "user grant-role root root",
     "role add part",
@@ -26,7 +26,7 @@ const PREPARATIONS: [&str; 7] = [
 const CALLS: [&str; 5] =
     ["put own 1", "get own", "get other", "--user=root:secret put other 1", "--user=client:any get own"];
 /// With a certificate that names no user.
-const CALLS_WITHOUT_RIGHTS: [&str; 9] = [
+const CALLS_WITHOUT_PERMISSIONS: [&str; 9] = [
     "get own",
     "put own 2",
     "del own",
@@ -39,10 +39,10 @@ const CALLS_WITHOUT_RIGHTS: [&str; 9] = [
 ];
 
 /// The output of etcdctl for each call, and the gateway's status.
-async fn run_calls(program: &Path, etcdctl: &Path) -> Vec<String> {
-    let (_folder, authority) = authority();
+async fn run_calls(binary: &Path, etcdctl: &Path) -> Vec<String> {
+    let (_dir, authority) = authority();
     let flags = [format!("--trusted-ca-file={}", authority.file("ca.crt")), "--client-cert-auth".to_owned()];
-    let (launch, url) = with_tls(program, &authority, &flags.each_ref().map(String::as_str));
+    let (launch, url) = with_tls(binary, &authority, &flags.each_ref().map(String::as_str));
     let server = Server::launch(launch).await;
     let run = |more: &[String], args: &str| {
         let mut command = Command::new(etcdctl);
@@ -55,21 +55,21 @@ async fn run_calls(program: &Path, etcdctl: &Path) -> Vec<String> {
     let files = [("cacert", "ca.crt"), ("cert", "client.crt"), ("key", "client.key")];
     let mut secure = files.map(|(flag, file)| format!("--{flag}={}", authority.file(file))).to_vec();
     secure.push(format!("--endpoints={url}"));
-    let mut results: Vec<_> = PREPARATIONS.iter().map(|args| run(&plain, args)).collect();
+    let mut results: Vec<_> = SETUP_CALLS.iter().map(|args| run(&plain, args)).collect();
     results.extend(CALLS.iter().map(|args| run(&secure, args)));
     for name in ["", "unknown"] {
         authority.sign(name, &CertificateOptions::default());
         secure[1] = format!("--cert={}", authority.file(&format!("{name}.crt")));
         secure[2] = format!("--key={}", authority.file(&format!("{name}.key")));
-        results.extend(CALLS_WITHOUT_RIGHTS.iter().map(|args| run(&secure, args)));
-        assert!(run(&secure, "member list").contains("started"), "{program:?}, {name:?}");
-        assert!(run(&secure, "lease grant 60").contains("granted"), "{program:?}, {name:?}");
+        results.extend(CALLS_WITHOUT_PERMISSIONS.iter().map(|args| run(&secure, args)));
+        assert!(run(&secure, "member list").contains("started"), "{binary:?}, {name:?}");
+        assert!(run(&secure, "lease grant 60").contains("granted"), "{binary:?}, {name:?}");
     }
     // Patroni sends this request without a token. etcd answers it only if it has no plain URL, unlike here, because its
     // gateway then calls the server with a certificate.
     let list = b"POST /v3/cluster/member/list HTTP/1.1\r\nHost: localhost\r\nContent-Length: 2\r\n\r\n{}";
     let status = exchange(&url, &client_tls(&authority, ""), (WireProtocol::Http1, list)).await;
-    assert!(program != decklog_program() || status == Ok(*b"HTTP/1.1 200"), "{status:?}");
+    assert!(binary != decklog_program() || status == Ok(*b"HTTP/1.1 200"), "{status:?}");
     let request =
         b"POST /v3/kv/range HTTP/1.1\r\nHost: localhost\r\nContent-Length: 15\r\n\r\n{\"key\":\"b3du\"}\n";
     let status = exchange(&url, &client_tls(&authority, "client"), (WireProtocol::Http1, request)).await;
@@ -87,15 +87,15 @@ async fn certificate_name_is_the_user() {
     let expected = run_calls(&etcd, &etcdctl).await;
     let found = run_calls(decklog_program(), &etcdctl).await;
     assert_eq!(found, expected);
-    let found = found[PREPARATIONS.len()..].join("\n");
+    let found = found[SETUP_CALLS.len()..].join("\n");
     assert!(found.starts_with("put own 1: OK\n\nget own: own\n1\n\nget other: Error: "), "{found}");
     assert!(found.ends_with("HTTP/1.1 400"), "{found}");
 }
 
 #[tokio::test]
 async fn a_member_with_users_warns_if_both_ports_trust_one_ca() {
-    let (folder, authority) = authority();
-    let (password, ca) = (folder.path().join("password"), authority.file("ca.crt"));
+    let (dir, authority) = authority();
+    let (password, ca) = (dir.path().join("password"), authority.file("ca.crt"));
     std::fs::write(&password, "secret").expect("the file can be written");
     let flags = [
         format!("--trusted-ca-file={ca}"),

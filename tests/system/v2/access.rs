@@ -6,7 +6,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use decklog::net::WireProtocol;
 
-use super::{ask, send};
+use super::{call, send};
 use crate::support::captured::CapturedProcess;
 use crate::support::http_client;
 use crate::support::peers::peer_or_skip;
@@ -14,7 +14,7 @@ use crate::support::server::{Server, decklog_program};
 use crate::support::until::LIMIT;
 use crate::tls::{authority, client_tls, exchange, with_tls};
 
-const PREPARATIONS: [&str; 11] = [
+const SETUP_CALLS: [&str; 11] = [
     "user add root:secret",
     "user grant-role root root",
     "role add part",
@@ -57,9 +57,9 @@ const REQUESTS: &[(&str, &str, u16)] = &[
 ];
 
 #[tokio::test]
-async fn users_have_only_their_v3_rights() {
-    let Some(etcdctl) = peer_or_skip("users_have_only_their_v3_rights", "etcdctl") else { return };
-    let (_folder, authority) = authority();
+async fn users_have_only_their_v3_permissions() {
+    let Some(etcdctl) = peer_or_skip("users_have_only_their_v3_permissions", "etcdctl") else { return };
+    let (_dir, authority) = authority();
     let ca = format!("--trusted-ca-file={}", authority.file("ca.crt"));
     let (launch, url) = with_tls(
         decklog_program(),
@@ -67,7 +67,7 @@ async fn users_have_only_their_v3_rights() {
         &[&ca, "--client-cert-auth", "--enable-v2", "--bcrypt-cost=4"],
     );
     let server = Server::launch(launch).await;
-    for args in PREPARATIONS {
+    for args in SETUP_CALLS {
         let mut command = Command::new(&etcdctl);
         command.arg(format!("--endpoints={}", server.launch.client_url())).args(args.split(' '));
         assert_eq!(CapturedProcess::run(&mut command, "", LIMIT).expect("it ends").code, Some(0), "{args}");
@@ -81,10 +81,10 @@ async fn users_have_only_their_v3_rights() {
         [("client", "shown", 200), ("client", "other/secret", 401), ("server", "shown", 401)]
     {
         let request = format!("GET /v2/keys/{key} HTTP/1.1\r\nHost: localhost\r\n\r\n");
-        let answer =
+        let response =
             exchange(&url, &client_tls(&authority, name), (WireProtocol::Http1, request.as_bytes())).await;
         assert_eq!(
-            answer.expect("the server answers"),
+            response.expect("the server answers"),
             format!("HTTP/1.1 {status}").as_bytes(),
             "{name} {key}"
         );
@@ -96,18 +96,18 @@ async fn the_flag_hosts_and_origins_limit_access() {
     let flags = ["--enable-v2", "--host-whitelist=127.0.0.1", "--cors=https://a.example"];
     let (off, on) =
         tokio::join!(Server::start(decklog_program(), &[]), Server::start(decklog_program(), &flags));
-    assert_eq!(ask(off.launch.client_port, "PUT /keys/a value=1").status, 404);
-    assert_eq!(ask(on.launch.peer_port, "PUT /keys/a value=1").status, 404);
+    assert_eq!(call(off.launch.client_port, "PUT /keys/a value=1").status, 404);
+    assert_eq!(call(on.launch.peer_port, "PUT /keys/a value=1").status, 404);
     let request = b"GET /v2/keys HTTP/1.1\r\nHost: other.example\r\nConnection: close\r\n\r\n";
     assert_eq!(http_client::raw(on.launch.client_port, request).expect("an answer").status, 421);
     for (origin, is_allowed) in [("https://a.example", true), ("https://b.example", false)] {
-        let answer = http_client::read(&mut send(
+        let response = http_client::read(&mut send(
             on.launch.client_port,
             "GET /keys",
             &format!("Origin: {origin}\r\n"),
         ));
         assert_eq!(
-            answer.expect("an answer").header("access-control-allow-origin"),
+            response.expect("an answer").header("access-control-allow-origin"),
             is_allowed.then_some(origin)
         );
     }

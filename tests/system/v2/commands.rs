@@ -38,10 +38,10 @@ async fn commands_print_and_exit_like_those_of_etcd() {
     let (Some(etcd), Some(etcdctl)) = (peer_or_skip(test, "etcd"), peer_or_skip(test, "etcdctl")) else {
         return;
     };
-    let (ours, expected) = (decklog_program(), run(&etcd, &etcdctl, &[]).await);
+    let (decklog, expected) = (decklog_program(), run(&etcd, &etcdctl, &[]).await);
     assert_eq!(expected[1], r#"get key1: Some(0) "value1\n" """#);
     for (server, client, first_args) in
-        [(ours, &*etcdctl, &[][..]), (ours, ours, &["ctl"]), (&*etcd, ours, &["ctl"])]
+        [(decklog, &*etcdctl, &[][..]), (decklog, decklog, &["ctl"]), (&*etcd, decklog, &["ctl"])]
     {
         for (found, expected) in run(server, client, first_args).await.iter().zip(&expected) {
             assert_eq!(found, expected, "{} on {}", client.display(), server.display());

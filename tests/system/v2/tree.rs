@@ -2,7 +2,7 @@
 
 use std::thread;
 
-use super::{ask, body, read_through, send, start};
+use super::{body, call, read_through, send, start};
 use crate::support::http_client;
 use crate::support::server::Server;
 use crate::support::until::until;
@@ -16,17 +16,17 @@ async fn files_and_directories_expire_after_a_restart() {
         "PUT /keys/kept dir=true&ttl=1000",
         "PUT /keys/kept?prevExist=true dir=true",
     ] {
-        assert!(ask(port, line).status < 300, "{line}");
+        assert!(call(port, line).status < 300, "{line}");
     }
-    ask(port, "PUT /keys/d?prevExist=true dir=true&ttl=3");
-    ask(port, "PUT /keys/file value=1&ttl=1");
+    call(port, "PUT /keys/d?prevExist=true dir=true&ttl=3");
+    call(port, "PUT /keys/file value=1&ttl=1");
     let launch = server.kill();
     let _server = Server::launch(launch).await;
     for (watched, expired) in [("/d/e/f", "/d"), ("/file", "/file")] {
-        let event = body(&ask(port, &format!("GET /keys{watched}?wait=true&waitIndex=7")));
+        let event = body(&call(port, &format!("GET /keys{watched}?wait=true&waitIndex=7")));
         assert_eq!([&event["action"], &event["node"]["key"]], ["expire", expired], "{event}");
     }
-    let left = body(&ask(port, "GET /keys?recursive=true"))["node"]["nodes"].clone();
+    let left = body(&call(port, "GET /keys?recursive=true"))["node"]["nodes"].clone();
     assert!(left[0]["key"] == "/kept" && left[0]["ttl"].is_null() && left[1].is_null(), "{left}");
 }
 
@@ -43,7 +43,7 @@ async fn streams_skip_hidden_keys_and_end_with_clients() {
         "PUT /keys/d/a refresh=true&ttl=999",
         "DELETE /keys/d/a",
     ] {
-        ask(port, line);
+        call(port, line);
     }
     assert!(read_through(&mut stream, "}\n").contains(r#"{"action":"set","node":{"key":"/d/a""#));
     assert!(read_through(&mut stream, "}\n").contains(r#"{"action":"delete","node":{"key":"/d/a""#));
@@ -54,7 +54,7 @@ async fn streams_skip_hidden_keys_and_end_with_clients() {
     })
     .await;
     assert_eq!(http_client::post(port, "/v3/kv/compaction", r#"{"revision":4}"#).status, 200);
-    assert_eq!(body(&ask(port, "GET /keys/d?wait=true&waitIndex=2"))["errorCode"], 401);
+    assert_eq!(body(&call(port, "GET /keys/d?wait=true&waitIndex=2"))["errorCode"], 401);
 }
 
 /// python-etcd's lock waits like this, and repeats its request after error 401.
@@ -63,32 +63,32 @@ async fn waits_for_unchanged_files_outlive_a_compaction() {
     let server = start().await;
     let port = server.launch.client_port;
     for path in ["/lock/holder", "/changed", "/changed", "/lock/gone"] {
-        ask(port, &format!("PUT /keys{path} value=1"));
+        call(port, &format!("PUT /keys{path} value=1"));
     }
-    ask(port, "DELETE /keys/lock/gone");
+    call(port, "DELETE /keys/lock/gone");
     assert_eq!(http_client::post(port, "/v3/kv/compaction", r#"{"revision":6}"#).status, 200);
     for missed in ["/changed?waitIndex=4", "/lock/gone?waitIndex=6", "/lock?waitIndex=3&recursive=true"] {
-        assert_eq!(body(&ask(port, &format!("GET /keys{missed}&wait=true")))["errorCode"], 401, "{missed}");
+        assert_eq!(body(&call(port, &format!("GET /keys{missed}&wait=true")))["errorCode"], 401, "{missed}");
     }
     let wait = "GET /keys/lock/holder?wait=true&waitIndex=3";
     let mut waiting = send(port, wait, "");
     assert!(read_through(&mut waiting, "\r\n\r\n").starts_with("HTTP/1.1 200"));
-    ask(port, "DELETE /keys/lock/holder");
+    call(port, "DELETE /keys/lock/holder");
     assert!(read_through(&mut waiting, "}\n").contains(r#"{"action":"delete","node":{"key":"/lock/holder""#));
     // A client that comes after the release gets it, too.
-    assert_eq!(body(&ask(port, wait))["node"]["modifiedIndex"], 7);
+    assert_eq!(body(&call(port, wait))["node"]["modifiedIndex"], 7);
 }
 
 #[tokio::test]
 async fn keys_that_are_not_utf8_are_refused() {
     let server = start().await;
     let port = server.launch.client_port;
-    assert_eq!(ask(port, "PUT /keys/u/%EF%BF%BD value=kept").status, 201);
+    assert_eq!(call(port, "PUT /keys/u/%EF%BF%BD value=kept").status, 201);
     for line in ["PUT /keys/u/%ff value=1", "GET /keys/u/%fe", "DELETE /keys/u/%ff", "POST /keys/%c3 value=1"]
     {
-        assert_eq!(body(&ask(port, line))["cause"], "a key must be UTF-8", "{line}");
+        assert_eq!(body(&call(port, line))["cause"], "a key must be UTF-8", "{line}");
     }
-    assert_eq!(body(&ask(port, "GET /keys/u/%EF%BF%BD"))["node"]["value"], "kept");
+    assert_eq!(body(&call(port, "GET /keys/u/%EF%BF%BD"))["node"]["value"], "kept");
 }
 
 #[tokio::test]
@@ -108,32 +108,32 @@ async fn an_idle_member_reports_no_load() {
 async fn deep_keys_and_large_values_are_refused() {
     let server = start().await;
     let put = |path: &str, bytes| {
-        ask(server.launch.client_port, &format!("PUT /keys{path} value={}", "v".repeat(bytes))).status
+        call(server.launch.client_port, &format!("PUT /keys{path} value={}", "v".repeat(bytes))).status
     };
     assert_eq!([put(&"/a".repeat(60), 1), put(&"/b".repeat(61), 1)], [201, 400]);
     assert_eq!([put("/c", 1 << 20), put("/d", 2 << 20)], [201, 400]);
 }
 
 #[tokio::test]
-async fn concurrent_writers_keep_the_tree_whole() {
+async fn concurrent_writers_keep_the_tree_consistent() {
     const WRITERS: usize = 6;
     const ROUNDS: usize = 50;
     let server = start().await;
     let port = server.launch.client_port;
-    ask(port, "PUT /keys/counter value=0");
+    call(port, "PUT /keys/counter value=0");
     let write = |writer: usize| {
         let mut swaps = 0;
         for round in 0..ROUNDS {
-            assert_eq!(ask(port, "POST /keys/top/queue value=1").status, 201);
-            let old: u64 = body(&ask(port, "GET /keys/counter"))["node"]["value"]
+            assert_eq!(call(port, "POST /keys/top/queue value=1").status, 201);
+            let old: u64 = body(&call(port, "GET /keys/counter"))["node"]["value"]
                 .as_str()
                 .and_then(|text| text.parse().ok())
                 .expect("a number");
             swaps += usize::from(
-                ask(port, &format!("PUT /keys/counter?prevValue={old} value={}", old + 1)).status == 200,
+                call(port, &format!("PUT /keys/counter?prevValue={old} value={}", old + 1)).status == 200,
             );
             let races = ["PUT /keys/x/y/z value=1", "PUT /keys/x/y value=1", "DELETE /keys/x?recursive=true"];
-            assert!(ask(port, races[(writer + round) % races.len()]).status < 500);
+            assert!(call(port, races[(writer + round) % races.len()]).status < 500);
         }
         swaps
     };
@@ -141,17 +141,19 @@ async fn concurrent_writers_keep_the_tree_whole() {
         let writers: Vec<_> = (0..WRITERS).map(|writer| scope.spawn(move || write(writer))).collect();
         writers.into_iter().map(|writer| writer.join().expect("the writer ends")).sum()
     });
-    assert_eq!(body(&ask(port, "GET /keys/counter"))["node"]["value"], swaps.to_string());
-    let queue = body(&ask(port, "GET /keys/top/queue"));
+    assert_eq!(body(&call(port, "GET /keys/counter"))["node"]["value"], swaps.to_string());
+    let queue = body(&call(port, "GET /keys/top/queue"));
     let queue = queue["node"]["nodes"].as_array().expect("a list");
     assert_eq!(queue.len(), WRITERS * ROUNDS);
     assert!(queue.is_sorted_by_key(|node| node["createdIndex"].as_u64()));
     // The listing of one level skips the pages of the queue.
-    ask(port, "PUT /keys/top/z value=1");
-    assert_eq!(body(&ask(port, "GET /keys/top"))["node"]["nodes"][1]["key"], "/top/z");
+    call(port, "PUT /keys/top/z value=1");
+    assert_eq!(body(&call(port, "GET /keys/top"))["node"]["nodes"][1]["key"], "/top/z");
     // The keys from `/v2/keys/x` to `/v2/keys/y`, at each revision.
-    let newest: u64 =
-        ask(port, "GET /keys").header("x-etcd-index").and_then(|index| index.parse().ok()).expect("an index");
+    let newest: u64 = call(port, "GET /keys")
+        .header("x-etcd-index")
+        .and_then(|index| index.parse().ok())
+        .expect("an index");
     for revision in 1..=newest {
         let range =
             format!(r#"{{"key":"L3YyL2tleXMveA==","range_end":"L3YyL2tleXMveQ==","revision":{revision}}}"#);

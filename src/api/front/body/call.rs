@@ -32,7 +32,7 @@ impl Call {
     }
 
     /// Keeps the memory of the call while it is open.
-    pub(crate) fn keep(&mut self, permit: Permit) {
+    pub(crate) fn hold_permit(&mut self, permit: Permit) {
         self.permit = Some(permit);
     }
 

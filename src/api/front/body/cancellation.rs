@@ -29,8 +29,8 @@ impl Cancellation {
         Self { events: Vec::new(), deadline: deadline.map(|at| Deadline { at, timer: None }) }
     }
 
-    pub fn add(&mut self, event: EndSignal, says: ClientError) {
-        self.events.push((event, says));
+    pub fn add(&mut self, event: EndSignal, error: ClientError) {
+        self.events.push((event, error));
     }
 
     /// Waits for `future`, but not longer than the deadline. Events are not checked here: the service of a stream sees
@@ -46,8 +46,10 @@ impl Cancellation {
     /// Ready with the client's error when an event has occurred. Cheap otherwise.
     pub fn poll_events(&mut self, context: &mut Context<'_>) -> Poll<Status> {
         let mut events = self.events.iter_mut();
-        if let Some(says) = events.find_map(|(event, says)| event.poll(context).is_ready().then_some(*says)) {
-            return Poll::Ready(says.into());
+        if let Some(error) =
+            events.find_map(|(event, error)| event.poll(context).is_ready().then_some(*error))
+        {
+            return Poll::Ready(error.into());
         }
         // A busy stream never waits, so a running timer is checked here, too.
         if self.deadline.as_ref().is_some_and(|deadline| deadline.timer.is_some()) {
@@ -67,7 +69,7 @@ impl Cancellation {
 
     /// The client's error if an event has occurred, even if this call has not been woken for it yet.
     pub fn has_occurred(&self) -> Option<Status> {
-        self.events.iter().find(|(event, _)| event.has_occurred()).map(|(_, says)| (*says).into())
+        self.events.iter().find(|(event, _)| event.has_occurred()).map(|(_, error)| (*error).into())
     }
 }
 

@@ -22,7 +22,7 @@ pub const ENCODING: &str = "grpc-encoding";
 /// Larger messages are sent uncompressed, because a whole message is in memory while it is compressed.
 const MAX_COMPRESSED_BYTES: usize = 4 << 20;
 /// Longer messages are compressed on another thread than the connection's.
-const SHORT_BYTES: usize = 32 << 10;
+const MAX_INLINE_BYTES: usize = 32 << 10;
 const COMPRESSED: u8 = 1;
 /// The first bytes of gzip data, and the size of its header.
 const MAGIC: [u8; 3] = [0x1f, 0x8b, 8];
@@ -31,8 +31,8 @@ const HEADER_BYTES: usize = 10;
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Compresses `text`, and appends it to `begin`.
-pub fn gzip(text: &[u8], begin: Vec<u8>) -> Vec<u8> {
-    let mut encoder = GzEncoder::new(begin, Compression::fast());
+pub fn gzip(text: &[u8], output: Vec<u8>) -> Vec<u8> {
+    let mut encoder = GzEncoder::new(output, Compression::fast());
     encoder.write_all(text).and_then(|()| encoder.finish()).expect("writing to memory cannot fail")
 }
 
@@ -43,18 +43,18 @@ struct Messages(BytesMut);
 impl Messages {
     /// The compression flag and the length of the next message.
     fn next(&self) -> Option<(u8, usize)> {
-        let [kind, length @ ..] = *self.0.first_chunk::<PREFIX_BYTES>()?;
-        Some((kind, u32::from_be_bytes(length) as usize))
+        let [flag, length @ ..] = *self.0.first_chunk::<PREFIX_BYTES>()?;
+        Some((flag, u32::from_be_bytes(length) as usize))
     }
 
     /// The next message, if it is complete.
     fn take(&mut self) -> Option<(u8, Bytes)> {
-        let (kind, length) = self.next()?;
+        let (flag, length) = self.next()?;
         if self.0.len() < PREFIX_BYTES + length {
             return None;
         }
         self.0.advance(PREFIX_BYTES);
-        Some((kind, self.0.split_to(length).freeze()))
+        Some((flag, self.0.split_to(length).freeze()))
     }
 }
 
@@ -81,10 +81,10 @@ impl Decompressed {
             {
                 return Poll::Ready(Some(Err(too_large(length, self.max_message_bytes).into())));
             }
-            if let Some((kind, message)) = self.messages.take() {
-                let plain = match kind {
+            if let Some((flag, message)) = self.messages.take() {
+                let plain = match flag {
                     COMPRESSED => decompress(&message, self.max_message_bytes),
-                    kind => Ok(framed(kind, &message)),
+                    flag => Ok(framed(flag, &message)),
                 };
                 return Poll::Ready(Some(plain.map(Frame::data).map_err(Into::into)));
             }
@@ -106,9 +106,9 @@ impl Decompressed {
     }
 }
 
-fn framed(kind: u8, message: &[u8]) -> Bytes {
+fn framed(flag: u8, message: &[u8]) -> Bytes {
     let length = u32::try_from(message.len()).expect("length was read from four bytes");
-    [&[kind], &length.to_be_bytes()[..], message].concat().into()
+    [&[flag], &length.to_be_bytes()[..], message].concat().into()
 }
 
 /// Decompresses a message and frames it. Stops above the limit. The errors are those of Go's gRPC.
@@ -119,17 +119,17 @@ pub fn decompress(bytes: &[u8], max_message_bytes: usize) -> Result<Bytes, Statu
         Some(header) if header.starts_with(&MAGIC) => Ok(()),
         Some(_) => Err("gzip: invalid header"),
     };
-    header.map_err(|fault| Status::internal(format!("grpc: failed to decompress the message: {fault}")))?;
+    header.map_err(|reason| Status::internal(format!("grpc: failed to decompress the message: {reason}")))?;
     let mut message = vec![0; PREFIX_BYTES];
     let limit = max_message_bytes as u64 + 1;
     MultiGzDecoder::new(bytes).take(limit).read_to_end(&mut message).map_err(|error| {
-        let fault = match error.kind() {
+        let reason = match error.kind() {
             ErrorKind::UnexpectedEof => "unexpected EOF",
             // flate2 reports a wrong checksum only by this text.
             _ if error.to_string().contains("checksum") => "gzip: invalid checksum",
             _ => "flate: corrupt input",
         };
-        Status::internal(format!("grpc: failed to read decompressed data: {fault}"))
+        Status::internal(format!("grpc: failed to read decompressed data: {reason}"))
     })?;
     let length = message.len() - PREFIX_BYTES;
     if length > max_message_bytes {
@@ -176,13 +176,13 @@ impl Compressed {
             if let Some(plain) = self.take_plain() {
                 return Poll::Ready(Some(Ok(Frame::data(plain))));
             }
-            let whole = self.take_whole();
-            if whole.iter().map(Bytes::len).sum::<usize>() > SHORT_BYTES {
-                self.compressing = Some(spawn_blocking(move || compress(&whole)));
+            let complete = self.take_compressible();
+            if complete.iter().map(Bytes::len).sum::<usize>() > MAX_INLINE_BYTES {
+                self.compressing = Some(spawn_blocking(move || compress(&complete)));
                 continue;
             }
-            if !whole.is_empty() {
-                return Poll::Ready(Some(Ok(Frame::data(compress(&whole)))));
+            if !complete.is_empty() {
+                return Poll::Ready(Some(Ok(Frame::data(compress(&complete)))));
             }
             if self.messages.0.is_empty() {
                 // A watch may last for months, and would keep the memory of its largest response.
@@ -214,26 +214,26 @@ impl Compressed {
     }
 
     /// The complete messages that are to be compressed.
-    fn take_whole(&mut self) -> Vec<Bytes> {
-        let mut whole = Vec::new();
+    fn take_compressible(&mut self) -> Vec<Bytes> {
+        let mut complete = Vec::new();
         while self.plain_bytes == 0
             && self.messages.next().is_some_and(|(_, length)| length <= MAX_COMPRESSED_BYTES)
             && let Some((_, message)) = self.messages.take()
         {
-            whole.push(message);
+            complete.push(message);
         }
-        whole
+        complete
     }
 }
 
 fn compress(messages: &[Bytes]) -> Bytes {
     let mut out = Vec::new();
     for message in messages {
-        let begin = out.len();
+        let start = out.len();
         out.extend_from_slice(&[COMPRESSED, 0, 0, 0, 0]);
         out = gzip(message, out);
-        let length = u32::try_from(out.len() - begin - PREFIX_BYTES).expect("message is short");
-        out[begin + 1..begin + PREFIX_BYTES].copy_from_slice(&length.to_be_bytes());
+        let length = u32::try_from(out.len() - start - PREFIX_BYTES).expect("message is short");
+        out[start + 1..start + PREFIX_BYTES].copy_from_slice(&length.to_be_bytes());
     }
     out.into()
 }

@@ -10,9 +10,9 @@ use crate::client_error::ClientError;
 use crate::telemetry::metrics::Metrics;
 
 /// A stream that closes with success, because its service sees the server's stop before the response does.
-struct ClosedByStop(watch::Sender<bool>);
+struct ClosedByShutdown(watch::Sender<bool>);
 
-impl Body for ClosedByStop {
+impl Body for ClosedByShutdown {
     type Data = Bytes;
     type Error = Status;
 
@@ -34,7 +34,7 @@ fn a_stopping_server_closes_streams_with_an_error() {
     let metrics = Metrics::new(false);
     let rpc = metrics.rpcs().find("/etcdserverpb.Watch/Watch").expect("method exists");
     let call = Call::begin(metrics, rpc, InFlight::uncounted());
-    let inner = tonic::body::Body::new(ClosedByStop(stop));
+    let inner = tonic::body::Body::new(ClosedByShutdown(stop));
     let mut cancellation = Cancellation::default();
     cancellation.add(EndSignal::new(stopping), ClientError::Stopped);
     let mut body = ResponseBody::grpc(inner, &HeaderMap::new(), call, cancellation);
@@ -50,7 +50,7 @@ proptest! {
     #![proptest_config(crate::tests::seeds::properties(256))]
 
     #[test]
-    fn messages_are_found_in_any_pieces(sizes in proptest::collection::vec(0usize..40, 0..20), piece in 1usize..50) {
+    fn messages_are_found_in_any_chunks(sizes in proptest::collection::vec(0usize..40, 0..20), chunk in 1usize..50) {
         let mut bytes = Vec::new();
         for size in &sizes {
             bytes.push(0);
@@ -58,7 +58,7 @@ proptest! {
             bytes.resize(bytes.len() + size, 7);
         }
         let mut framing = Framing::default();
-        let found: Vec<_> = bytes.chunks(piece).map(|piece| framing.pass(piece)).collect();
+        let found: Vec<_> = bytes.chunks(chunk).map(|chunk| framing.scan(chunk)).collect();
         prop_assert_eq!(found.iter().map(|counts| counts.messages).sum::<u64>(), sizes.len() as u64);
         prop_assert_eq!(found.iter().map(|counts| counts.bytes).sum::<u64>(), sizes.iter().sum::<usize>() as u64);
         prop_assert_eq!(found.iter().map(|counts| counts.largest).max().unwrap_or(0), sizes.iter().copied().max().unwrap_or(0));
@@ -68,13 +68,13 @@ proptest! {
     #[test]
     fn counts_do_not_depend_on_chunk_sizes(
         bytes in proptest::collection::vec(prop_oneof![Just(0u8), Just(0xff), any::<u8>()], 0..200),
-        piece in 1usize..50,
+        chunk in 1usize..50,
     ) {
-        let whole = Framing::default().pass(&bytes);
+        let whole = Framing::default().scan(&bytes);
         let mut framing = Framing::default();
-        let pieces: Vec<_> = bytes.chunks(piece).map(|piece| framing.pass(piece)).collect();
-        prop_assert_eq!(pieces.iter().map(|counts| counts.messages).sum::<u64>(), whole.messages);
-        prop_assert_eq!(pieces.iter().map(|counts| counts.bytes).sum::<u64>(), whole.bytes);
-        prop_assert_eq!(pieces.iter().map(|counts| counts.largest).max().unwrap_or(0), whole.largest);
+        let chunks: Vec<_> = bytes.chunks(chunk).map(|chunk| framing.scan(chunk)).collect();
+        prop_assert_eq!(chunks.iter().map(|counts| counts.messages).sum::<u64>(), whole.messages);
+        prop_assert_eq!(chunks.iter().map(|counts| counts.bytes).sum::<u64>(), whole.bytes);
+        prop_assert_eq!(chunks.iter().map(|counts| counts.largest).max().unwrap_or(0), whole.largest);
     }
 }

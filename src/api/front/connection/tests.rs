@@ -24,24 +24,24 @@ const OPTIONS: ConnectionOptions = ConnectionOptions {
 };
 
 /// A client, and the server task of its connection.
-struct Served {
+struct TestConnection {
     client: DuplexStream,
     /// While false, requests wait for their answer.
-    answers: Arc<AtomicBool>,
+    responds: Arc<AtomicBool>,
     task: JoinHandle<Result<(), BoxError>>,
     _stop: watch::Sender<bool>,
 }
 
 /// Serves a connection as the server does, with the same answer to every request.
-fn serve_one(slot: ConnectionSlot, options: ConnectionOptions) -> Served {
+fn serve_one(slot: ConnectionSlot, options: ConnectionOptions) -> TestConnection {
     let (client, stream) = duplex(1 << 16);
     let (stop, stopping) = watch::channel(false);
-    let answers = Arc::new(AtomicBool::new(true));
-    let may_answer = answers.clone();
-    let answer = move |_request| -> ResponseFuture {
-        let may_answer = may_answer.clone();
+    let responds = Arc::new(AtomicBool::new(true));
+    let may_respond = responds.clone();
+    let handler = move |_request| -> ResponseFuture {
+        let may_respond = may_respond.clone();
         Box::pin(async move {
-            while !may_answer.load(Ordering::Relaxed) {
+            while !may_respond.load(Ordering::Relaxed) {
                 sleep(Duration::from_millis(1)).await;
             }
             ResponseBody::of_http(text(StatusCode::OK, "well"))
@@ -53,22 +53,22 @@ fn serve_one(slot: ConnectionSlot, options: ConnectionOptions) -> Served {
         let Some((protocol, stream)) = detect_protocol(stream, &mut close_signal).await? else {
             return Ok(());
         };
-        let (stream, answer) = (batch_writes(stream, true), (answer, Account::internal()));
+        let (stream, handler) = (batch_writes(stream, true), (handler, Account::internal()));
         match protocol {
             DetectedProtocol::Http2 => {
-                serve_http2(stream, answer, (options, stream_window_bytes()), close_signal).await
+                serve_http2(stream, handler, (options, stream_window_bytes()), close_signal).await
             }
-            _ => serve_http1(stream, answer, close_signal).await,
+            _ => serve_http1(stream, handler, close_signal).await,
         }
     });
-    Served { client, answers, task, _stop: stop }
+    TestConnection { client, responds, task, _stop: stop }
 }
 
 async fn free_slot() -> ConnectionSlot {
     ConnectionLimits::new(1000).take(METRICS, &mut None).await
 }
 
-async fn read_answer(client: &mut DuplexStream) {
+async fn read_response(client: &mut DuplexStream) {
     let mut read = Vec::new();
     while !read.ends_with(b"well") {
         assert_ne!(client.read_buf(&mut read).await.expect("connection is open"), 0, "closed after {read:?}");
@@ -98,7 +98,7 @@ async fn a_client_may_be_silent_before_each_request() {
     for _ in 0..3 {
         sleep(HOUR).await;
         served.client.write_all(REQUEST).await.expect("connection is open");
-        read_answer(&mut served.client).await;
+        read_response(&mut served.client).await;
     }
 }
 
@@ -125,11 +125,11 @@ async fn keepalive_pings_follow_the_options() {
 
 /// Takes all slots with connections that are never evicted, except for one that has sent `sent`. Returns whether that
 /// one is evicted.
-async fn is_closed(sent: &[u8], answers: bool) -> (bool, Served) {
+async fn is_evicted(sent: &[u8], responds: bool) -> (bool, TestConnection) {
     let connection_limits = ConnectionLimits::new(1000);
     let mut last_warning = None;
     let mut served = serve_one(connection_limits.take(METRICS, &mut last_warning).await, OPTIONS);
-    served.answers.store(answers, Ordering::Relaxed);
+    served.responds.store(responds, Ordering::Relaxed);
     served.client.write_all(sent).await.expect("connection is open");
     // Gives the server time to read that and to answer.
     sleep(Duration::from_secs(1)).await;
@@ -150,20 +150,20 @@ async fn is_closed(sent: &[u8], answers: bool) -> (bool, Served) {
 async fn idle_connections_are_closed_for_new_ones() {
     let http2 = [PREFACE, SETTINGS].concat();
     for sent in [b"", &REQUEST[..9], REQUEST, &http2, &[&http2, CALL].concat()] {
-        let (is_closed, served) = is_closed(sent, true).await;
-        assert!(is_closed, "after {:?}", String::from_utf8_lossy(sent));
+        let (was_evicted, served) = is_evicted(sent, true).await;
+        assert!(was_evicted, "after {:?}", String::from_utf8_lossy(sent));
         served.task.await.expect("server task does not panic").expect("connection closes without an error");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_connection_that_waits_for_an_answer_stays_open() {
-    let (was_closed, mut served) = is_closed(REQUEST, false).await;
-    served.answers.store(true, Ordering::Relaxed);
-    read_answer(&mut served.client).await;
+async fn connection_awaiting_a_response_is_not_evicted() {
+    let (was_closed, mut served) = is_evicted(REQUEST, false).await;
+    served.responds.store(true, Ordering::Relaxed);
+    read_response(&mut served.client).await;
     assert!(!was_closed);
     let call = [PREFACE, SETTINGS, CALL].concat();
-    let (was_closed, mut served) = is_closed(&call, false).await;
+    let (was_closed, mut served) = is_evicted(&call, false).await;
     let go_away = 7;
     let before = frames(&mut served.client, Duration::from_secs(1)).await;
     assert!(!was_closed && !before.contains(&go_away), "{before:?}");

@@ -45,9 +45,9 @@ impl Dispatcher {
     }
 
     /// Records a request that reaches no service.
-    pub(super) fn audit_refusal<B>(&self, request: &Request<B>, caller: &Caller, why: &str) {
+    pub(super) fn audit_refusal<B>(&self, request: &Request<B>, caller: &Caller, reason: &str) {
         if let Some(call) = self.begin_http("http", request, caller) {
-            call.write_line(CallEnding::denied(why), CallSubject::default());
+            call.write_line(CallEnding::denied(reason), CallSubject::default());
         }
     }
 

@@ -22,16 +22,16 @@ pub(super) fn check(access: CopyAccess, effect: Effect, request: Bytes) -> Resul
     let lists_alarms = |alarm: AlarmRequest| alarm.action() == AlarmAction::Get;
     let refusal = match effect {
         Effect::Reads => return Ok(()),
-        Effect::OfTxn if TxnRequest::decode(&*request).is_ok_and(|txn| has_only_ranges(&txn)) => {
+        Effect::DependsOnTxn if TxnRequest::decode(&*request).is_ok_and(|txn| has_only_ranges(&txn)) => {
             return Ok(());
         }
-        Effect::OfAlarm if AlarmRequest::decode(&*request).is_ok_and(lists_alarms) => return Ok(()),
-        Effect::Writes | Effect::OfTxn => match access {
+        Effect::DependsOnAlarm if AlarmRequest::decode(&*request).is_ok_and(lists_alarms) => return Ok(()),
+        Effect::Writes | Effect::DependsOnTxn => match access {
             CopyAccess::Writable => return Ok(()),
             CopyAccess::ReadOnly => READ_ONLY,
         },
         Effect::Exports => NO_SNAPSHOT,
-        Effect::Administers | Effect::OfAlarm => NO_ADMINISTRATION,
+        Effect::Administers | Effect::DependsOnAlarm => NO_ADMINISTRATION,
     };
     Err(Status::failed_precondition(refusal))
 }

@@ -33,7 +33,7 @@ use crate::telemetry::phases::CallPhase;
 use crate::wire::Reply;
 
 /// The answer of a service to a call.
-pub(super) enum ServiceAnswer {
+pub(super) enum ServiceResponse {
     Message(Reply),
     Stream(Response<tonic::body::Body>),
 }
@@ -56,11 +56,11 @@ impl OpenCall {
     ) -> ResponseFuture {
         Box::pin(async move {
             let Observation { dispatcher, clock, request, .. } = &mut self.observation;
-            let answer = {
-                let answer = pin!(dispatcher.answer_unary(row, (extensions, &mut body), request));
-                self.cancellation.before(pin!(clock.measured(answer))).await
+            let result = {
+                let result = pin!(dispatcher.handle_unary(row, (extensions, &mut body), request));
+                self.cancellation.before(pin!(clock.measured(result))).await
             };
-            self.respond(answer.flatten().map(ServiceAnswer::Message))
+            self.respond(result.flatten().map(ServiceResponse::Message))
         })
     }
 
@@ -71,21 +71,21 @@ impl OpenCall {
     ) -> ResponseFuture {
         Box::pin(async move {
             let Observation { dispatcher, clock, .. } = &mut self.observation;
-            let answer = {
-                let answer = pin!(dispatcher.answer_stream(row, request));
-                self.cancellation.before(pin!(clock.measured(answer))).await
+            let result = {
+                let result = pin!(dispatcher.handle_stream(row, request));
+                self.cancellation.before(pin!(clock.measured(result))).await
             };
-            self.respond(answer.flatten().map(ServiceAnswer::Stream))
+            self.respond(result.flatten().map(ServiceResponse::Stream))
         })
     }
 
     #[inline]
-    fn respond(mut self, answer: Result<ServiceAnswer, Status>) -> Response<ResponseBody> {
-        self.observation.end(answer.as_ref());
+    fn respond(mut self, result: Result<ServiceResponse, Status>) -> Response<ResponseBody> {
+        self.observation.end(result.as_ref());
         let Self { call, cancellation, .. } = self;
-        let response = match answer {
-            Ok(ServiceAnswer::Message(reply)) => ResponseBody::of_reply(reply, call, cancellation),
-            Ok(ServiceAnswer::Stream(response)) => {
+        let response = match result {
+            Ok(ServiceResponse::Message(reply)) => ResponseBody::of_reply(reply, call, cancellation),
+            Ok(ServiceResponse::Stream(response)) => {
                 let (parts, body) = response.into_parts();
                 let body = ResponseBody::grpc(body, &parts.headers, call, cancellation);
                 Response::from_parts(parts, body)
@@ -105,17 +105,17 @@ impl Dispatcher {
     ) -> ResponseFuture {
         let path = request.uri().path();
         let (Some(rpc), Some(row)) = (self.metrics.rpcs().find(path), handlers::row_of(path)) else {
-            return Box::pin(ready(refuse(unknown(path, &self.metrics).into())));
+            return Box::pin(ready(refuse(unknown_method_error(path, &self.metrics).into())));
         };
-        let has_no_end = row.has_no_end;
-        let guard = if has_no_end { InFlight::uncounted() } else { self.in_flight.enter() };
+        let is_long_lived = row.is_long_lived;
+        let guard = if is_long_lived { InFlight::uncounted() } else { self.in_flight.enter() };
         let mut call = Call::begin(self.metrics.clone(), rpc, guard);
         let mut observation = Observation::new(self, caller.clone(), call.began);
         observation.begin(&mut request);
         // Also with authentication off: a lagging member may learn at the read barrier that it is on.
         observation.token = token_header(request.headers()).cloned();
         let this = &*observation.dispatcher;
-        let CallOptions { timeout, is_compressed, wants_leader, version, .. } =
+        let CallOptions { timeout, is_compressed, requires_leader, version, .. } =
             match this.options(row, &request, &mut call) {
                 Ok(options) => options,
                 Err(refusal) => {
@@ -126,13 +126,13 @@ impl Dispatcher {
             };
         let is_old_client = is_before_3_6(version);
         let deadline = timeout.and_then(|timeout| call.began.checked_add(timeout));
-        let stream_cancellation = || this.stream_cancellation(deadline, wants_leader);
-        let cancellation = if has_no_end { stream_cancellation() } else { Cancellation::at(deadline) };
+        let stream_cancellation = || this.stream_cancellation(deadline, requires_leader);
+        let cancellation = if is_long_lived { stream_cancellation() } else { Cancellation::at(deadline) };
         let token = observation.token.as_ref().and_then(token_text);
         request.extensions_mut().insert(CallContext { caller, token, deadline });
         let ((head, source), max_bytes) = (request.into_parts(), this.max_message_bytes());
         let messages = RequestMessages::new(source, is_compressed, max_bytes);
-        let body = RequestBody::new(messages, &call, max_bytes, has_no_end.then(stream_cancellation));
+        let body = RequestBody::new(messages, &call, max_bytes, is_long_lived.then(stream_cancellation));
         let open = OpenCall { observation, call, cancellation, is_compressed, is_old_client };
         match row.handler {
             RpcHandler::Unary(handler) => open.run_unary((row, handler), head.extensions, body),
@@ -140,23 +140,23 @@ impl Dispatcher {
         }
     }
 
-    fn stream_cancellation(&self, deadline: Option<Instant>, wants_leader: bool) -> Cancellation {
+    fn stream_cancellation(&self, deadline: Option<Instant>, requires_leader: bool) -> Cancellation {
         let mut cancellation = Cancellation::at(deadline);
         cancellation.add(EndSignal::new(self.stopping.clone()), ClientError::Stopped);
-        if wants_leader {
+        if requires_leader {
             cancellation.add(EndSignal::new(self.leaderless.clone()), ClientError::NoLeader);
         }
         cancellation
     }
 
     /// `observed` gets the parts of the request as they become known.
-    async fn answer_unary(
+    async fn handle_unary(
         &self,
         (row, handler): (&'static RpcRow, Handler<Services>),
         (extensions, body): (Extensions, &mut RequestBody),
         observed: &mut UnaryRequest,
     ) -> Result<Reply, Status> {
-        observed.path = (!row.has_no_end).then_some(row.path);
+        observed.path = (!row.is_long_lived).then_some(row.path);
         self.services.auth.guard.allow(row.rule, &extensions).await?;
         let receiving = CallPhase::Receive.enter();
         let start = body.start().await;
@@ -183,12 +183,12 @@ impl Dispatcher {
         extensions: &Extensions,
         body: (&mut RequestBody, MessageStart),
     ) -> Result<(Bytes, AdmittedRequest), Status> {
-        let max_txn_ops = matches!(row.effect, Effect::OfTxn).then_some(self.services.kv.max_txn_ops);
-        let kind = RequestKind { max_txn_ops, has_no_end: row.has_no_end };
+        let max_txn_ops = matches!(row.effect, Effect::DependsOnTxn).then_some(self.services.kv.max_txn_ops);
+        let kind = RequestKind { max_txn_ops, is_long_lived: row.is_long_lived };
         admission::read_request(Account::of(extensions), body, kind).await
     }
 
-    async fn answer_stream(
+    async fn handle_stream(
         &self,
         (row, handler): (&'static RpcRow, StreamHandler),
         mut request: Request<RequestBody>,
@@ -221,12 +221,12 @@ impl Dispatcher {
             Status::from(ClientError::InvalidClientAPIVersion)
         })?;
         self.metrics.count_client(call.rpc.kind, version);
-        if options.wants_leader && self.consensus.last_known_leader() == MemberId(0) {
+        if options.requires_leader && self.consensus.last_known_leader() == MemberId(0) {
             return Err(Status::from(ClientError::NoLeader).into());
         }
         let account = Account::of(request.extensions());
-        let is_short = call.rpc.kind == RpcKind::Unary && !row.has_no_end;
-        call.keep(admission::open_call(account, row.lane, is_short, options.header_bytes)?);
+        let is_short = call.rpc.kind == RpcKind::Unary && !row.is_long_lived;
+        call.hold_permit(admission::open_call(account, row.lane, is_short, options.header_bytes)?);
         Ok(options)
     }
 }
@@ -262,7 +262,7 @@ fn refuse(CallRefusal { status, http }: CallRefusal) -> Response<ResponseBody> {
 }
 
 /// The error of Go's gRPC for an unknown path.
-fn unknown(path: &str, metrics: &Metrics) -> Status {
+fn unknown_method_error(path: &str, metrics: &Metrics) -> Status {
     match path.strip_prefix('/').and_then(|path| path.rsplit_once('/')) {
         Some((service, method)) if metrics.rpcs().has_service(service) => {
             Status::unimplemented(format!("unknown method {method} for service {service}"))

@@ -11,7 +11,7 @@ use prost::Message;
 use tonic::{Code, Status};
 
 use super::Dispatcher;
-use super::grpc::{ServiceAnswer, token_text};
+use super::grpc::{ServiceResponse, token_text};
 use crate::api::front::body::RequestSource;
 use crate::api::rpc::{CallContext, Caller};
 use crate::telemetry::audit::{AuditLevel, AuditLog, AuditedCall, CallEnding};
@@ -59,7 +59,7 @@ struct Details {
 
 /// The response of Range or Txn, without its pairs.
 #[derive(Message)]
-struct ReadOutline {
+struct ResponseSummary {
     #[prost(message, optional, tag = "1")]
     header: Option<pb::ResponseHeader>,
     #[prost(int64, tag = "4")]
@@ -83,12 +83,12 @@ impl Observation {
     }
 
     #[inline]
-    pub fn end(&mut self, answer: Result<&ServiceAnswer, &Status>) {
+    pub fn end(&mut self, result: Result<&ServiceResponse, &Status>) {
         self.has_ended = true;
         self.clock.end_wait();
-        let took = self.clock.began.elapsed();
+        let took = self.clock.started.elapsed();
         if took > self.dispatcher.observers.slow_calls.threshold || self.details.is_some() {
-            self.record(answer, took);
+            self.record(result, took);
         }
     }
 
@@ -113,14 +113,14 @@ impl Observation {
     }
 
     #[cold]
-    fn record(&mut self, answer: Result<&ServiceAnswer, &Status>, took: Duration) {
+    fn record(&mut self, result: Result<&ServiceResponse, &Status>, took: Duration) {
         // A stream that fails at once has its error in the headers.
-        let of_stream = match answer {
-            Ok(ServiceAnswer::Stream(response)) => Status::from_header_map(response.headers()),
+        let stream_status = match result {
+            Ok(ServiceResponse::Stream(response)) => Status::from_header_map(response.headers()),
             _ => None,
         };
-        let error = answer.err().or(of_stream.as_ref()).filter(|status| status.code() != Code::Ok);
-        let reply = if let Ok(ServiceAnswer::Message(reply)) = answer { Some(reply) } else { None };
+        let error = result.err().or(stream_status.as_ref()).filter(|status| status.code() != Code::Ok);
+        let reply = if let Ok(ServiceResponse::Message(reply)) = result { Some(reply) } else { None };
         let slow_calls = &self.dispatcher.observers.slow_calls;
         if let Some(path) = self.request.path
             && took > slow_calls.threshold
@@ -149,7 +149,7 @@ impl Observation {
         (reply, error): (Option<&Reply>, Option<&'b Status>),
     ) -> SlowCall<'b> {
         let method = method_of(path);
-        let outline = reply.filter(|_| method == "Range").and_then(decoded::<ReadOutline>);
+        let summary = reply.filter(|_| method == "Range").and_then(decoded::<ResponseSummary>);
         SlowCall {
             path,
             took,
@@ -159,7 +159,7 @@ impl Observation {
             content: self.subject(method).summary(),
             request_bytes: self.request.message.as_ref().map_or(0, Bytes::len),
             response_bytes: reply.map_or(0, Reply::bytes).saturating_sub(PREFIX_BYTES),
-            response_count: outline.map(|outline| outline.count),
+            response_count: summary.map(|summary| summary.count),
             error: error.map(Status::message),
         }
     }
@@ -224,7 +224,7 @@ pub(super) fn method_of(path: &str) -> &str {
 /// Adds the facts that only the response has.
 fn with_reply(subject: CallSubject, method: &str, reply: &Reply) -> CallSubject {
     match method {
-        "Range" | "Txn" => match decoded::<ReadOutline>(reply).and_then(|outline| outline.header) {
+        "Range" | "Txn" => match decoded::<ResponseSummary>(reply).and_then(|summary| summary.header) {
             Some(header) => subject.with("read_revision", header.revision),
             None => subject,
         },

@@ -17,7 +17,7 @@ pub struct CallOptions<'a> {
     /// Requests are compressed by gzip, and so are the answers.
     pub is_compressed: bool,
     /// The call is refused if there is no leader, and cancelled if the leader is lost.
-    pub wants_leader: bool,
+    pub requires_leader: bool,
     /// The version of the client.
     pub version: Option<&'a HeaderValue>,
     /// The size of all headers.
@@ -49,7 +49,7 @@ impl<'a> CallOptions<'a> {
             match name.as_str() {
                 "grpc-timeout" => options.timeout = Some(read_timeout(value)?),
                 ENCODING => encoding = Some(value.as_bytes()),
-                "hasleader" => options.wants_leader = value == "true",
+                "hasleader" => options.requires_leader = value == "true",
                 "client-api-version" => options.version = Some(value),
                 _ => {}
             }
@@ -77,15 +77,15 @@ fn read_timeout(value: &HeaderValue) -> Result<Duration, CallRefusal> {
         status: Status::internal(format!("malformed grpc-timeout: {reason}")),
         http: StatusCode::BAD_REQUEST,
     };
-    let fault = match value.len() {
+    let problem = match value.len() {
         0 | 1 => Some("timeout string is too short"),
         2..=9 => None,
         _ => Some("timeout string is too long"),
     };
-    if let Some(fault) = fault {
-        return Err(malformed(format!("transport: {fault}: {text:?}")));
+    if let Some(problem) = problem {
+        return Err(malformed(format!("transport: {problem}: {text:?}")));
     }
-    let (number, unit) = text.split_at(text.char_indices().next_back().map_or(0, |(place, _)| place));
+    let (number, unit) = text.split_at(text.char_indices().next_back().map_or(0, |(index, _)| index));
     let unit = match unit {
         "H" => Duration::from_secs(3600),
         "M" => Duration::from_secs(60),

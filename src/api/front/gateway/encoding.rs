@@ -38,25 +38,25 @@ impl<'de> Visitor<'de> for Object<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<Vec<u8>, A::Error> {
-        let (mut out, mut given, mut chosen) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut out, mut seen_fields, mut seen_oneofs) = (Vec::new(), Vec::new(), Vec::new());
         while let Some(name) = object.next_key::<String>()? {
             let field = self.0.get_field_by_name(&name).or_else(|| self.0.get_field_by_json_name(&name));
             let Some(field) = field else {
                 object.next_value::<IgnoredAny>()?;
                 continue;
             };
-            if given.contains(&field.number()) {
+            if seen_fields.contains(&field.number()) {
                 return Err(Error::custom(format!("duplicate field {name:?}")));
             }
-            given.push(field.number());
+            seen_fields.push(field.number());
             let before = out.len();
             let value = object.next_value_seed(FieldValue { field: &field, is_item: false, out: &mut out });
             value.map_err(|error| Error::custom(format!("{name}: {error}")))?;
-            if let Some(choice) = field.containing_oneof().filter(|_| out.len() > before) {
-                if chosen.contains(&choice) {
-                    return Err(Error::custom(format!("{name}: {} is already set", choice.name())));
+            if let Some(oneof) = field.containing_oneof().filter(|_| out.len() > before) {
+                if seen_oneofs.contains(&oneof) {
+                    return Err(Error::custom(format!("{name}: {} is already set", oneof.name())));
                 }
-                chosen.push(choice);
+                seen_oneofs.push(oneof);
             }
         }
         Ok(out)
@@ -181,11 +181,11 @@ impl<'de> Visitor<'de> for FieldValue<'_> {
 
 /// Accepts the alphabet for URLs, too, and the line breaks of the program `base64`.
 fn decode_base64<E: Error>(text: &str) -> Result<Vec<u8>, E> {
-    let standard = text.bytes().filter_map(|letter| match letter {
+    let standard = text.bytes().filter_map(|byte| match byte {
         b'\r' | b'\n' => None,
         b'-' => Some(b'+'),
         b'_' => Some(b'/'),
-        letter => Some(letter),
+        byte => Some(byte),
     });
     let decoded = BASE64.decode(text).or_else(|_| BASE64.decode(standard.collect::<Vec<_>>()));
     decoded.map_err(|error| E::custom(format!("invalid base64: {error}")))
@@ -203,7 +203,7 @@ mod tests {
     /// An object with every field, but only the first one of a choice.
     fn sample(kind: &MessageDescriptor) -> Value {
         let is_first = |field: &FieldDescriptor| {
-            field.containing_oneof().is_none_or(|choice| choice.fields().next().as_ref() == Some(field))
+            field.containing_oneof().is_none_or(|oneof| oneof.fields().next().as_ref() == Some(field))
         };
         let value = |field: FieldDescriptor| {
             let value = match field.kind() {

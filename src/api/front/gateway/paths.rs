@@ -55,7 +55,7 @@ pub const PATHS: &[(&str, &str, &str)] = &[
 ];
 
 /// The paths of Decklog's own services.
-pub(super) const OWN_PATHS: &[(&str, &str, &str)] = &[
+pub(super) const DECKLOG_PATHS: &[(&str, &str, &str)] = &[
     ("console/members", "decklogconsole.Overview", "MemberStatuses"),
     ("console/quotas", "decklogconsole.Quotas", "PrefixQuotas"),
     ("console/search", "decklogconsole.Names", "Search"),

@@ -10,8 +10,8 @@ use prost_reflect::MessageDescriptor;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tonic::Status;
 
-use super::answers::SHORT_BYTES;
 use super::encoding::encode;
+use super::responses::SHORT_BYTES;
 use crate::wire::put_prefix;
 
 /// Bytes from the client, in a request or over a websocket.
@@ -24,20 +24,20 @@ pub struct JsonRequests {
     has_ended: bool,
     /// A long message on a thread for long work.
     converting: Option<JoinHandle<Result<Bytes, Status>>>,
-    kind: MessageDescriptor,
+    descriptor: MessageDescriptor,
     max_bytes: usize,
 }
 
 impl JsonRequests {
     /// Reads messages of type `kind`. No JSON object may be longer than `max_bytes`.
-    pub fn new(input: Input, kind: MessageDescriptor, max_bytes: usize) -> Self {
+    pub fn new(input: Input, descriptor: MessageDescriptor, max_bytes: usize) -> Self {
         Self {
             input,
             buffer: BytesMut::new(),
             scan: Scan::default(),
             has_ended: false,
             converting: None,
-            kind,
+            descriptor,
             max_bytes,
         }
     }
@@ -48,7 +48,7 @@ impl JsonRequests {
             let message = ready!(Pin::new(converting).poll(context));
             self.converting = None;
             return Poll::Ready(Some(
-                message.unwrap_or_else(|ended| Err(Status::internal(ended.to_string()))),
+                message.unwrap_or_else(|join_error| Err(Status::internal(join_error.to_string()))),
             ));
         }
         loop {
@@ -81,8 +81,8 @@ impl JsonRequests {
 
     /// Converts the first `end` bytes.
     fn poll_message(&mut self, end: usize, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
-        let (text, kind) = (self.buffer.split_to(end), self.kind.clone());
-        let convert = move || match encode(&kind, &text) {
+        let (text, descriptor) = (self.buffer.split_to(end), self.descriptor.clone());
+        let convert = move || match encode(&descriptor, &text) {
             Ok(message) => Ok(framed(&message)),
             Err(error) => Err(Status::invalid_argument(error.to_string())),
         };
@@ -106,7 +106,7 @@ pub fn framed(message: &[u8]) -> Bytes {
 struct Scan {
     at: usize,
     depth: usize,
-    is_in_text: bool,
+    is_in_string: bool,
     is_escaped: bool,
 }
 
@@ -116,9 +116,9 @@ impl Scan {
             self.at += 1;
             match byte {
                 _ if self.is_escaped => self.is_escaped = false,
-                b'\\' => self.is_escaped = self.is_in_text,
-                b'"' => self.is_in_text = !self.is_in_text,
-                _ if self.is_in_text => {}
+                b'\\' => self.is_escaped = self.is_in_string,
+                b'"' => self.is_in_string = !self.is_in_string,
+                _ if self.is_in_string => {}
                 b'{' => self.depth += 1,
                 b'}' => {
                     self.depth = self.depth.saturating_sub(1);
@@ -145,18 +145,18 @@ mod tests {
     use super::*;
     use crate::wire::DESCRIPTORS;
 
-    fn all_of(text: &str, piece: usize) -> Vec<Result<Bytes, String>> {
-        let pieces: Vec<_> = text
+    fn parse_all(text: &str, chunk: usize) -> Vec<Result<Bytes, String>> {
+        let chunks: Vec<_> = text
             .as_bytes()
-            .chunks(piece)
-            .map(|piece| Ok::<_, Infallible>(Frame::data(Bytes::copy_from_slice(piece))))
+            .chunks(chunk)
+            .map(|chunk| Ok::<_, Infallible>(Frame::data(Bytes::copy_from_slice(chunk))))
             .collect();
-        let input = StreamBody::new(futures_util::stream::iter(pieces))
+        let input = StreamBody::new(futures_util::stream::iter(chunks))
             .map_err(|never| match never {})
             .boxed_unsync();
         let pool = DescriptorPool::decode(DESCRIPTORS).expect("descriptors come from the build");
-        let kind = pool.get_message_by_name("etcdserverpb.PutRequest").expect("message type exists");
-        let mut requests = JsonRequests::new(input, kind, 1000);
+        let descriptor = pool.get_message_by_name("etcdserverpb.PutRequest").expect("message type exists");
+        let mut requests = JsonRequests::new(input, descriptor, 1000);
         let mut context = Context::from_waker(std::task::Waker::noop());
         let mut found = Vec::new();
         while let Poll::Ready(Some(next)) = requests.poll_next(&mut context) {
@@ -173,24 +173,24 @@ mod tests {
         #![proptest_config(crate::tests::seeds::properties(256))]
 
         #[test]
-        fn values_are_found_in_any_pieces(piece in 1usize..40) {
+        fn objects_are_found_in_any_chunks(chunk in 1usize..40) {
             let text = " {\"key\":\"Zm9v\"}\n{\"value\":null,\"new\":{\"a\":[\"}\\\"}\"]}} {}\n";
-            let found = all_of(text, piece);
+            let found = parse_all(text, chunk);
             prop_assert_eq!(found, vec![Ok(Bytes::from_static(b"\0\0\0\0\x05\x0a\x03foo")), Ok(Bytes::from_static(&[0; 5])), Ok(Bytes::from_static(&[0; 5]))]);
         }
 
         #[test]
-        fn invalid_messages_are_refused(piece in 1usize..40) {
+        fn invalid_messages_are_refused(chunk in 1usize..40) {
             for text in ["{\"key\":5}", "{\"key\":\"Zm9v\"", "[]", "7", "nonsense", "}", "\"{}\""] {
-                let found = all_of(text, piece);
+                let found = parse_all(text, chunk);
                 prop_assert!(matches!(found.as_slice(), [Err(_)]), "{text}: {found:?}");
             }
         }
     }
 
     #[test]
-    fn a_value_without_end_is_refused() {
-        let found = all_of(&format!("{{\"key\":\"{}", "a".repeat(5000)), 100);
+    fn oversized_incomplete_object_is_refused() {
+        let found = parse_all(&format!("{{\"key\":\"{}", "a".repeat(5000)), 100);
         assert_eq!(found, [Err("the JSON message is larger than 1000 bytes".to_owned())]);
     }
 }

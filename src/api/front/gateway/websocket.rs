@@ -52,11 +52,11 @@ impl UpgradeTask {
 
 /// Whether a request asks for a websocket, and its connection can be upgraded.
 pub fn is_upgrade(request: &Request<Incoming>) -> bool {
-    let is_one = request
+    let is_websocket = request
         .headers()
         .get(UPGRADE)
         .is_some_and(|wanted| wanted.as_bytes().eq_ignore_ascii_case(b"websocket"));
-    is_one
+    is_websocket
         && request.headers().contains_key(SEC_WEBSOCKET_KEY)
         && request.extensions().get::<UpgradeTask>().is_some()
 }
@@ -101,7 +101,7 @@ impl Gateway {
             WebSocketConfig::default().max_message_size(Some(max_bytes)).max_frame_size(Some(max_bytes));
         let socket: WebSocketStream<TokioIo<Upgraded>> =
             WebSocketStream::from_raw_socket(socket, Role::Server, Some(config)).await;
-        let (mut answers, mut messages) = socket.split();
+        let (mut responses, mut messages) = socket.split();
         let (requests, input) = mpsc::channel(MAX_QUEUED_REQUESTS);
         let read = async {
             while let Some(Ok(message)) = messages.next().await {
@@ -114,26 +114,30 @@ impl Gateway {
         let write = async {
             let input: Input = StreamBody::new(ReceiverStream::new(input)).boxed_unsync();
             let response = self.call_service(&method, (input, 0), &head).await;
-            let mut body = response.unwrap_or_else(|status| super::failed(&status)).into_body();
+            let mut body = response.unwrap_or_else(|status| super::error_response(&status)).into_body();
             // The pieces of a long unary answer are the fragments of one message.
             let has_fragments = !method.is_server_streaming() && matches!(body, ResponseBody::Stream(_));
             let (account, mut kind) = (Account::of(&head.extensions), Data::Text);
-            let lane = if method.is_server_streaming() { Lane::Events } else { Lane::Answers };
+            let lane = if method.is_server_streaming() { Lane::Events } else { Lane::Responses };
             while let Some(Ok(frame)) = body.frame().await {
                 let text = frame.into_data().unwrap_or_default();
-                let _transfer = account.begin_transfer(lane);
+                let _transfer = account.start_transfer(lane);
                 if has_fragments {
-                    answers.send(fragment(text, std::mem::replace(&mut kind, Data::Continue), false)).await?;
+                    responses
+                        .send(fragment(text, std::mem::replace(&mut kind, Data::Continue), false))
+                        .await?;
                     continue;
                 }
-                for piece in fragments(String::from_utf8_lossy(text.trim_ascii_end()).into_owned().into()) {
-                    answers.send(piece).await?;
+                for message_frame in
+                    fragments(String::from_utf8_lossy(text.trim_ascii_end()).into_owned().into())
+                {
+                    responses.send(message_frame).await?;
                 }
             }
             if has_fragments {
-                answers.send(fragment(Bytes::new(), kind, true)).await?;
+                responses.send(fragment(Bytes::new(), kind, true)).await?;
             }
-            answers.close().await
+            responses.close().await
         };
         tokio::select! {
             // The client has disconnected.
@@ -159,7 +163,7 @@ fn fragment(text: Bytes, kind: Data, is_last: bool) -> Message {
 /// The token from `Sec-WebSocket-Protocol: Bearer, TOKEN`. Browsers cannot send an `authorization` header with a
 /// websocket.
 fn bearer(headers: &HeaderMap) -> Option<HeaderValue> {
-    let asked = headers.get(SEC_WEBSOCKET_PROTOCOL)?.to_str().ok()?;
-    let token = asked.strip_prefix("Bearer,")?.trim();
+    let protocols = headers.get(SEC_WEBSOCKET_PROTOCOL)?.to_str().ok()?;
+    let token = protocols.strip_prefix("Bearer,")?.trim();
     HeaderValue::from_str(&format!("Bearer {token}")).ok()
 }

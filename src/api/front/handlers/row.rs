@@ -17,7 +17,7 @@ pub(in crate::api::front) struct RpcRow {
     pub handler: RpcHandler,
     /// The memory from which the open call is paid.
     pub lane: Lane,
-    pub has_no_end: bool,
+    pub is_long_lived: bool,
     pub is_for_learners: bool,
 }
 
@@ -32,9 +32,9 @@ pub(in crate::api::front) enum Effect {
     /// It hands out the whole state.
     Exports,
     /// It reads or writes, depending on its request.
-    OfTxn,
+    DependsOnTxn,
     /// It reads or administers, depending on its request.
-    OfAlarm,
+    DependsOnAlarm,
 }
 
 #[derive(Clone, Copy)]
@@ -62,7 +62,7 @@ pub(super) const fn stream(path: &'static str, rule: Rule, effect: Effect, handl
 
 impl RpcRow {
     const fn new(path: &'static str, rule: Rule, effect: Effect, handler: RpcHandler) -> Self {
-        Self { path, rule, effect, handler, lane: Lane::Calls, has_no_end: false, is_for_learners: false }
+        Self { path, rule, effect, handler, lane: Lane::Calls, is_long_lived: false, is_for_learners: false }
     }
 
     /// The call keeps leases or the cluster alive, or tells whether it is. It has memory of its own.
@@ -71,13 +71,13 @@ impl RpcRow {
     }
 
     /// The call waits for other clients, or lasts as long as its client wants. The server's stop does not wait for it.
-    pub(super) const fn without_end(self) -> Self {
-        Self { has_no_end: true, ..self }
+    pub(super) const fn long_lived(self) -> Self {
+        Self { is_long_lived: true, ..self }
     }
 
     /// A learner answers the call. As in etcd, these are its status, snapshots and ranges, of which the KV service
     /// refuses the linearizable ones. Unlike etcd, a learner also maintains its own store.
-    pub(super) const fn at_learners(self) -> Self {
+    pub(super) const fn served_by_learners(self) -> Self {
         Self { is_for_learners: true, ..self }
     }
 }

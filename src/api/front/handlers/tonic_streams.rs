@@ -14,13 +14,13 @@ use tower_service::Service;
 use crate::api::front::body::RequestBody;
 use crate::wire::MessageCodec;
 
-type Opening<S> = BoxFuture<'static, Result<Response<S>, Status>>;
+type OpenFuture<S> = BoxFuture<'static, Result<Response<S>, Status>>;
 
 /// One request, and a stream of responses.
 pub(super) fn from_server<T, R, A, S>(
     request: http::Request<RequestBody>,
     service: T,
-    open: fn(T, Request<R>) -> Opening<S>,
+    open: fn(T, Request<R>) -> OpenFuture<S>,
 ) -> BoxFuture<'static, http::Response<Body>>
 where
     T: Clone + Send + 'static,
@@ -36,7 +36,7 @@ where
 pub(super) fn both_ways<T, R, A, S>(
     request: http::Request<RequestBody>,
     service: T,
-    open: fn(T, Request<Streaming<R>>) -> Opening<S>,
+    open: fn(T, Request<Streaming<R>>) -> OpenFuture<S>,
 ) -> BoxFuture<'static, http::Response<Body>>
 where
     T: Clone + Send + 'static,
@@ -55,19 +55,19 @@ fn grpc<A: Message + 'static, R: Message + Default + 'static>() -> Grpc<MessageC
 
 struct Method<T, R, S> {
     service: T,
-    open: fn(T, Request<R>) -> Opening<S>,
+    open: fn(T, Request<R>) -> OpenFuture<S>,
 }
 
 impl<T: Clone, R, S> Service<Request<R>> for Method<T, R, S> {
     type Response = Response<S>;
     type Error = Status;
-    type Future = Opening<S>;
+    type Future = OpenFuture<S>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Status>> {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: Request<R>) -> Opening<S> {
+    fn call(&mut self, request: Request<R>) -> OpenFuture<S> {
         (self.open)(self.service.clone(), request)
     }
 }

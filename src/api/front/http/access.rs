@@ -29,11 +29,11 @@ impl HttpAccess {
     }
 
     /// The origin that browsers may allow for a request with these headers.
-    pub fn origin(&self, asked: &HeaderMap) -> Option<HeaderValue> {
+    pub fn origin(&self, request_headers: &HeaderMap) -> Option<HeaderValue> {
         if allows(&self.origins, ANY) {
             return Some(HeaderValue::from_static(ANY));
         }
-        let origin = asked.get(ORIGIN)?;
+        let origin = request_headers.get(ORIGIN)?;
         allows(&self.origins, origin.to_str().ok()?).then(|| origin.clone())
     }
 
@@ -43,9 +43,9 @@ impl HttpAccess {
     /// # Errors
     /// The answer to such a page.
     pub(crate) fn check_origin<B>(&self, request: &Request<B>) -> Result<(), Box<HttpResponse>> {
-        let is_named =
-            |origin: &HeaderValue| self.origins.iter().any(|named| named != ANY && named == origin);
-        if foreign_origin(request).is_none_or(is_named) {
+        let is_listed =
+            |origin: &HeaderValue| self.origins.iter().any(|listed| listed != ANY && listed == origin);
+        if foreign_origin(request).is_none_or(is_listed) {
             return Ok(());
         }
         let text = "with --enable-ui, cross-origin requests are rejected; add the origin to --cors\n";
@@ -78,7 +78,7 @@ impl HttpAccess {
 fn foreign_origin<B>(request: &Request<B>) -> Option<&HeaderValue> {
     let (headers, authority) = (request.headers(), request.uri().authority());
     let origin = headers.get(ORIGIN)?;
-    let is_own = match headers.get("sec-fetch-site") {
+    let is_same_origin = match headers.get("sec-fetch-site") {
         // Browsers send this only over TLS and to loopback. It stays true behind a proxy that changes the host.
         Some(site) => site == "same-origin",
         None => {
@@ -88,7 +88,7 @@ fn foreign_origin<B>(request: &Request<B>) -> Option<&HeaderValue> {
             site.is_some_and(|(_, site)| Some(site) == host)
         }
     };
-    (!is_own).then_some(origin)
+    (!is_same_origin).then_some(origin)
 }
 
 /// Lets pages of an origin read an answer.
@@ -110,8 +110,8 @@ mod tests {
         let some = HttpAccess::new(&list(&["https://a.example"]), &list(&["store.example", "::1"]));
         let all = HttpAccess::new(&list(&["*"]), &[]);
         let origin = |access: &HttpAccess, name: &'static str| {
-            let asked = HeaderMap::from_iter([(ORIGIN, HeaderValue::from_static(name))]);
-            access.origin(&asked).map(|value| value.to_str().expect("origin is text").to_owned())
+            let request_headers = HeaderMap::from_iter([(ORIGIN, HeaderValue::from_static(name))]);
+            access.origin(&request_headers).map(|value| value.to_str().expect("origin is text").to_owned())
         };
         assert_eq!(origin(&some, "https://a.example").as_deref(), Some("https://a.example"));
         assert_eq!(origin(&some, "https://b.example"), None);

@@ -45,7 +45,7 @@ pub fn path<B>(request: &Request<B>) -> Result<String, Box<HttpResponse>> {
 
 /// Decodes a path. `None` if a percent sign is not followed by two hexadecimal digits.
 fn unescaped(path: &str) -> Option<Vec<u8>> {
-    let is_escape = |piece: &str| piece.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+    let is_escape = |part: &str| part.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
     path.split('%').skip(1).all(is_escape).then(|| percent_decode_str(path).collect())
 }
 
@@ -69,25 +69,25 @@ fn redirect<B>(request: &Request<B>, path: &[u8]) -> HttpResponse {
     if let Some(query) = request.uri().query().filter(|query| !query.is_empty()) {
         target = format!("{target}?{}", percent_encode(query.as_bytes(), CONTROLS));
     }
-    let mut answer = empty(StatusCode::MOVED_PERMANENTLY);
+    let mut response = empty(StatusCode::MOVED_PERMANENTLY);
     if matches!(*request.method(), Method::GET | Method::HEAD) {
-        answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8"));
+        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8"));
     }
     if request.method() == Method::GET {
         let link = [('&', "&amp;"), ('<', "&lt;"), ('>', "&gt;"), ('"', "&#34;"), ('\'', "&#39;")]
             .iter()
             .fold(target.clone(), |link, (character, entity)| link.replace(*character, entity));
-        *answer.body_mut() = format!("<a href=\"{link}\">Moved Permanently</a>.\n\n").into();
+        *response.body_mut() = format!("<a href=\"{link}\">Moved Permanently</a>.\n\n").into();
     }
     let target = HeaderValue::from_str(&target).expect("invisible characters are escaped");
-    answer.headers_mut().insert(LOCATION, target);
-    answer
+    response.headers_mut().insert(LOCATION, target);
+    response
 }
 
 fn empty(status: StatusCode) -> HttpResponse {
-    let mut answer = Response::new(Full::new(Bytes::new()));
-    *answer.status_mut() = status;
-    answer
+    let mut response = Response::new(Full::new(Bytes::new()));
+    *response.status_mut() = status;
+    response
 }
 
 #[cfg(test)]
@@ -102,13 +102,13 @@ mod tests {
         /// For any path, a redirect leads to a path that is not redirected again.
         #[test]
         fn a_redirect_is_followed_once(path in "/[a./%2eé\"<&]{0,12}") {
-            let ask = |path: &str| {
+            let resolve = |path: &str| {
                 let request = Request::get(path).body(()).ok()?;
                 Some(super::path(&request))
             };
-            if let Some(Err(answer)) = ask(&path) && answer.status() == StatusCode::MOVED_PERMANENTLY {
-                let target = answer.headers()[LOCATION].to_str().expect("location is text");
-                prop_assert!(ask(target).is_some_and(|found| found.is_ok()), "{} to {}", path, target);
+            if let Some(Err(response)) = resolve(&path) && response.status() == StatusCode::MOVED_PERMANENTLY {
+                let target = response.headers()[LOCATION].to_str().expect("location is text");
+                prop_assert!(resolve(target).is_some_and(|found| found.is_ok()), "{} to {}", path, target);
             }
         }
     }

@@ -11,29 +11,29 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::super::http::{HttpResponse, plain};
-use super::{json_answer, only_get};
+use super::{json_response, method_not_allowed};
 use crate::api::rpc::MaintenanceService;
 use crate::base::ids::LogIndex;
 use crate::cluster::corruption::TableSums;
 use crate::cluster::corruption::route::{
-    CLUSTER_HEADER, FUTURE_REVISION, MAX_BODY_BYTES, MEMBER_HEADER, PATH, PeerHash, SUMS_PATH, id_header,
+    CHECKSUMS_PATH, CLUSTER_HEADER, FUTURE_REVISION, MAX_BODY_BYTES, MEMBER_HEADER, PATH, PeerHash, id_header,
 };
 use crate::state::mvcc::{self, Reader};
 
 const BODY_TIMEOUT: Duration = Duration::from_secs(5);
 /// A hash reads the whole key space, so the process computes one at a time for its callers.
-static TURN: Semaphore = Semaphore::const_new(1);
+static RUNNING: Semaphore = Semaphore::const_new(1);
 /// The callers that may wait for their turn. Further ones are refused.
-static PLACES: Semaphore = Semaphore::const_new(16);
+static ADMITTED: Semaphore = Semaphore::const_new(16);
 
-pub(crate) fn asks_for_hash(request: &Request<Incoming>) -> bool {
-    [PATH, SUMS_PATH].contains(&request.uri().path())
+pub(crate) fn is_hash_request(request: &Request<Incoming>) -> bool {
+    [PATH, CHECKSUMS_PATH].contains(&request.uri().path())
 }
 
 pub(crate) async fn hash_kv(request: Request<Incoming>, service: &MaintenanceService) -> HttpResponse {
-    let (cluster, asks_for_sums) = (service.headers.cluster, request.uri().path() == SUMS_PATH);
+    let (cluster, wants_checksums) = (service.headers.cluster, request.uri().path() == CHECKSUMS_PATH);
     if request.method() != Method::GET {
-        return only_get();
+        return method_not_allowed();
     }
     if request.headers().get(CLUSTER_HEADER).is_some_and(|id| !id.is_empty() && *id != id_header(cluster.0)) {
         return plain(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch\n");
@@ -47,46 +47,46 @@ pub(crate) async fn hash_kv(request: Request<Incoming>, service: &MaintenanceSer
     }
     let body = Limited::new(request.into_body(), MAX_BODY_BYTES).collect();
     let Ok(Ok(body)) = timeout(BODY_TIMEOUT, body).await else { return refuse("error reading body") };
-    match number_in(&body.to_bytes(), if asks_for_sums { "index" } else { "revision" }) {
-        Some(index) if asks_for_sums => table_sums(LogIndex(index.cast_unsigned()), service),
+    match number_in(&body.to_bytes(), if wants_checksums { "index" } else { "revision" }) {
+        Some(index) if wants_checksums => table_checksums(LogIndex(index.cast_unsigned()), service),
         Some(revision) => hash_of_keys(revision, service).await,
         None => refuse("error unmarshalling request"),
     }
 }
 
-fn table_sums(index: LogIndex, service: &MaintenanceService) -> HttpResponse {
+fn table_checksums(index: LogIndex, service: &MaintenanceService) -> HttpResponse {
     if index > service.consensus.progress().applied().index {
         return refuse(FUTURE_REVISION);
     }
     match TableSums::after(index, &service.guard.leases, &service.guard.auth) {
-        Some(sums) => answer(&serde_json::json!(sums).to_string(), service),
+        Some(checksums) => ok_response(&serde_json::json!(checksums).to_string(), service),
         None => refuse("decklog: the checksums for this entry are no longer available"),
     }
 }
 
-fn answer(body: &str, service: &MaintenanceService) -> HttpResponse {
-    let mut answer = json_answer(service.headers.cluster, body);
-    answer.headers_mut().insert(MEMBER_HEADER, id_header(service.headers.member.0));
-    answer
+fn ok_response(body: &str, service: &MaintenanceService) -> HttpResponse {
+    let mut ok_response = json_response(service.headers.cluster, body);
+    ok_response.headers_mut().insert(MEMBER_HEADER, id_header(service.headers.member.0));
+    ok_response
 }
 
 async fn hash_of_keys(revision: i64, service: &MaintenanceService) -> HttpResponse {
-    let Ok(place) = PLACES.try_acquire() else {
+    let Ok(admitted) = ADMITTED.try_acquire() else {
         return plain(StatusCode::SERVICE_UNAVAILABLE, "decklog: too many hash requests\n");
     };
-    let turn = TURN.acquire().await.expect("the semaphore is never closed");
+    let running = RUNNING.acquire().await.expect("the semaphore is never closed");
     let (reader, timer) = (service.reader.clone(), service.metrics.hash_revision_seconds.start_timer());
     let hashing = tokio::task::spawn_blocking(move || {
         // The work continues if the caller hangs up, so it keeps the permits.
-        let _held = (place, turn, timer);
+        let _held = (admitted, running, timer);
         hash(&reader, revision)
     });
     match hashing.await {
-        Ok(Ok(hash)) => answer(&hash.to_json(), service),
+        Ok(Ok(hash)) => ok_response(&hash.to_json(), service),
         Ok(Err(mvcc::Error::FutureRevision)) => refuse(FUTURE_REVISION),
         Ok(Err(error)) => refuse(&format!("mvcc: {error}")),
-        Err(ended) => {
-            plain(StatusCode::INTERNAL_SERVER_ERROR, &format!("decklog: hashing ended early: {ended}\n"))
+        Err(join_error) => {
+            plain(StatusCode::INTERNAL_SERVER_ERROR, &format!("decklog: hashing ended early: {join_error}\n"))
         }
     }
 }

@@ -12,7 +12,7 @@ use tokio::io::ReadBuf;
 
 use super::header_block::AuthorityRemover;
 
-const HEAD_BYTES: usize = 9;
+const FRAME_HEADER_BYTES: usize = 9;
 const PRIORITY_BYTES: usize = 5;
 const HEADERS: u8 = 1;
 const CONTINUATION: u8 = 9;
@@ -25,7 +25,7 @@ const MAX_BLOCK_BYTES: usize = 512 << 10;
 /// Buffer capacity that an idle connection keeps.
 const MAX_KEPT_BYTES: usize = 8 << 10;
 /// All bytes that will ever arrive.
-const ALL: usize = usize::MAX;
+const UNLIMITED: usize = usize::MAX;
 
 /// Bytes from the client on their way to the server.
 pub struct AuthorityFilter {
@@ -43,7 +43,7 @@ pub struct AuthorityFilter {
 impl AuthorityFilter {
     /// A connection that begins with these bytes, and is not changed.
     pub fn unchecked(bytes: Vec<u8>) -> Self {
-        Self { checked: ALL, ..Self::http2(bytes) }
+        Self { checked: UNLIMITED, ..Self::http2(bytes) }
     }
 
     /// A connection that begins with HTTP/2's preface.
@@ -59,8 +59,8 @@ impl AuthorityFilter {
     }
 
     /// The server has read the whole buffer, and may read all further bytes straight from the connection.
-    pub fn is_over(&self) -> bool {
-        self.checked == ALL && self.read == self.bytes.len()
+    pub fn is_finished(&self) -> bool {
+        self.checked == UNLIMITED && self.read == self.bytes.len()
     }
 
     /// Copies bytes that the server may read into `buffer`. Returns whether there were any.
@@ -84,19 +84,19 @@ impl AuthorityFilter {
             self.read = 0;
         }
         if sent.is_empty() {
-            self.checked = ALL;
+            self.checked = UNLIMITED;
             return Ok(());
         }
         self.bytes.extend_from_slice(sent);
-        while let Some(head) = self.bytes.get(self.checked..).and_then(Head::read) {
+        while let Some(head) = self.bytes.get(self.checked..).and_then(FrameHeader::read) {
             if head.kind != HEADERS {
-                self.checked += HEAD_BYTES + head.length;
+                self.checked += FRAME_HEADER_BYTES + head.length;
                 continue;
             }
             match block_length(&self.bytes[self.checked..]) {
                 Some(length) if length <= MAX_BLOCK_BYTES => self.check_block(length),
                 // h2 refuses the block.
-                Some(_) if !self.has_invalid_authority => self.checked = ALL,
+                Some(_) if !self.has_invalid_authority => self.checked = UNLIMITED,
                 Some(_) => {
                     return Err(io::Error::new(io::ErrorKind::InvalidData, "header block is too long"));
                 }
@@ -121,7 +121,7 @@ impl AuthorityFilter {
             self.bytes.splice(self.checked..end, frames);
             self.checked += length;
         } else {
-            self.checked = ALL;
+            self.checked = UNLIMITED;
         }
     }
 }
@@ -131,12 +131,12 @@ impl AuthorityFilter {
 fn block_length(bytes: &[u8]) -> Option<usize> {
     let mut length = 0;
     for _ in 0..MAX_BLOCK_FRAMES {
-        let head = Head::read(&bytes[length..])?;
+        let head = FrameHeader::read(&bytes[length..])?;
         if length > 0 && head.kind != CONTINUATION {
             // h2 closes the connection because of this.
             return Some(length);
         }
-        length += HEAD_BYTES + head.length;
+        length += FRAME_HEADER_BYTES + head.length;
         if length > MAX_BLOCK_BYTES {
             return Some(length);
         }
@@ -147,7 +147,7 @@ fn block_length(bytes: &[u8]) -> Option<usize> {
             return Some(length);
         }
     }
-    Some(ALL)
+    Some(UNLIMITED)
 }
 
 /// The frames of a header block without the authority, and whether h2 would refuse the authority. `None` if the frames
@@ -160,24 +160,24 @@ fn without_authority(frames: &[u8], remover: &mut AuthorityRemover) -> Option<(V
     // The number of frames stays the same, and no frame becomes longer, because h2 limits both.
     let mut rest = block.as_slice();
     for frame in frames {
-        let (fragment, others) = rest.split_at(frame.fragment.len().min(rest.len()));
+        let (fragment, tail) = rest.split_at(frame.fragment.len().min(rest.len()));
         frame.write(fragment, &mut written);
-        rest = others;
+        rest = tail;
     }
     Some((written, authority.is_some_and(|authority| !authority.is_valid_authority())))
 }
 
 /// The header of a frame.
-struct Head {
+struct FrameHeader {
     length: usize,
     kind: u8,
     flags: u8,
     stream: [u8; 4],
 }
 
-impl Head {
+impl FrameHeader {
     fn read(bytes: &[u8]) -> Option<Self> {
-        let [high, middle, low, kind, flags, stream @ ..] = *bytes.first_chunk::<HEAD_BYTES>()?;
+        let [high, middle, low, kind, flags, stream @ ..] = *bytes.first_chunk::<FRAME_HEADER_BYTES>()?;
         let length = u32::from_be_bytes([0, high, middle, low]) as usize;
         Some(Self { length, kind, flags, stream })
     }
@@ -185,7 +185,7 @@ impl Head {
 
 /// A frame with a part of a header block.
 struct Frame<'a> {
-    head: Head,
+    head: FrameHeader,
     /// The stream priority that the client has sent.
     priority: &'a [u8],
     fragment: &'a [u8],
@@ -194,15 +194,15 @@ struct Frame<'a> {
 impl<'a> Frame<'a> {
     fn split(mut frames: &'a [u8]) -> Option<Vec<Self>> {
         let mut split = Vec::with_capacity(1);
-        while let Some(head) = Head::read(frames) {
-            let (payload, others) = frames[HEAD_BYTES..].split_at(head.length);
+        while let Some(head) = FrameHeader::read(frames) {
+            let (payload, tail) = frames[FRAME_HEADER_BYTES..].split_at(head.length);
             split.push(Self::read(head, payload)?);
-            frames = others;
+            frames = tail;
         }
         Some(split)
     }
 
-    fn read(head: Head, mut payload: &'a [u8]) -> Option<Self> {
+    fn read(head: FrameHeader, mut payload: &'a [u8]) -> Option<Self> {
         let has = |flag| head.kind == HEADERS && head.flags & flag != 0;
         let mut padding = 0;
         if has(PADDED) {

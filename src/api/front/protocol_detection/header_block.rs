@@ -8,8 +8,8 @@ use http::uri::Authority;
 
 /// Indexes of fields. `:authority` is the first entry of the static table. The newest entry of the dynamic table
 /// follows the last static one.
-const AUTHORITY: usize = 1;
-const NEWEST: usize = 62;
+const AUTHORITY_INDEX: usize = 1;
+const FIRST_DYNAMIC_INDEX: usize = 62;
 const NAME: &[u8] = b":authority";
 const NAME_IN_HUFFMAN_CODE: &[u8] = b"\xb8\x3b\x53\x39\xec\x32\x7d\x7f";
 /// The dynamic table has at most 4096 bytes, and an entry takes 32 bytes more than its text.
@@ -17,9 +17,9 @@ const MAX_REMOVED: usize = 4096 / (32 + NAME.len());
 
 /// The representation of a field, by the high bits of its first byte.
 const INDEXED: u8 = 0x80;
-const ADDED: u8 = 0x40;
-const TABLE_SIZE: u8 = 0x20;
-const NEVER_ADDED: u8 = 0x10;
+const INCREMENTAL_INDEXING: u8 = 0x40;
+const TABLE_SIZE_UPDATE: u8 = 0x20;
+const NEVER_INDEXED: u8 = 0x10;
 
 /// Tracks the dynamic table of one client through its header blocks.
 #[derive(Default)]
@@ -41,39 +41,37 @@ impl AuthorityRemover {
     /// The connection's next block without its authority, and the authority. The result is never longer than `block`.
     /// `None` if the block is malformed, and the server could not read it either.
     pub fn remove<'a>(&mut self, block: &'a [u8]) -> Option<(Vec<u8>, Option<HpackString<'a>>)> {
-        let (mut left, mut authority) = (Vec::with_capacity(block.len()), None);
+        let (mut output, mut authority) = (Vec::with_capacity(block.len()), None);
         let mut rest = block;
         while let Some(first) = rest.first() {
             let (kind, prefix_bits) = match first {
                 INDEXED.. => (INDEXED, 7),
-                ADDED.. => (ADDED, 6),
-                TABLE_SIZE.. => (TABLE_SIZE, 5),
-                _ => (first & NEVER_ADDED, 4),
+                INCREMENTAL_INDEXING.. => (INCREMENTAL_INDEXING, 6),
+                TABLE_SIZE_UPDATE.. => (TABLE_SIZE_UPDATE, 5),
+                _ => (first & NEVER_INDEXED, 4),
             };
-            let mut number = read_number(&mut rest, prefix_bits)?;
-            if kind != TABLE_SIZE {
-                number = self.index_at_server(number)?;
+            let mut index = read_integer(&mut rest, prefix_bits)?;
+            if kind != TABLE_SIZE_UPDATE {
+                index = self.index_at_server(index)?;
             }
-            let texts = rest;
-            let is_written_out = !matches!(kind, INDEXED | TABLE_SIZE);
-            let name = if is_written_out && number == 0 {
-                HpackString::read(&mut rest)?
-            } else {
-                HpackString::default()
-            };
-            let value = if is_written_out { HpackString::read(&mut rest)? } else { HpackString::default() };
-            let is_authority = kind != TABLE_SIZE && number == AUTHORITY || name.is_name_of_authority();
-            if kind == ADDED {
+            let strings = rest;
+            let is_literal = !matches!(kind, INDEXED | TABLE_SIZE_UPDATE);
+            let name =
+                if is_literal && index == 0 { HpackString::read(&mut rest)? } else { HpackString::default() };
+            let value = if is_literal { HpackString::read(&mut rest)? } else { HpackString::default() };
+            let is_authority =
+                kind != TABLE_SIZE_UPDATE && index == AUTHORITY_INDEX || name.is_name_of_authority();
+            if kind == INCREMENTAL_INDEXING {
                 self.add(is_authority);
             }
             if is_authority {
                 authority = Some(value);
                 continue;
             }
-            write_number(&mut left, kind, prefix_bits, number);
-            left.extend_from_slice(&texts[..texts.len() - rest.len()]);
+            write_integer(&mut output, kind, prefix_bits, index);
+            output.extend_from_slice(&strings[..strings.len() - rest.len()]);
         }
-        Some((left, authority))
+        Some((output, authority))
     }
 
     fn add(&mut self, is_removed: bool) {
@@ -88,14 +86,14 @@ impl AuthorityRemover {
 
     /// The server's index for a field that has this index at the client. A removed field gets `AUTHORITY`. Entries that
     /// the client has evicted make no difference. The oldest are evicted first, and are never referred to again.
-    fn index_at_server(&self, number: usize) -> Option<usize> {
-        let Some(newer) = number.checked_sub(NEWEST) else {
-            return Some(number);
+    fn index_at_server(&self, index: usize) -> Option<usize> {
+        let Some(newer) = index.checked_sub(FIRST_DYNAMIC_INDEX) else {
+            return Some(index);
         };
         let field = self.added.checked_sub(newer + 1)?;
         Some(match self.removed.binary_search(&field) {
-            Ok(_) => AUTHORITY,
-            Err(older) => number - (self.removed.len() - older),
+            Ok(_) => AUTHORITY_INDEX,
+            Err(older) => index - (self.removed.len() - older),
         })
     }
 }
@@ -103,9 +101,9 @@ impl AuthorityRemover {
 impl<'a> HpackString<'a> {
     fn read(rest: &mut &'a [u8]) -> Option<Self> {
         let is_huffman_code = rest.first()? & 0x80 != 0;
-        let length = read_number(rest, 7)?;
-        let (bytes, others) = rest.split_at_checked(length)?;
-        *rest = others;
+        let length = read_integer(rest, 7)?;
+        let (bytes, tail) = rest.split_at_checked(length)?;
+        *rest = tail;
         Some(Self { is_huffman_code, bytes })
     }
 
@@ -139,7 +137,7 @@ const CODES: [(u32, usize, &[u8]); 8] = [
 /// Decodes a Huffman string. `None` if it has a character that is not valid in an authority.
 fn decode(bytes: &[u8]) -> Option<Vec<u8>> {
     let (mut text, mut length, mut code) = (Vec::with_capacity(2 * bytes.len()), 0, 0);
-    for bit in bytes.iter().flat_map(|byte| (0..8).rev().map(move |place| byte >> place & 1)) {
+    for bit in bytes.iter().flat_map(|byte| (0..8).rev().map(move |position| byte >> position & 1)) {
         (length, code) = (length + 1, code << 1 | usize::from(bit));
         let of_length = CODES.iter().find(|(of, ..)| *of == length);
         if let Some(character) = of_length.and_then(|(_, first, all)| all.get(code.checked_sub(*first)?)) {
@@ -153,26 +151,26 @@ fn decode(bytes: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Reads an integer that begins in the low bits of a byte. Like h2, accepts at most five bytes.
-fn read_number(rest: &mut &[u8], prefix_bits: u32) -> Option<usize> {
-    let (first, mut others) = rest.split_first()?;
-    let most = (1 << prefix_bits) - 1;
-    let mut number = usize::from(*first) & most;
-    if number == most {
-        let last = others.iter().take(4).position(|byte| byte & 0x80 == 0)?;
-        let (bytes, behind) = others.split_at(last + 1);
-        for (place, byte) in bytes.iter().enumerate() {
-            number += usize::from(byte & 0x7f) << (7 * place);
+fn read_integer(rest: &mut &[u8], prefix_bits: u32) -> Option<usize> {
+    let (first, mut tail) = rest.split_first()?;
+    let prefix_max = (1 << prefix_bits) - 1;
+    let mut number = usize::from(*first) & prefix_max;
+    if number == prefix_max {
+        let last = tail.iter().take(4).position(|byte| byte & 0x80 == 0)?;
+        let (bytes, after) = tail.split_at(last + 1);
+        for (position, byte) in bytes.iter().enumerate() {
+            number += usize::from(byte & 0x7f) << (7 * position);
         }
-        others = behind;
+        tail = after;
     }
-    *rest = others;
+    *rest = tail;
     Some(number)
 }
 
-fn write_number(into: &mut Vec<u8>, kind: u8, prefix_bits: u32, number: usize) {
-    let most = (1 << prefix_bits) - 1;
-    into.push(kind | number.min(most) as u8);
-    let Some(mut rest) = number.checked_sub(most) else {
+fn write_integer(into: &mut Vec<u8>, kind: u8, prefix_bits: u32, number: usize) {
+    let prefix_max = (1 << prefix_bits) - 1;
+    into.push(kind | number.min(prefix_max) as u8);
+    let Some(mut rest) = number.checked_sub(prefix_max) else {
         return;
     };
     while rest >= 0x80 {

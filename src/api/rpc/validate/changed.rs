@@ -21,13 +21,13 @@ pub struct DeletedKeys {
 }
 
 impl ChangedKeys {
-    pub fn join(&mut self, mut other: Self) {
+    pub fn merge(&mut self, mut other: Self) {
         // The smaller set is merged into the larger one, so that few keys move, even with deep nesting.
         if self.puts.len() < other.puts.len() {
             std::mem::swap(&mut self.puts, &mut other.puts);
         }
         self.puts.extend(other.puts);
-        self.deleted.join(other.deleted);
+        self.deleted.merge(other.deleted);
     }
 }
 
@@ -59,7 +59,7 @@ impl DeletedKeys {
         self.keys.contains(key) || before.is_some_and(|(_, end)| key < end)
     }
 
-    fn join(&mut self, mut other: Self) {
+    fn merge(&mut self, mut other: Self) {
         if self.keys.len() < other.keys.len() {
             std::mem::swap(&mut self.keys, &mut other.keys);
         }
@@ -97,7 +97,7 @@ mod tests {
                 deleted
             };
             let mut deleted = gather(&one);
-            deleted.join(gather(&other));
+            deleted.merge(gather(&other));
             for key in (0..4).flat_map(|first| (0..5).map(move |second| (first, second))) {
                 let key = if key.1 == 4 { vec![key.0] } else { vec![key.0, key.1] };
                 let key = Bytes::from(key);

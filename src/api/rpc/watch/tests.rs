@@ -63,7 +63,7 @@ async fn settle(hub: &mut HubThread) {
 /// Prevents this bug: responses that were on their way kept the permits for requests, so the stream and its watchers
 /// stayed.
 #[tokio::test]
-async fn a_waiting_stream_ends_with_its_client() {
+async fn a_blocked_stream_closes_when_its_client_disconnects() {
     let keyspace = Keyspace::recover(Arc::new(MemoryStore::new())).expect("recovered").keyspace;
     let (mut hub, _changes, handle) = connect(keyspace.reader(), OPTIONS);
     let (service, stats) = (service(handle.clone(), keyspace.reader()), handle.stats());
@@ -98,10 +98,10 @@ async fn a_stream_ends_with_an_error_when_the_hub_stops() {
 }
 
 #[test]
-fn pieces_keep_all_events_in_order_below_the_limit() {
+fn fragments_keep_all_events_in_order_below_the_limit() {
     let events: Vec<_> = (0u8..10).map(|i| EncodedEvent::from_encoded(vec![i; 12].into())).collect();
-    let split = pieces(events.clone(), 61);
+    let split = event_groups(events.clone(), 61);
     assert_eq!(split.iter().map(Vec::len).collect::<Vec<_>>(), [3, 3, 3, 1]);
     assert_eq!(split.concat(), events);
-    assert_eq!(pieces(events, 1).len(), 10);
+    assert_eq!(event_groups(events, 1).len(), 10);
 }

@@ -24,16 +24,16 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 use tonic::body::Body;
 
-use crate::backup::destination::MAX_AT_ONCE;
+use crate::backup::destination::MAX_CONCURRENT_FETCHES;
 use crate::backup::object::MAX_OBJECT_BYTES;
 use crate::net::{HttpConnection, Target, Tls};
 
 /// A request fails when none of its bytes has moved for this time.
-pub(super) const STALL_LIMIT: Duration = Duration::from_secs(60);
+pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// An older connection is not used again, because a firewall may have forgotten it without telling either end.
-const IDLE_LIMIT: Duration = Duration::from_secs(15);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// An upload shows its progress after each piece of this size.
-const PIECE_BYTES: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 
 /// Clones share their connections, so all requests must run on one runtime.
 #[derive(Clone)]
@@ -60,25 +60,29 @@ impl S3Connections {
         request: &Request<Bytes>,
         progress: &Arc<Notify>,
     ) -> io::Result<Response<Bytes>> {
-        let mut begun = None;
+        let mut reused = None;
         // The server may have closed the idle connection. Then the request is repeated on a new one.
         if let Some(mut connection) = self.take_idle(&target)
             && connection.is_reusable().await
         {
-            begun = connection.send(in_pieces(request, progress)).await.ok().map(|begun| (connection, begun));
+            reused = connection
+                .send(with_upload_progress(request, progress))
+                .await
+                .ok()
+                .map(|reused| (connection, reused));
         }
-        let (connection, response) = match begun {
-            Some(begun) => begun,
+        let (connection, response) = match reused {
+            Some(reused) => reused,
             None => {
                 let mut connection = HttpConnection::open(&target, &self.tls).await?;
-                let response = connection.send(in_pieces(request, progress)).await?;
+                let response = connection.send(with_upload_progress(request, progress)).await?;
                 (connection, response)
             }
         };
         let (head, body) = response.into_parts();
         let body = read_body(body, progress).await?;
         let mut idle = self.idle.lock();
-        if idle.len() < MAX_AT_ONCE {
+        if idle.len() < MAX_CONCURRENT_FETCHES {
             idle.push(IdleConnection { target, connection, since: Instant::now() });
         }
         Ok(Response::from_parts(head, body))
@@ -86,9 +90,9 @@ impl S3Connections {
 
     fn take_idle(&self, target: &Target) -> Option<HttpConnection> {
         let mut idle = self.idle.lock();
-        idle.retain(|idle| idle.since.elapsed() < IDLE_LIMIT);
-        let place = idle.iter().rposition(|idle| idle.target == *target)?;
-        Some(idle.remove(place).connection)
+        idle.retain(|idle| idle.since.elapsed() < IDLE_TIMEOUT);
+        let index = idle.iter().rposition(|idle| idle.target == *target)?;
+        Some(idle.remove(index).connection)
     }
 }
 
@@ -119,7 +123,7 @@ impl HttpService for S3Connections {
             // The library repeats these. The writer of an object expects to meet its own first attempt.
             Some(Err(error)) => Err(HttpError::new(HttpErrorKind::Request, error)),
             None => {
-                let stalled = io::Error::other(format!("no data was transferred for {STALL_LIMIT:?}"));
+                let stalled = io::Error::other(format!("no data was transferred for {STALL_TIMEOUT:?}"));
                 Err(HttpError::new(HttpErrorKind::Timeout, stalled))
             }
         }
@@ -134,24 +138,24 @@ async fn unless_stalled<T>(work: impl Future<Output = T>, progress: &Notify) -> 
             biased;
             done = &mut work => return Some(done),
             () = progress.notified() => {}
-            () = sleep(STALL_LIMIT) => return None,
+            () = sleep(STALL_TIMEOUT) => return None,
         }
     }
 }
 
 /// A copy of the request that notifies `progress` as the connection takes its body.
-fn in_pieces(request: &Request<Bytes>, progress: &Arc<Notify>) -> Request<Body> {
+fn with_upload_progress(request: &Request<Bytes>, progress: &Arc<Notify>) -> Request<Body> {
     let (mut head, body) = request.clone().into_parts();
     if body.is_empty() {
         return Request::from_parts(head, Body::empty());
     }
     head.headers.insert(CONTENT_LENGTH, body.len().into());
     let progress = progress.clone();
-    let pieces = (0..body.len()).step_by(PIECE_BYTES).map(move |start| {
+    let chunks = (0..body.len()).step_by(CHUNK_BYTES).map(move |start| {
         progress.notify_one();
-        Ok::<_, Infallible>(Frame::data(body.slice(start..body.len().min(start + PIECE_BYTES))))
+        Ok::<_, Infallible>(Frame::data(body.slice(start..body.len().min(start + CHUNK_BYTES))))
     });
-    Request::from_parts(head, Body::new(StreamBody::new(stream::iter(pieces))))
+    Request::from_parts(head, Body::new(StreamBody::new(stream::iter(chunks))))
 }
 
 async fn read_body<B>(body: B, progress: &Notify) -> io::Result<Bytes>
@@ -174,23 +178,24 @@ mod tests {
     /// Moves a body of ten pieces, with a pause before each.
     async fn transfer(pause: Duration) -> [Option<usize>; 2] {
         let progress = Arc::new(Notify::new());
-        let content = Bytes::from(vec![7; 10 * PIECE_BYTES - 1]);
+        let content = Bytes::from(vec![7; 10 * CHUNK_BYTES - 1]);
         let slowly = |body: Body| {
-            StreamBody::new(body.into_data_stream().then(move |piece| async move {
+            StreamBody::new(body.into_data_stream().then(move |chunk| async move {
                 sleep(pause).await;
-                piece.map(Frame::data)
+                chunk.map(Frame::data)
             }))
         };
         let request = Request::new(content);
-        let upload = BodyExt::collect(slowly(in_pieces(&request, &progress).into_body()));
+        let upload = BodyExt::collect(slowly(with_upload_progress(&request, &progress).into_body()));
         let uploaded = unless_stalled(upload, &progress).await.map(|body| body.unwrap().to_bytes().len());
-        let download = read_body(slowly(in_pieces(&request, &Arc::default()).into_body()), &progress);
+        let download =
+            read_body(slowly(with_upload_progress(&request, &Arc::default()).into_body()), &progress);
         [uploaded, unless_stalled(download, &progress).await.map(|body| body.unwrap().len())]
     }
 
     #[tokio::test(start_paused = true)]
     async fn only_a_stalled_transfer_times_out() {
-        assert_eq!(transfer(STALL_LIMIT / 2).await, [Some(10 * PIECE_BYTES - 1); 2]);
-        assert_eq!(transfer(STALL_LIMIT * 2).await, [None; 2]);
+        assert_eq!(transfer(STALL_TIMEOUT / 2).await, [Some(10 * CHUNK_BYTES - 1); 2]);
+        assert_eq!(transfer(STALL_TIMEOUT * 2).await, [None; 2]);
     }
 }

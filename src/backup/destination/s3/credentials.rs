@@ -79,9 +79,12 @@ impl CredentialProvider for CheckedTokenFile {
     async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
         // The library itself reports a file that cannot be read.
         if std::fs::read(&self.path).is_ok_and(|token| HeaderValue::from_bytes(&token).is_err()) {
-            let why =
+            let reason =
                 format!("{TOKEN_FILE} {} has a line break or a control character: remove it", self.path);
-            return Err(object_store::Error::Generic { store: "S3", source: io::Error::other(why).into() });
+            return Err(object_store::Error::Generic {
+                store: "S3",
+                source: io::Error::other(reason).into(),
+            });
         }
         self.provider.get_credential().await
     }

@@ -11,8 +11,8 @@ pub fn memory() -> u64 {
     // In an LXC container, only this file shows the limit: `sysinfo` reports the host, and the cgroup may be hidden.
     let total_kib = read_field(Path::new("/proc/meminfo"), "MemTotal:").filter(|kib| *kib > 0);
     let bytes = total_kib.map_or_else(host_memory, |kib| kib.saturating_mul(1024));
-    let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    cgroup_limit(Path::new(CGROUP_ROOT), &own).map_or(bytes, |limit| limit.min(bytes))
+    let proc_cgroup = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    cgroup_limit(Path::new(CGROUP_ROOT), &proc_cgroup).map_or(bytes, |limit| limit.min(bytes))
 }
 
 fn host_memory() -> u64 {
@@ -28,29 +28,31 @@ fn read_field(file: &Path, name: &str) -> Option<u64> {
 }
 
 /// The lowest memory limit of a process's cgroups and of those above them. `own` is the text of `/proc/self/cgroup`.
-fn cgroup_limit(groups: &Path, own: &str) -> Option<u64> {
-    let limits = own.lines().flat_map(|line| {
+fn cgroup_limit(groups: &Path, proc_cgroup: &str) -> Option<u64> {
+    let limits = proc_cgroup.lines().flat_map(|line| {
         let mut parts = line.splitn(3, ':').skip(1);
-        let (kinds, path) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
-        let top = match kinds {
+        let (controllers, path) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+        let root = match controllers {
             // Version 2 has one tree for all controllers, version 1 has one tree for each.
             "" => Some(groups.to_owned()),
-            _ => kinds.split(',').any(|kind| kind == "memory").then(|| groups.join("memory")),
+            _ => {
+                controllers.split(',').any(|controller| controller == "memory").then(|| groups.join("memory"))
+            }
         };
-        top.and_then(|top| lowest(&top, path.trim_start_matches('/')))
+        root.and_then(|root| lowest_limit(&root, path.trim_start_matches('/')))
     });
     limits.min()
 }
 
-fn lowest(top: &Path, path: &str) -> Option<u64> {
+fn lowest_limit(root: &Path, path: &str) -> Option<u64> {
     // Without a limit, the file has "max" or a huge number. With version 1, a container sees only its
     // own group, at the top.
     const FILES: [&str; 3] = ["memory.max", "memory.high", "memory.limit_in_bytes"];
-    let group = top.join(path);
-    let groups = group.ancestors().take_while(|group| group.starts_with(top));
+    let group = root.join(path);
+    let groups = group.ancestors().take_while(|group| group.starts_with(root));
     let files = groups.flat_map(|group| FILES.map(|file| group.join(file)));
     // Version 1 also reports the limits of groups above the visible ones.
-    let inherited = read_field(&top.join("memory.stat"), "hierarchical_memory_limit");
+    let inherited = read_field(&root.join("memory.stat"), "hierarchical_memory_limit");
     files.filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok()).chain(inherited).min()
 }
 
@@ -59,9 +61,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_lowest_limit_counts() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let groups = folder.path();
+    fn the_lowest_cgroup_limit_applies() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let groups = dir.path();
         assert_eq!(cgroup_limit(groups, "0::/a/b\n"), None);
         fs::create_dir_all(groups.join("a/b")).expect("made");
         let limit = |group: &str, limit: &str| {

@@ -1,14 +1,14 @@
 //! Pins the JSON header of the file that keeps entries across a restart if the continuous backup does not have them yet.
 
-use super::Head;
-use crate::backup::Moment;
+use super::Header;
+use crate::backup::RestorePoint;
 use crate::tests::golden::assert_round_trip;
 
 #[test]
 fn unsaved_entries_header() {
-    let start = Moment { index: 2, term: 3, revision: 4, time: 5 };
+    let start = RestorePoint { index: 2, term: 3, revision: 4, time: 5 };
     assert_round_trip(
-        &Head { incarnation: 1, start, unsure: vec![(6, 7)] },
+        &Header { incarnation: 1, start, unreliable: vec![(6, 7)] },
         r#"{"incarnation":1,"start":{"index":2,"term":3,"revision":4,"time":5},"unsure":[[6,7]]}"#,
     );
 }

@@ -1,7 +1,7 @@
 //! All clusters of up to seven voters and two learners, with each number of unstarted and unreachable voters. The tests
 //! count the quorum of the changed cluster themselves, and compare.
 
-use Connection::{Broken, Fresh, Own, Sound};
+use Connection::{Down, Local, Recent, Stable};
 
 use super::*;
 
@@ -47,10 +47,10 @@ impl Cluster {
 
     fn connection(self, id: MemberId) -> Connection {
         match id.0 {
-            1 => Own,
-            100.. => Sound,
-            id if id <= self.up() => Sound,
-            _ => Broken,
+            1 => Local,
+            100.. => Stable,
+            id if id <= self.up() => Stable,
+            _ => Down,
         }
     }
 
@@ -106,12 +106,14 @@ fn promoting_a_learner_needs_a_started_quorum() {
 fn removing_a_voter_needs_a_quorum_afterwards() {
     Cluster::for_each(|cluster| {
         for id in 1..=cluster.voters {
-            let (left, rest) = (cluster.voters - 1, |count: u64, is_one: bool| count - u64::from(is_one));
+            let (remaining, without) = (cluster.voters - 1, |count: u64, includes_removed: bool| {
+                count - u64::from(includes_removed)
+            });
             let started = cluster.voters - cluster.unstarted;
-            let is_up = cluster.connection(MemberId(id)) != Broken;
-            let expected = if !is_majority(rest(started, id <= started), left) {
+            let is_up = cluster.connection(MemberId(id)) != Down;
+            let expected = if !is_majority(without(started, id <= started), remaining) {
                 Err(ClientError::MemberNotEnoughStarted)
-            } else if is_up && !is_majority(rest(cluster.up(), true), left) {
+            } else if is_up && !is_majority(without(cluster.up(), true), remaining) {
                 Err(ClientError::Unhealthy)
             } else {
                 Ok(())
@@ -132,7 +134,7 @@ fn changes_that_cost_no_quorum_are_never_refused() {
 }
 
 #[test]
-fn the_last_member_stays() {
+fn the_last_voter_cannot_be_removed() {
     let alone = Cluster { voters: 1, unstarted: 0, down: 0, learners: 1 };
     assert_eq!(alone.check(Change::Remove(1)), Err(ClientError::MemberNotEnoughStarted));
 }
@@ -140,9 +142,9 @@ fn the_last_member_stays() {
 /// A fresh connection may break again at any moment. The member does not count for the quorum, but its removal is
 /// checked like that of a connected one.
 #[test]
-fn a_fresh_connection_does_not_count() {
+fn a_recent_connection_does_not_count_for_quorum() {
     let members: Vec<_> = (1..=3).map(|id| member(id, "named", false)).collect();
-    let connection = |id: MemberId| [Own, Fresh, Broken][usize::try_from(id.0).expect("small") - 1];
+    let connection = |id: MemberId| [Local, Recent, Down][usize::try_from(id.0).expect("small") - 1];
     let check = |kind| check(&change(kind), &members, connection);
     assert_eq!(check(Change::Add(member(4, "", false))), Err(ClientError::Unhealthy));
     assert_eq!(check(Change::Remove(2)), Err(ClientError::Unhealthy));

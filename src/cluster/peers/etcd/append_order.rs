@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_real_gap_reaches_raft_with_the_next_append() {
+    fn a_real_gap_is_released_by_the_next_append() {
         for next in [(6, 7), (1, 2)] {
             let mut order = AppendOrder::new(1 << 20);
             assert_eq!(released(&mut order, &[(0, 1), (5, 6)]), [(0, 1)]);

@@ -12,47 +12,47 @@ use super::super::MAX_MESSAGE_BYTES;
 use super::client::SILENCE_LIMIT;
 
 /// A request of this size needs no room. So votes, heartbeats and renewals pass while large requests have all of it.
-const FREE_BYTES: usize = 64 << 10;
+const EXEMPT_BYTES: usize = 64 << 10;
 
 /// The memory for requests that have not arrived completely. A request that finds none is refused, and raft repeats it.
-pub(super) struct RequestRoom(Semaphore);
+pub(super) struct RequestBudget(Semaphore);
 
 /// The part of the room that one request has. Dropping it frees that part.
-pub(super) struct RoomShare<'a> {
-    room: &'a Semaphore,
-    taken: Option<SemaphorePermit<'a>>,
+pub(super) struct Reservation<'a> {
+    budget: &'a Semaphore,
+    permit: Option<SemaphorePermit<'a>>,
 }
 
-impl RequestRoom {
+impl RequestBudget {
     pub fn new() -> Self {
         Self(Semaphore::new(MAX_MESSAGE_BYTES))
     }
 
-    pub fn share(&self) -> RoomShare<'_> {
-        RoomShare { room: &self.0, taken: None }
+    pub fn reservation(&self) -> Reservation<'_> {
+        Reservation { budget: &self.0, permit: None }
     }
 
     /// Reads a body that is one message.
     pub async fn decode<T: Message + Default>(&self, mut body: Incoming) -> Result<T, Status> {
-        let (mut all, mut share) = (BytesMut::new(), self.share());
-        while share.read(&mut body, &mut all).await? {}
-        T::decode(all.freeze()).map_err(|error| Status::invalid_argument(error.to_string()))
+        let (mut received, mut reservation) = (BytesMut::new(), self.reservation());
+        while reservation.read(&mut body, &mut received).await? {}
+        T::decode(received.freeze()).map_err(|error| Status::invalid_argument(error.to_string()))
     }
 }
 
-impl RoomShare<'_> {
+impl Reservation<'_> {
     /// Appends the next bytes of a body. `false` at its end. Only bytes that have arrived count, not an announced length.
     pub async fn read(&mut self, body: &mut Incoming, received: &mut BytesMut) -> Result<bool, Status> {
         let Some(bytes) = next_bytes(body).await? else { return Ok(false) };
-        let covered = FREE_BYTES + self.taken.as_ref().map_or(0, SemaphorePermit::num_permits);
+        let covered = EXEMPT_BYTES + self.permit.as_ref().map_or(0, SemaphorePermit::num_permits);
         let missing = (received.len() + bytes.len()).saturating_sub(covered);
-        let more = self.room.try_acquire_many(u32::try_from(missing).unwrap_or(u32::MAX));
+        let more = self.budget.try_acquire_many(u32::try_from(missing).unwrap_or(u32::MAX));
         let mut more =
             more.map_err(|_full| Status::resource_exhausted("decklog: pending peer requests are too large"))?;
-        if let Some(taken) = self.taken.take() {
-            more.merge(taken);
+        if let Some(permit) = self.permit.take() {
+            more.merge(permit);
         }
-        self.taken = Some(more);
+        self.permit = Some(more);
         received.put(bytes);
         Ok(true)
     }

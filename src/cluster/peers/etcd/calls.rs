@@ -11,7 +11,7 @@ use tonic::Status;
 use super::super::handshake::broken;
 use super::super::{KnownCluster, Peers};
 use super::client::{PeerUrlClient, describe, version_at};
-use super::routes::{CLUSTER, Enveloped, LEASE_TIMES, LEASES, PROMOTE, id_of};
+use super::routes::{CLUSTER, Envelope, LEASE_TTL, LEASES, PROMOTE, parse_id_header};
 use crate::base::ids::{ClusterId, LeaseId, MemberId};
 use crate::client_error::ClientError;
 use crate::net::{Target, Tls};
@@ -31,8 +31,8 @@ impl Peers {
         ids: &[LeaseId],
     ) -> Result<Vec<i64>, Status> {
         let renew = |LeaseId(id)| async move {
-            let answer = self.ask_for_lease(leader, LEASES, pb::LeaseKeepAliveRequest { id }).await?;
-            Ok::<_, Status>(answer.map_or(0, |answer: pb::LeaseKeepAliveResponse| answer.ttl))
+            let response = self.lease_request(leader, LEASES, pb::LeaseKeepAliveRequest { id }).await?;
+            Ok::<_, Status>(response.map_or(0, |response: pb::LeaseKeepAliveResponse| response.ttl))
         };
         stream::iter(ids.to_vec()).map(renew).buffered(MAX_RENEWALS).try_collect().await
     }
@@ -43,8 +43,8 @@ impl Peers {
         request: pb::LeaseTimeToLiveRequest,
     ) -> Result<pb::LeaseTimeToLiveResponse, Status> {
         let unknown = pb::LeaseTimeToLiveResponse { id: request.id, ttl: -1, ..Default::default() };
-        let answer = self.ask_for_lease(leader, LEASE_TIMES, Enveloped { content: request }).await?;
-        Ok(answer.map_or(unknown, |Enveloped { content }| content))
+        let response = self.lease_request(leader, LEASE_TTL, Envelope { content: request }).await?;
+        Ok(response.map_or(unknown, |Envelope { content }| content))
     }
 
     /// Only etcd's leader knows whether a learner is in sync. Any member may propose the other changes.
@@ -53,10 +53,10 @@ impl Peers {
         leader: MemberId,
         id: u64,
     ) -> Result<Vec<pb::Member>, Status> {
-        let answer = self.post(leader, &format!("{PROMOTE}{id}"), Bytes::new()).await?;
-        let text = describe(&answer);
-        Err(match answer.status() {
-            StatusCode::OK => return members_of(&answer).ok_or_else(|| Status::unavailable(text)),
+        let response = self.post(leader, &format!("{PROMOTE}{id}"), Bytes::new()).await?;
+        let text = describe(&response);
+        Err(match response.status() {
+            StatusCode::OK => return parse_members(&response).ok_or_else(|| Status::unavailable(text)),
             StatusCode::NOT_FOUND => ClientError::MemberNotFound.into(),
             StatusCode::PRECONDITION_FAILED if text.contains("in sync") => {
                 ClientError::LearnerNotReady.into()
@@ -67,42 +67,42 @@ impl Peers {
     }
 
     /// `None` for a lease that does not exist.
-    async fn ask_for_lease<T: Message + Default>(
+    async fn lease_request<T: Message + Default>(
         &self,
         leader: MemberId,
         path: &str,
         request: impl Message,
     ) -> Result<Option<T>, Status> {
-        let answer = self.post(leader, path, request.encode_to_vec().into()).await?;
-        match answer.status() {
-            StatusCode::OK => T::decode(answer.into_body()).map(Some).map_err(|error| broken(error.into())),
+        let response = self.post(leader, path, request.encode_to_vec().into()).await?;
+        match response.status() {
+            StatusCode::OK => T::decode(response.into_body()).map(Some).map_err(|error| broken(error.into())),
             // Only etcd's own text counts. Decklog may have taken the member's place since.
-            StatusCode::NOT_FOUND if answer.body().starts_with(b"lease not found") => Ok(None),
-            _ => Err(Status::unavailable(describe(&answer))),
+            StatusCode::NOT_FOUND if response.body().starts_with(b"lease not found") => Ok(None),
+            _ => Err(Status::unavailable(describe(&response))),
         }
     }
 
     async fn post(&self, to: MemberId, path: &str, body: Bytes) -> Result<Response<Bytes>, Status> {
-        self.full_session(to)?.client.call(Method::POST, path, body).await.map_err(broken)
+        self.unrestricted_session(to)?.client.call(Method::POST, path, body).await.map_err(broken)
     }
 }
 
 /// The cluster as etcd at this URL knows it. `None` unless etcd answers.
-pub(in crate::cluster::peers) async fn ask_members(url: &str, tls: &Tls) -> Option<KnownCluster> {
-    let asked = async {
+pub(in crate::cluster::peers) async fn fetch_members(url: &str, tls: &Tls) -> Option<KnownCluster> {
+    let attempt = async {
         let target = Target::of(url)?;
         version_at(&target, tls).await.ok()??;
-        let answer = PeerUrlClient::new(&target, tls, HeaderMap::new())
+        let response = PeerUrlClient::new(&target, tls, HeaderMap::new())
             .call(Method::GET, "/members", Bytes::new())
             .await
             .ok()?;
-        let id = ClusterId(id_of(answer.headers(), &CLUSTER)?);
-        Some(KnownCluster { id, members: members_of(&answer)?, removed: Vec::new(), begun: Vec::new() })
+        let id = ClusterId(parse_id_header(response.headers(), &CLUSTER)?);
+        Some(KnownCluster { id, members: parse_members(&response)?, removed: Vec::new(), begun: Vec::new() })
     };
-    tokio::time::timeout(MEMBERS_TIMEOUT, asked).await.ok()?
+    tokio::time::timeout(MEMBERS_TIMEOUT, attempt).await.ok()?
 }
 
-fn members_of(answer: &Response<Bytes>) -> Option<Vec<pb::Member>> {
-    let members: Vec<EtcdMember> = serde_json::from_slice(answer.body()).ok()?;
+fn parse_members(response: &Response<Bytes>) -> Option<Vec<pb::Member>> {
+    let members: Vec<EtcdMember> = serde_json::from_slice(response.body()).ok()?;
     Some(members.into_iter().map(pb::Member::from).collect())
 }

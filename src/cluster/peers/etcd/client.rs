@@ -47,12 +47,12 @@ impl PeerUrlClient {
     pub async fn call(&self, method: Method, path: &str, body: Bytes) -> io::Result<Response<Bytes>> {
         let call = async {
             let mut connection = self.connection().await?;
-            let answer = connection.call(self.request(method, path, body)?, MAX_MESSAGE_BYTES).await?;
+            let response = connection.call(self.request(method, path, body)?, MAX_MESSAGE_BYTES).await?;
             let mut idle = self.idle.lock();
             if idle.len() < MAX_IDLE_CONNECTIONS {
                 idle.push(connection);
             }
-            Ok(answer)
+            Ok(response)
         };
         timeout(SILENCE_LIMIT, call).await?
     }
@@ -84,9 +84,10 @@ pub(in crate::cluster::peers) async fn version_at(
     tls: &Tls,
 ) -> io::Result<Option<ReportedVersions>> {
     let client = PeerUrlClient::new(target, tls, HeaderMap::new());
-    let answer = client.call(Method::GET, "/version", Bytes::new()).await?;
-    let versions: serde_json::Value = serde_json::from_slice(answer.body()).unwrap_or_default();
-    let version = versions["etcdserver"].as_str().filter(|_| !answer.headers().contains_key(DECKLOG_HEADER));
+    let response = client.call(Method::GET, "/version", Bytes::new()).await?;
+    let versions: serde_json::Value = serde_json::from_slice(response.body()).unwrap_or_default();
+    let version =
+        versions["etcdserver"].as_str().filter(|_| !response.headers().contains_key(DECKLOG_HEADER));
     // Earlier releases of Decklog lack the header, but also this route.
     let is_etcd = version.is_some()
         && client.call(Method::GET, "/raft/probing", Bytes::new()).await?.status().is_success();
@@ -95,7 +96,7 @@ pub(in crate::cluster::peers) async fn version_at(
 }
 
 /// The status and the text of an answer that was not expected.
-pub(super) fn describe(answer: &Response<Bytes>) -> String {
-    let text = String::from_utf8_lossy(&answer.body()[..answer.body().len().min(200)]);
-    format!("etcd responded with {}: {}", answer.status(), text.trim_end())
+pub(super) fn describe(response: &Response<Bytes>) -> String {
+    let text = String::from_utf8_lossy(&response.body()[..response.body().len().min(200)]);
+    format!("etcd responded with {}: {}", response.status(), text.trim_end())
 }

@@ -28,7 +28,7 @@ impl Peers {
         let server = minor(&versions.server);
         let is_ahead =
             versions.cluster.as_deref().and_then(minor).map(|cluster| cluster.saturating_add(1)) == server;
-        if is_ahead && self.0.etcd.versions.list()?.iter().any(|(met, _)| Some(u64::from(*met)) == server) {
+        if is_ahead && self.0.etcd.versions.list()?.iter().any(|(seen, _)| Some(u64::from(*seen)) == server) {
             return Ok(ReportedVersions { cluster: etcd_cluster_version(&versions.server), ..versions });
         }
         Ok(versions)
@@ -64,7 +64,7 @@ impl Peers {
     /// cluster version.
     fn version_to_restore(&self, consensus: &Handle) -> Option<String> {
         let members = self.0.tables.members.now();
-        let present = members.mixed().and_then(etcd_cluster_version)?;
+        let current = members.mixed().and_then(etcd_cluster_version)?;
         if members.downgrade().is_some() || self.only_follows_etcd() || consensus.progress().is_standby() {
             return None;
         }
@@ -77,6 +77,6 @@ impl Peers {
                 versions.extend([etcd_cluster_version(server)?, etcd_cluster_version(cluster.as_ref()?)?]);
             }
         }
-        versions.into_iter().min().filter(|lowest| *lowest > present)
+        versions.into_iter().min().filter(|lowest| *lowest > current)
     }
 }

@@ -13,7 +13,7 @@ use super::messages::from_etcd;
 use crate::pipeline::consensus::{MessageType, from_wire};
 use crate::wire::etcd_raft::{EtcdEntry, EtcdMessage};
 
-const ALIVE: u8 = 0;
+const KEEPALIVE: u8 = 0;
 const CONTINUED: u8 = 1;
 const WHOLE: u8 = 2;
 /// An append of etcd has about a mebibyte, and an entry more than four bytes.
@@ -45,16 +45,16 @@ impl EtcdStream {
         out.put_slice(message);
     }
 
-    pub fn put_sign_of_life(self, out: &mut BytesMut) {
+    pub fn put_keepalive(self, out: &mut BytesMut) {
         match self {
-            Self::Appends => out.put_u8(ALIVE),
-            Self::Messages => self.put(&sign_of_life().encode_to_vec(), out),
+            Self::Appends => out.put_u8(KEEPALIVE),
+            Self::Messages => self.put(&keepalive_message().encode_to_vec(), out),
         }
     }
 }
 
 /// A heartbeat without addresses.
-fn sign_of_life() -> EtcdMessage {
+fn keepalive_message() -> EtcdMessage {
     EtcdMessage { kind: MessageType::MsgHeartbeat as u32, ..EtcdMessage::default() }
 }
 
@@ -98,7 +98,7 @@ impl StreamDecoder {
     /// The length of the first frame, if it is complete.
     fn frame_length(&mut self) -> io::Result<Option<usize>> {
         if self.scan.is_none() {
-            self.scan = self.read_head()?;
+            self.scan = self.read_header()?;
         }
         let Some(scan) = &mut self.scan else { return Ok(None) };
         while scan.missing_parts > 0 {
@@ -114,11 +114,11 @@ impl StreamDecoder {
     }
 
     /// `None` until the head of the first frame has arrived.
-    fn read_head(&self) -> io::Result<Option<FrameScan>> {
+    fn read_header(&self) -> io::Result<Option<FrameScan>> {
         let (end, missing_parts, trailer_bytes) = match (self.stream, self.received.first()) {
             (_, None) => return Ok(None),
             (EtcdStream::Messages, _) => (0, 1, 0),
-            (EtcdStream::Appends, Some(&ALIVE)) => (1, 0, 0),
+            (EtcdStream::Appends, Some(&KEEPALIVE)) => (1, 0, 0),
             (EtcdStream::Appends, Some(&WHOLE)) => (1, 1, 0),
             (EtcdStream::Appends, Some(&CONTINUED)) => match number_at(&self.received, 1) {
                 None => return Ok(None),
@@ -137,7 +137,7 @@ impl StreamDecoder {
             frame.split_to(length)
         };
         let message = match if self.stream == EtcdStream::Appends { frame.get_u8() } else { WHOLE } {
-            ALIVE => return Ok(sign_of_life()),
+            KEEPALIVE => return Ok(keepalive_message()),
             WHOLE => EtcdMessage::decode(part(&mut frame))?,
             _ => {
                 let entries = (0..frame.get_u64()).map(|_| EtcdEntry::decode(part(&mut frame)));
@@ -180,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn continued_appends_arrive_in_any_pieces() {
+    fn continued_appends_are_decoded_byte_by_byte() {
         let entry = |index| EtcdEntry { kind: 0, term: 4, index, data: "put".into() };
         let kind = MessageType::MsgAppend as u32;
         let first = EtcdMessage {
@@ -197,7 +197,7 @@ mod tests {
             EtcdMessage { log_term: 4, index: 7, entries: vec![entry(8)], commit: 7, ..first.clone() };
         let mut sent = BytesMut::new();
         EtcdStream::Appends.put(&first.encode_to_vec(), &mut sent);
-        EtcdStream::Appends.put_sign_of_life(&mut sent);
+        EtcdStream::Appends.put_keepalive(&mut sent);
         sent.put_u8(CONTINUED);
         sent.put_u64(1);
         EtcdStream::Messages.put(&entry(8).encode_to_vec(), &mut sent);

@@ -78,7 +78,7 @@ pub(super) fn from_etcd(message: EtcdMessage) -> Result<pb::RaftMessage, Unknown
         ..
     } = message;
     let entry = |entry: EtcdEntry| {
-        let entry_kind = EtcdEntryKind::of(entry.kind).ok_or(UnknownEntryKind(entry.kind))?;
+        let entry_kind = EtcdEntryKind::from_number(entry.kind).ok_or(UnknownEntryKind(entry.kind))?;
         let data = match kind {
             READ if entry.data.len() == 8 => [&READ_PADDING[..], &entry.data].concat().into(),
             READ | READ_RESPONSE => entry.data,
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_of_etcd_return_unchanged() {
+    fn etcd_entries_survive_the_round_trip() {
         for sent in [
             message(APPEND, 0, b"put"),
             message(APPEND, 0, b""),
@@ -135,11 +135,11 @@ mod tests {
     }
 
     #[test]
-    fn a_read_of_etcd_gets_its_name_back() {
-        let asked = from_etcd(message(READ, 0, b"12345678")).expect("the kind is known");
-        assert!(from_wire(asked.clone()).is_ok());
+    fn an_etcd_read_id_survives_the_round_trip() {
+        let request = from_etcd(message(READ, 0, b"12345678")).expect("the kind is known");
+        assert!(from_wire(request.clone()).is_ok());
         assert_eq!(
-            to_etcd(pb::RaftMessage { kind: READ_RESPONSE, ..asked }),
+            to_etcd(pb::RaftMessage { kind: READ_RESPONSE, ..request }),
             Some(message(READ_RESPONSE, 0, b"12345678"))
         );
     }

@@ -36,21 +36,21 @@ pub(super) const VERSION: HeaderName = HeaderName::from_static("x-server-version
 pub(super) const PEER_URLS: HeaderName = HeaderName::from_static("x-peerurls");
 
 pub(super) const LEASES: &str = "/leases";
-pub(super) const LEASE_TIMES: &str = "/leases/internal";
+pub(super) const LEASE_TTL: &str = "/leases/internal";
 /// The id of the learner follows, in decimal.
 pub(super) const PROMOTE: &str = "/members/promote/";
 pub(super) const SNAPSHOT: &str = "/raft/snapshot";
 const DOWNGRADE: &str = "/downgrade/enabled";
 
 /// How long the link to a sender lasts that is not a known member yet.
-const UNKNOWN_PEER_TIME: Duration = Duration::from_secs(60);
+const UNKNOWN_PEER_LIFETIME: Duration = Duration::from_secs(60);
 /// etcd repeats a refused request many times a second.
 const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A request or an answer of `LEASE_TIMES`.
 #[derive(Debug, Message)]
 #[prost(skip_debug)]
-pub(super) struct Enveloped<T: Message + Default> {
+pub(super) struct Envelope<T: Message + Default> {
     #[prost(message, required, tag = "1")]
     pub content: T,
 }
@@ -76,36 +76,42 @@ impl From<Status> for Refusal {
 
 /// Whether `PeerService::answer_etcd` has this path.
 pub(crate) fn is_etcd_route(path: &str) -> bool {
-    ["/raft", LEASES, LEASE_TIMES, DOWNGRADE].contains(&path)
+    ["/raft", LEASES, LEASE_TTL, DOWNGRADE].contains(&path)
         || path.starts_with("/raft/")
         || path.starts_with(PROMOTE)
 }
 
 impl PeerService {
-    pub(crate) async fn answer_etcd(&self, request: Request<Incoming>) -> Response<Body> {
-        let own = reported_version(self.members.now().mixed()).to_owned();
-        let version =
-            request.headers().get(VERSION).and_then(|value| value.to_str().ok()).map_or(own, str::to_owned);
-        let session = id_of(request.headers(), &FROM).and_then(|from| self.peers.session(MemberId(from)));
+    pub(crate) async fn handle_etcd_request(&self, request: Request<Incoming>) -> Response<Body> {
+        let local_version = reported_version(self.members.now().mixed()).to_owned();
+        let version = request
+            .headers()
+            .get(VERSION)
+            .and_then(|value| value.to_str().ok())
+            .map_or(local_version, str::to_owned);
+        let session =
+            parse_id_header(request.headers(), &FROM).and_then(|from| self.peers.session(MemberId(from)));
         let cluster = session.and_then(|session| session.versions.cluster.clone());
-        let answer = match self.peers.check_mixing(&ReportedVersions { server: version.clone(), cluster }) {
+        let response = match self.peers.check_mixing(&ReportedVersions { server: version.clone(), cluster }) {
             Ok(()) => self.route(request).await,
             Err(why) => {
                 self.log_refusal(request.headers(), &why);
                 Err(Refusal(StatusCode::PRECONDITION_FAILED, format!("decklog: {why}")))
             }
         };
-        let mut answer = answer.unwrap_or_else(|Refusal(status, text)| whole(status, text + "\n"));
-        answer.headers_mut().insert(CLUSTER, id_value(self.peers.0.cluster.0));
-        answer.headers_mut().insert(DECKLOG_HEADER, HeaderValue::from_static(DECKLOG_VERSION));
+        let mut response =
+            response.unwrap_or_else(|Refusal(status, text)| full_response(status, text + "\n"));
+        response.headers_mut().insert(CLUSTER, id_value(self.peers.0.cluster.0));
+        response.headers_mut().insert(DECKLOG_HEADER, HeaderValue::from_static(DECKLOG_VERSION));
         // A version that etcd cannot parse makes it panic. Its own is safe.
-        answer.headers_mut().extend(HeaderValue::from_str(&version).map(|value| (VERSION, value)));
-        answer
+        response.headers_mut().extend(HeaderValue::from_str(&version).map(|value| (VERSION, value)));
+        response
     }
 
     /// After a finish, links no longer ask for the program. Only these requests show that a member runs etcd.
     fn log_refusal(&self, headers: &HeaderMap, why: &str) {
-        let from = id_of(headers, &FROM).filter(|from| self.members.now().contains(MemberId(*from)));
+        let from =
+            parse_id_header(headers, &FROM).filter(|from| self.members.now().contains(MemberId(*from)));
         let mut last = self.peers.0.etcd.last_refusal.lock();
         if let Some(from) = from
             && last.is_none_or(|last| last.elapsed() >= REFUSAL_LOG_INTERVAL)
@@ -117,27 +123,27 @@ impl PeerService {
 
     async fn route(&self, request: Request<Incoming>) -> Result<Response<Body>, Refusal> {
         let (head, body) = request.into_parts();
-        let (path, no_content) = (head.uri.path(), || whole(StatusCode::NO_CONTENT, ""));
+        let (path, no_content) = (head.uri.path(), || full_response(StatusCode::NO_CONTENT, ""));
         let stream = EtcdStream::BOTH.into_iter().find(|stream| path.starts_with(stream.path()));
-        let requests = &self.peers.0.etcd.requests;
+        let budget = &self.peers.0.etcd.request_budget;
         match (head.method, path, stream) {
             (Method::GET, _, Some(stream)) => self.open_stream(stream, &head.headers),
             (Method::GET, "/raft/probing", _) => {
                 let mut now = String::new();
                 SystemTime.format_time(&mut Writer::new(&mut now)).unwrap_or_default();
-                Ok(whole(StatusCode::OK, format!("{{\"OK\":true,\"Now\":\"{now}\"}}\n")))
+                Ok(full_response(StatusCode::OK, format!("{{\"OK\":true,\"Now\":\"{now}\"}}\n")))
             }
             (Method::GET, DOWNGRADE, _) => {
-                Ok(whole(StatusCode::OK, self.members.now().downgrade().is_some().to_string()))
+                Ok(full_response(StatusCode::OK, self.members.now().downgrade().is_some().to_string()))
             }
             (Method::POST, "/raft", _) => {
-                let from = self.sender(&head.headers, StatusCode::FORBIDDEN)?;
-                let message: etcd_raft::EtcdMessage = requests.decode(body).await?;
+                let from = self.check_sender(&head.headers, StatusCode::FORBIDDEN)?;
+                let message: etcd_raft::EtcdMessage = budget.decode(body).await?;
                 self.peers.deliver_from_etcd(&self.consensus, from, vec![message]);
                 Ok(no_content())
             }
             (Method::POST, SNAPSHOT, _) => {
-                let from = self.sender(&head.headers, StatusCode::FORBIDDEN)?;
+                let from = self.check_sender(&head.headers, StatusCode::FORBIDDEN)?;
                 let pause = &self.peers.0.etcd.snapshot_pause;
                 let attempt = self.consensus.progress().is_standby().then(|| pause.attempt());
                 self.accept_snapshot(from, self.import_from_etcd(from, body)).await?;
@@ -151,16 +157,16 @@ impl PeerService {
                 Err(Refusal(StatusCode::PRECONDITION_FAILED, format!("decklog: {AUTHENTICATION_IS_ON}")))
             }
             (Method::POST, LEASES, _) => {
-                let pb::LeaseKeepAliveRequest { id } = requests.decode(body).await?;
+                let pb::LeaseKeepAliveRequest { id } = budget.decode(body).await?;
                 let ttl = self.leader.renew_for_etcd(LeaseId(id), &self.peers.0.etcd.confirmation).await?;
-                of_lease(ttl != 0, &pb::LeaseKeepAliveResponse { header: None, id, ttl })
+                lease_response(ttl != 0, &pb::LeaseKeepAliveResponse { header: None, id, ttl })
             }
-            (Method::POST, LEASE_TIMES, _) => {
-                let Enveloped { content: pb::LeaseTimeToLiveRequest { id, keys } } =
-                    requests.decode(body).await?;
+            (Method::POST, LEASE_TTL, _) => {
+                let Envelope { content: pb::LeaseTimeToLiveRequest { id, keys } } =
+                    budget.decode(body).await?;
                 let mut content = self.leader.time_to_live(LeaseId(id), keys).await?;
                 content.header = Some(pb::ResponseHeader::default());
-                of_lease(content.granted_ttl != 0, &Enveloped { content })
+                lease_response(content.granted_ttl != 0, &Envelope { content })
             }
             (Method::POST, ..) if path.starts_with(PROMOTE) => self.promote(&path[PROMOTE.len()..]).await,
             _ => Err(Refusal(StatusCode::NOT_FOUND, "404 page not found".to_owned())),
@@ -168,27 +174,27 @@ impl PeerService {
     }
 
     /// Checks the sender of raft's messages, and makes sure that it can be answered. A removed member gets `removed`.
-    fn sender(&self, headers: &HeaderMap, removed: StatusCode) -> Result<MemberId, Refusal> {
-        if id_of(headers, &CLUSTER) != Some(self.peers.0.cluster.0) {
+    fn check_sender(&self, headers: &HeaderMap, removed_status: StatusCode) -> Result<MemberId, Refusal> {
+        if parse_id_header(headers, &CLUSTER) != Some(self.peers.0.cluster.0) {
             return Err(Refusal(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch".to_owned()));
         }
-        let from = id_of(headers, &FROM).map(MemberId).filter(|from| *from != self.peers.0.member);
+        let from = parse_id_header(headers, &FROM).map(MemberId).filter(|from| *from != self.peers.0.member);
         let from = from.ok_or_else(|| Refusal(StatusCode::BAD_REQUEST, "invalid from".to_owned()))?;
         if self.members.now().is_removed(from) || self.peers.0.removed_in_log.contains(&from) {
             // etcd exits as soon as one peer reports its removal, so only voters report it. A learner may be left over
             // from before a restore, which gives the members their original IDs again.
-            let is_learner = self.members.get(self.peers.0.member).is_some_and(|own| own.is_learner);
+            let is_learner = self.members.get(self.peers.0.member).is_some_and(|local| local.is_learner);
             return Err(match is_learner || self.consensus.progress().is_standby() {
                 true => unknown_sender(),
-                false => Refusal(removed, "removed member".to_owned()),
+                false => Refusal(removed_status, "removed member".to_owned()),
             });
         }
-        if !self.knows(from) {
+        if !self.is_known_peer(from) {
             let urls = headers.get(PEER_URLS).and_then(|urls| urls.to_str().ok()).unwrap_or_default();
             let urls: Vec<_> = urls.split(',').map(str::to_owned).collect();
             if let Some(link) = self.peers.link_back(&self.consensus, from, &urls) {
                 self.peers.0.runtime.spawn(async move {
-                    tokio::time::sleep(UNKNOWN_PEER_TIME).await;
+                    tokio::time::sleep(UNKNOWN_PEER_LIFETIME).await;
                     drop(link);
                 });
             }
@@ -200,8 +206,8 @@ impl PeerService {
     }
 
     fn open_stream(&self, stream: EtcdStream, headers: &HeaderMap) -> Result<Response<Body>, Refusal> {
-        let from = self.sender(headers, StatusCode::GONE)?;
-        if id_of(headers, &TO) != Some(self.peers.0.member.0) {
+        let from = self.check_sender(headers, StatusCode::GONE)?;
+        if parse_id_header(headers, &TO) != Some(self.peers.0.member.0) {
             return Err(Refusal(StatusCode::PRECONDITION_FAILED, "to field mismatch".to_owned()));
         }
         let frames = ReceiverStream::new(self.peers.session(from).ok_or_else(unknown_sender)?.attach(stream));
@@ -217,7 +223,10 @@ impl PeerService {
         let change = MemberChange { kind: Some(Change::Promote(id)), ..MemberChange::default() };
         let members: Vec<_> =
             self.leader.change_members(change).await?.into_iter().map(EtcdMember::from).collect();
-        Ok(whole(StatusCode::OK, serde_json::to_vec(&members).expect("a member has only texts and numbers")))
+        Ok(full_response(
+            StatusCode::OK,
+            serde_json::to_vec(&members).expect("a member has only texts and numbers"),
+        ))
     }
 }
 
@@ -226,23 +235,23 @@ fn unknown_sender() -> Refusal {
     Refusal(StatusCode::NOT_FOUND, "error sender not found".to_owned())
 }
 
-fn of_lease(exists: bool, answer: &impl Message) -> Result<Response<Body>, Refusal> {
+fn lease_response(exists: bool, response: &impl Message) -> Result<Response<Body>, Refusal> {
     if !exists {
         return Err(Refusal(StatusCode::NOT_FOUND, "lease not found".to_owned()));
     }
-    Ok(whole(StatusCode::OK, answer.encode_to_vec()))
+    Ok(full_response(StatusCode::OK, response.encode_to_vec()))
 }
 
-fn whole(status: StatusCode, body: impl Into<Bytes>) -> Response<Body> {
-    let mut answer = Response::new(Body::new(Full::new(body.into())));
-    *answer.status_mut() = status;
-    answer
+fn full_response(status: StatusCode, body: impl Into<Bytes>) -> Response<Body> {
+    let mut response = Response::new(Body::new(Full::new(body.into())));
+    *response.status_mut() = status;
+    response
 }
 
 pub(super) fn id_value(id: u64) -> HeaderValue {
     HeaderValue::from_str(&format!("{id:x}")).expect("digits are a valid header value")
 }
 
-pub(super) fn id_of(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
+pub(super) fn parse_id_header(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
     u64::from_str_radix(headers.get(name)?.to_str().ok()?, 16).ok()
 }

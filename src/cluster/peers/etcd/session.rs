@@ -40,7 +40,7 @@ const MAX_WRITE_BYTES: usize = 1 << 20;
 /// The most bytes of appends that wait for their predecessor.
 const MAX_HELD_BYTES: usize = 32 << 20;
 /// The longest silence on a stream.
-const ALIVE_INTERVAL: Duration = Duration::from_secs(1);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause before a member that does not know this one is dialled again.
 const DIAL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -52,21 +52,21 @@ pub(super) struct Session {
     pub versions: ReportedVersions,
     pub client: PeerUrlClient,
     /// In the order of `EtcdStream::BOTH`.
-    outlets: [Outlet; 2],
+    queues: [StreamQueue; 2],
 }
 
 /// The way of messages into one stream.
-struct Outlet {
+struct StreamQueue {
     queue: mpsc::Sender<Queued>,
-    room: Arc<Semaphore>,
+    byte_budget: Arc<Semaphore>,
     /// The body of the stream, once the member has dialled. A lock, because any thread may serve that request.
     stream: Mutex<Option<mpsc::Sender<Bytes>>>,
 }
 
 /// Keeps a session in the list.
-struct Listed<'a>(&'a Peers, Arc<Session>);
+struct SessionGuard<'a>(&'a Peers, Arc<Session>);
 
-impl Drop for Listed<'_> {
+impl Drop for SessionGuard<'_> {
     fn drop(&mut self) {
         // A new link to the same member may have its session by now.
         self.0.0.etcd.sessions.lock().retain(|_, session| !Arc::ptr_eq(session, &self.1));
@@ -79,26 +79,26 @@ impl Peers {
         &self,
         consensus: &Handle,
         (member, target, versions): (MemberId, &Target, ReportedVersions),
-        connected: impl FnOnce(),
+        on_connected: impl FnOnce(),
     ) -> Result<Infallible, Status> {
         let versions =
             self.before_downgrade(versions).map_err(|error| Status::internal(error.to_string()))?;
-        self.note_version(member, &versions);
+        self.record_version_check(member, &versions);
         self.check_mixing(&versions).map_err(Status::failed_precondition)?;
         // `apply` needs the version for some of the entries that this session brings.
         self.0.etcd.versions.add(&versions.server).map_err(|error| Status::internal(error.to_string()))?;
         let client = PeerUrlClient::new(target, &self.0.tls, self.headers_for(member, &versions.server));
-        let ((first, messages), (second, appends)) = (Outlet::new(), Outlet::new());
-        let session = Arc::new(Session { member, versions, client, outlets: [first, second] });
+        let ((first, messages), (second, appends)) = (StreamQueue::new(), StreamQueue::new());
+        let session = Arc::new(Session { member, versions, client, queues: [first, second] });
         self.0.etcd.sessions.lock().insert(member, session.clone());
-        let _listed = Listed(self, session.clone());
-        connected();
+        let _guard = SessionGuard(self, session.clone());
+        on_connected();
         tokio::select! {
-            ended = session.write(self, EtcdStream::Messages, messages) => ended,
-            ended = session.write(self, EtcdStream::Appends, appends) => ended,
-            ended = session.dial(self, consensus, EtcdStream::Messages) => ended,
-            ended = session.dial(self, consensus, EtcdStream::Appends) => ended,
-            ended = session.watch_limits(self) => ended,
+            result = session.write(self, EtcdStream::Messages, messages) => result,
+            result = session.write(self, EtcdStream::Appends, appends) => result,
+            result = session.dial(self, consensus, EtcdStream::Messages) => result,
+            result = session.dial(self, consensus, EtcdStream::Appends) => result,
+            result = session.log_restrictions(self) => result,
             never = self.restore_cluster_version(consensus, member) => match never {},
         }
     }
@@ -107,7 +107,7 @@ impl Peers {
     fn headers_for(&self, member: MemberId, version: &str) -> HeaderMap {
         let ids = [(CLUSTER, self.0.cluster.0), (FROM, self.0.member.0), (TO, member.0)];
         let mut headers: HeaderMap = ids.into_iter().map(|(name, id)| (name, id_value(id))).collect();
-        for (name, text) in [(VERSION, version), (PEER_URLS, &self.0.own_urls.lock().join(","))] {
+        for (name, text) in [(VERSION, version), (PEER_URLS, &self.0.local_urls.lock().join(","))] {
             headers.extend(HeaderValue::from_str(text).map(|value| (name, value)));
         }
         headers
@@ -136,13 +136,13 @@ impl Peers {
     }
 }
 
-impl Outlet {
+impl StreamQueue {
     fn new() -> (Self, mpsc::Receiver<Queued>) {
         let (queue, queued) = mpsc::channel(MAX_QUEUED_MESSAGES);
         (
             Self {
                 queue,
-                room: Arc::new(Semaphore::new(MAX_QUEUED_BYTES as usize)),
+                byte_budget: Arc::new(Semaphore::new(MAX_QUEUED_BYTES as usize)),
                 stream: Mutex::default(),
             },
             queued,
@@ -151,8 +151,8 @@ impl Outlet {
 
     fn push(&self, message: Bytes) -> bool {
         let bytes = u32::try_from(message.len()).unwrap_or(u32::MAX).min(MAX_QUEUED_BYTES);
-        let share = self.room.clone().try_acquire_many_owned(bytes);
-        share.is_ok_and(|share| self.queue.try_send((message, share)).is_ok())
+        let permit = self.byte_budget.clone().try_acquire_many_owned(bytes);
+        permit.is_ok_and(|permit| self.queue.try_send((message, permit)).is_ok())
     }
 }
 
@@ -176,7 +176,7 @@ impl Session {
                     "a member runs etcd, but needs an entry that only Decklog can read: convert it with decklog import"
                 );
             }
-            if !message.is_some_and(|message| self.outlets[stream as usize].push(message)) {
+            if !message.is_some_and(|message| self.queues[stream as usize].push(message)) {
                 unsent.get_or_insert_default().extend(proposal);
             }
         }
@@ -186,16 +186,16 @@ impl Session {
     /// The bytes for a stream that the member has dialled. It replaces an earlier one.
     pub fn attach(&self, stream: EtcdStream) -> mpsc::Receiver<Bytes> {
         let (sender, receiver) = mpsc::channel(1);
-        *self.outlets[stream as usize].stream.lock() = Some(sender);
+        *self.queues[stream as usize].stream.lock() = Some(sender);
         receiver
     }
 
     /// Logs when this member begins and ceases to be a mere follower.
-    async fn watch_limits(&self, peers: &Peers) -> Result<Infallible, Status> {
-        let (peer, mut was_limited) = (format!("{:x}", self.member.0), false);
+    async fn log_restrictions(&self, peers: &Peers) -> Result<Infallible, Status> {
+        let (peer, mut was_restricted) = (format!("{:x}", self.member.0), false);
         loop {
-            let is_limited = peers.only_follows_etcd();
-            match (std::mem::replace(&mut was_limited, is_limited), is_limited) {
+            let is_restricted = peers.only_follows_etcd();
+            match (std::mem::replace(&mut was_restricted, is_restricted), is_restricted) {
                 (false, true) => {
                     tracing::warn!(peer, why = AUTHENTICATION_IS_ON, "restricted to following an etcd member")
                 }
@@ -204,7 +204,7 @@ impl Session {
                 }
                 _ => {}
             }
-            sleep(ALIVE_INTERVAL).await;
+            sleep(KEEPALIVE_INTERVAL).await;
         }
     }
 
@@ -216,22 +216,22 @@ impl Session {
     ) -> Result<Infallible, Status> {
         let sent = peers.0.metrics.peer_sent_bytes.with_label_values(&[&format!("{:x}", self.member.0)]);
         loop {
-            let first = timeout(ALIVE_INTERVAL, queue.recv()).await.ok().flatten();
+            let first = timeout(KEEPALIVE_INTERVAL, queue.recv()).await.ok().flatten();
             peers.check_mixing(&self.versions).map_err(Status::failed_precondition)?;
-            let body = self.outlets[stream as usize].stream.lock().clone().filter(|body| !body.is_closed());
+            let body = self.queues[stream as usize].stream.lock().clone().filter(|body| !body.is_closed());
             let mut frames = BytesMut::new();
             match (&body, first) {
                 (None, None) => {}
-                (None, Some((message, _share))) => {
+                (None, Some((message, _permit))) => {
                     sent.inc_by(message.len() as u64);
                     self.post(message).await?;
                 }
-                (Some(_), None) => stream.put_sign_of_life(&mut frames),
-                (Some(_), Some((message, _share))) => stream.put(&message, &mut frames),
+                (Some(_), None) => stream.put_keepalive(&mut frames),
+                (Some(_), Some((message, _permit))) => stream.put(&message, &mut frames),
             }
             let Some(body) = body else { continue };
             while frames.len() < MAX_WRITE_BYTES
-                && let Ok((message, _share)) = queue.try_recv()
+                && let Ok((message, _permit)) = queue.try_recv()
             {
                 stream.put(&message, &mut frames);
             }
@@ -243,13 +243,13 @@ impl Session {
     }
 
     async fn post(&self, message: Bytes) -> Result<(), Status> {
-        let answer = self.client.call(Method::POST, "/raft", message).await.map_err(broken)?;
-        check_still_etcd(answer.headers())?;
+        let response = self.client.call(Method::POST, "/raft", message).await.map_err(broken)?;
+        check_still_etcd(response.headers())?;
         // Only the answer to a dial counts as news of a removal. Here, etcd gives the same status for a wrong address.
-        if answer.status() == StatusCode::NO_CONTENT {
+        if response.status() == StatusCode::NO_CONTENT {
             Ok(())
         } else {
-            Err(Status::unavailable(describe(&answer)))
+            Err(Status::unavailable(describe(&response)))
         }
     }
 
@@ -261,14 +261,16 @@ impl Session {
     ) -> Result<Infallible, Status> {
         let path = format!("{}{:x}", stream.path(), peers.0.member.0);
         loop {
-            let answer = timeout(SILENCE_LIMIT, self.client.open(Method::GET, &path, Body::empty())).await;
-            let answer = answer.map_err(|elapsed| broken(elapsed.into()))?.map_err(broken)?;
-            check_still_etcd(answer.headers())?;
-            match answer.status() {
-                StatusCode::OK => return self.read((peers, consensus), stream, answer.into_body()).await,
+            let response = timeout(SILENCE_LIMIT, self.client.open(Method::GET, &path, Body::empty())).await;
+            let response = response.map_err(|elapsed| broken(elapsed.into()))?.map_err(broken)?;
+            check_still_etcd(response.headers())?;
+            match response.status() {
+                StatusCode::OK => return self.read((peers, consensus), stream, response.into_body()).await,
                 StatusCode::GONE => return Err(Status::permission_denied(REMOVED)),
                 // The member is new, or has not applied the addition of this one yet.
-                StatusCode::NOT_FOUND if answer.headers().contains_key(VERSION) => sleep(DIAL_INTERVAL).await,
+                StatusCode::NOT_FOUND if response.headers().contains_key(VERSION) => {
+                    sleep(DIAL_INTERVAL).await
+                }
                 status => {
                     let text = format!(
                         "etcd responded with {status}: check that it is the expected member of this cluster"
@@ -289,11 +291,11 @@ impl Session {
         let mut order = AppendOrder::new(memory::part(16, MAX_HELD_BYTES));
         loop {
             // No commit waits for a standby, so it can afford to wait for a missing append.
-            let sorts = matches!(stream, EtcdStream::Appends) && consensus.progress().is_standby();
+            let reorders = matches!(stream, EtcdStream::Appends) && consensus.progress().is_standby();
             while messages.len() < MAX_BATCH_MESSAGES
                 && let Some(message) = decoder.next().map_err(broken)?
             {
-                if sorts {
+                if reorders {
                     order.push(message, consensus.status().committed.index.0, &mut messages)
                 } else {
                     messages.push(message)

@@ -55,11 +55,11 @@ mod tests {
 
     async fn seconds_after_a_failure(pause: &SnapshotPause) -> u64 {
         drop(pause.attempt());
-        let began = Instant::now();
+        let start = Instant::now();
         while pause.is_active() {
             tokio::time::advance(Duration::from_secs(1)).await;
         }
-        began.elapsed().as_secs()
+        start.elapsed().as_secs()
     }
 
     #[tokio::test(start_paused = true)]

@@ -18,7 +18,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::super::handshake::broken;
-use super::super::snapshot_transfer::{ANSWER_TIMEOUT, MAX_QUEUED_PIECES, PIECE_TIMEOUT, read_and_deliver};
+use super::super::snapshot_transfer::{CHUNK_TIMEOUT, MAX_QUEUED_CHUNKS, RESPONSE_TIMEOUT, read_and_deliver};
 use super::super::{PeerService, Peers};
 use super::bodies::next_bytes;
 use super::frames::{EtcdStream, StreamDecoder};
@@ -31,7 +31,7 @@ use crate::state::snapshot::{self, IncomingSnapshot, ReceivedSnapshot, SnapshotS
 use crate::storage::disk::private_file;
 use crate::wire::etcd_raft::{self, ConfState, EtcdSnapshot};
 
-const PIECE_BYTES: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 /// From this version on, etcd keeps the members in its database up to date.
 const MEMBERS_IN_DATABASE: (u32, u32) = (3, 6);
 /// How often a snapshot that is still arriving from etcd is reported.
@@ -40,9 +40,9 @@ const SLOW_TRANSFER_INTERVAL: Duration = Duration::from_secs(30);
 type ConversionError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Deletes a file when it is dropped.
-struct Temporary(PathBuf);
+struct TempFile(PathBuf);
 
-impl Drop for Temporary {
+impl Drop for TempFile {
     fn drop(&mut self) {
         if let Err(error) = std::fs::remove_file(&self.0) {
             tracing::debug!(%error, "cannot delete a received snapshot");
@@ -56,50 +56,50 @@ impl Peers {
         message: Message,
         state: SnapshotSource,
     ) -> Result<(), Status> {
-        let session = self.full_session(MemberId(message.to))?;
-        let ((taken, receiver), (tell_complete, complete)) = (mpsc::channel(1), oneshot::channel());
-        let read = move |pieces: &mpsc::Sender<Bytes>| {
-            read_pieces(&message, state, pieces).map(|()| tell_complete.send(()).unwrap_or_default())
+        let session = self.unrestricted_session(MemberId(message.to))?;
+        let ((outgoing, receiver), (report_complete, complete)) = (mpsc::channel(1), oneshot::channel());
+        let read = move |chunks: &mpsc::Sender<Bytes>| {
+            read_chunks(&message, state, chunks).map(|()| report_complete.send(()).unwrap_or_default())
         };
         // etcd takes any body that ends properly for a whole file. So a failed reading breaks the request.
         let failure = futures_util::stream::once(complete).filter_map(|complete| {
             complete.is_err().then(|| Err(Status::internal("cannot read the snapshot")))
         });
-        let frames = ReceiverStream::new(receiver).map(|piece| Ok(Frame::data(piece))).chain(failure);
-        let answer = async {
-            let answer =
+        let frames = ReceiverStream::new(receiver).map(|chunk| Ok(Frame::data(chunk))).chain(failure);
+        let response = async {
+            let response =
                 session.client.open(Method::POST, SNAPSHOT, Body::new(StreamBody::new(frames))).await;
-            match answer.map_err(broken)?.status() {
+            match response.map_err(broken)?.status() {
                 StatusCode::NO_CONTENT => Ok(()),
                 status => Err(Status::unavailable(format!("etcd responded with {status}"))),
             }
         };
-        read_and_deliver(read, taken, answer).await
+        read_and_deliver(read, outgoing, response).await
     }
 }
 
 /// Runs on a thread that may block.
-fn read_pieces(
+fn read_chunks(
     message: &Message,
     state: SnapshotSource,
-    pieces: &mpsc::Sender<Bytes>,
+    chunks: &mpsc::Sender<Bytes>,
 ) -> Result<(), snapshot::Error> {
     let metadata = etcd_files::snapshot_metadata(state.position(), state.members());
     let snapshot = Some(EtcdSnapshot { data: etcd_files::v2_store(state.members()), metadata });
     let (kind, &Message { to, from, term, .. }) = (MessageType::MsgSnapshot as u32, message);
-    let mut piece = BytesMut::new();
+    let mut chunk = BytesMut::new();
     let message = etcd_raft::EtcdMessage { kind, to, from, term, snapshot, ..Default::default() };
-    EtcdStream::Messages.put(&message.encode_to_vec(), &mut piece);
-    let send = |piece: &mut BytesMut| {
-        pieces.blocking_send(piece.split().freeze()).map_err(|_closed| snapshot::Error::Expired)
+    EtcdStream::Messages.put(&message.encode_to_vec(), &mut chunk);
+    let send = |chunk: &mut BytesMut| {
+        chunks.blocking_send(chunk.split().freeze()).map_err(|_closed| snapshot::Error::Expired)
     };
-    let export = Export::of_member(state);
-    piece.put_slice(&export.layout()?.encode());
+    let export = Export::for_member(state);
+    chunk.put_slice(&export.layout()?.encode());
     export.write(&mut |page| {
-        piece.put_slice(&page);
-        if piece.len() < PIECE_BYTES { Ok(()) } else { send(&mut piece) }
+        chunk.put_slice(&page);
+        if chunk.len() < CHUNK_BYTES { Ok(()) } else { send(&mut chunk) }
     })?;
-    send(&mut piece)
+    send(&mut chunk)
 }
 
 impl PeerService {
@@ -109,40 +109,40 @@ impl PeerService {
         from: MemberId,
         mut body: Incoming,
     ) -> Result<LeaderSnapshot, Status> {
-        let (mut decoder, mut share) =
-            (StreamDecoder::new(EtcdStream::Messages), self.peers.0.etcd.requests.share());
+        let (mut decoder, mut reservation) =
+            (StreamDecoder::new(EtcdStream::Messages), self.peers.0.etcd.request_budget.reservation());
         let message = loop {
             if let Some(message) = decoder.next().map_err(broken)? {
                 break message;
             }
-            if !share.read(&mut body, &mut decoder.received).await? {
+            if !reservation.read(&mut body, &mut decoder.received).await? {
                 return Err(Status::invalid_argument("it has no message"));
             }
         };
         let snapshot = message.snapshot.unwrap_or_default();
         let metadata = &snapshot.metadata;
-        let is_sane = [message.term, metadata.term, metadata.index]
+        let is_in_range = [message.term, metadata.term, metadata.index]
             .iter()
             .all(|number| (1..=i64::MAX as u64).contains(number));
-        if message.from != from.0 || message.to != self.peers.0.member.0 || !is_sane {
+        if message.from != from.0 || message.to != self.peers.0.member.0 || !is_in_range {
             return Err(Status::invalid_argument("its message is not for this member"));
         }
         tracing::info!(from = %format!("{:x}", from.0), "receiving a snapshot from a member");
         let importer = self.importer.clone();
         let v2_data = self.consensus.progress().is_standby().then(|| self.peers.0.etcd.v2_data.clone());
-        let (path, (queue, waiting)) =
-            (self.peers.0.etcd.snapshot_file.clone(), mpsc::channel(MAX_QUEUED_PIECES));
+        let (path, (queue, chunks)) =
+            (self.peers.0.etcd.snapshot_file.clone(), mpsc::channel(MAX_QUEUED_CHUNKS));
         // The importer allows one snapshot at a time, which also reserves the file.
         let converting = tokio::task::spawn_blocking(move || {
             if let Some(mark) = v2_data.filter(|_| etcd_files::has_v2_keys(&snapshot.data)) {
                 mark.set();
             }
-            convert(&path, waiting, importer.begin()?, &snapshot)
+            convert(&path, chunks, importer.begin()?, &snapshot)
         });
         let receiving = async {
             let mut next = Some(decoder.received.freeze());
             // The converting thread returns the error if it takes no more.
-            while self.wait_for_disk(PIECE_TIMEOUT, queue.send(next.clone())).await?.is_ok() && next.is_some()
+            while self.wait_for_disk(CHUNK_TIMEOUT, queue.send(next.clone())).await?.is_ok() && next.is_some()
             {
                 next = next_bytes(&mut body).await?;
             }
@@ -152,7 +152,7 @@ impl PeerService {
             received = receiving => received?,
             never = warn_while_receiving(from) => match never {},
         }
-        let received = self.wait_for_disk(ANSWER_TIMEOUT, converting).await?;
+        let received = self.wait_for_disk(RESPONSE_TIMEOUT, converting).await?;
         let received = received.map_err(|error| Status::internal(error.to_string()))?;
         let received = received.map_err(|error| Status::unavailable(error.to_string()))?;
         let mut for_raft = Message::default();
@@ -177,12 +177,12 @@ impl PeerService {
 /// etcd cannot reuse free pages while it sends its database. A total time limit would keep a large store from ever
 /// arriving, so a slow transfer is only reported.
 async fn warn_while_receiving(from: MemberId) -> Infallible {
-    let began = Instant::now();
+    let start = Instant::now();
     loop {
         tokio::time::sleep(SLOW_TRANSFER_INTERVAL).await;
         tracing::warn!(
             from = %format!("{:x}", from.0),
-            seconds = began.elapsed().as_secs(),
+            seconds = start.elapsed().as_secs(),
             "the snapshot from etcd is still arriving, and etcd's database grows with every write until it ends; if \
              the database nears its quota, remove this member first, and only then defragment etcd"
         );
@@ -192,24 +192,24 @@ async fn warn_while_receiving(from: MemberId) -> Infallible {
 /// Runs on a thread that may block. `None` is the end of the file.
 fn convert(
     path: &Path,
-    mut pieces: mpsc::Receiver<Option<Bytes>>,
+    mut chunks: mpsc::Receiver<Option<Bytes>>,
     incoming: IncomingSnapshot,
     snapshot: &EtcdSnapshot,
 ) -> Result<ReceivedSnapshot, ConversionError> {
     let mut file = private_file().truncate(true).open(path)?;
-    let temporary = Temporary(path.to_owned());
-    while let Some(piece) = pieces.blocking_recv().ok_or("the connection is lost")? {
-        file.write_all(&piece)?;
+    let temp_file = TempFile(path.to_owned());
+    while let Some(chunk) = chunks.blocking_recv().ok_or("the connection is lost")? {
+        file.write_all(&chunk)?;
     }
     let database = Restore::open(path, None)?;
-    drop(temporary);
+    drop(temp_file);
     let cluster = database.cluster()?;
     let metadata = &snapshot.metadata;
-    let announced = LogPosition { index: LogIndex(metadata.index), term: Term(metadata.term) };
+    let declared = LogPosition { index: LogIndex(metadata.index), term: Term(metadata.term) };
     // After a restart, etcd's database may be ahead of the entries that it has applied again.
-    let is_ahead = cluster.position.index > announced.index;
+    let is_ahead = cluster.position.index > declared.index;
     if cluster.members.mixed().and_then(minor_version) >= Some(MEMBERS_IN_DATABASE) {
-        let position = if is_ahead { cluster.position } else { announced };
+        let position = if is_ahead { cluster.position } else { declared };
         return Ok(database.fill(incoming, position, &cluster.members)?);
     }
     if is_ahead {
@@ -218,7 +218,7 @@ fn convert(
     let members = members_in_message(snapshot)?;
     let version = members.mixed().or(cluster.members.mixed()).map(str::to_owned);
     let downgrade = cluster.members.downgrade().map(str::to_owned);
-    Ok(database.fill(incoming, announced, &members.with_mixed(version).with_downgrade(downgrade))?)
+    Ok(database.fill(incoming, declared, &members.with_mixed(version).with_downgrade(downgrade))?)
 }
 
 /// The members as etcd 3.5 knows them. Its database misses promotions and new URLs before 3.5.20, and may keep removed

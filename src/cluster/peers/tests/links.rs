@@ -18,7 +18,7 @@ async fn a_returning_member_is_reconnected_at_once() {
     let other = Member { id: OTHER.0, peer_ur_ls: vec![url], ..Member::default() };
     rig.outbound.set_members(&Membership::new(vec![other]));
     drop(listener.accept().await.expect("it connects"));
-    let began = std::time::Instant::now();
+    let start = std::time::Instant::now();
     let again = loop {
         rig.service.peers.reconnect_now(OTHER);
         tokio::select! {
@@ -26,7 +26,7 @@ async fn a_returning_member_is_reconnected_at_once() {
             again = listener.accept() => break again,
             () = tokio::task::yield_now() => {}
         }
-        assert!(began.elapsed() < Duration::from_secs(60), "the member does not reconnect");
+        assert!(start.elapsed() < Duration::from_secs(60), "the member does not reconnect");
     };
     again.expect("it connects");
     drop(end);
@@ -48,28 +48,28 @@ async fn a_silent_member_is_disconnected() {
     let stream = SharedStream::from(crate::net::Stream::Plain(Socket::Tcp(stream)));
     let mut frames = FrameReader::new(1 << 20);
     let hello: pb::Hello = frames.next(&stream).await.expect("read").expect("a hello");
-    assert_eq!((hello.from, hello.to), (OWN.0, OTHER.0));
+    assert_eq!((hello.from, hello.to), (LOCAL.0, OTHER.0));
     frames::write(&stream, &pb::Heard::default()).await.expect("written");
-    let mut asked = 0;
+    let mut pings = 0;
     while let Some(batch) = frames.next::<pb::MessageBatch>(&stream).await.expect("read") {
-        asked += u32::from(batch.sent_at > 0);
+        pings += u32::from(batch.sent_at > 0);
     }
-    assert!((5..8).contains(&asked), "asked {asked} times");
+    assert!((5..8).contains(&pings), "asked {pings} times");
 }
 
 /// Prevents this bug: a handshake without an answer was given up only after five seconds, however short the network fault
 /// was.
 #[tokio::test(start_paused = true)]
-async fn an_unanswered_handshake_is_repeated_soon() {
+async fn a_timed_out_handshake_is_retried_soon() {
     let mut rig = Rig::new();
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let url = format!("http://{}", listener.local_addr().expect("a bound socket has an address"));
-    let began = tokio::time::Instant::now();
+    let start = tokio::time::Instant::now();
     let other = Member { id: OTHER.0, peer_ur_ls: vec![url], ..Member::default() };
     rig.outbound.set_members(&Membership::new(vec![other]));
-    let mut unanswered = Vec::new();
+    let mut ignored = Vec::new();
     for _ in 0..4 {
-        unanswered.push(listener.accept().await.expect("it connects"));
+        ignored.push(listener.accept().await.expect("it connects"));
     }
-    assert!(began.elapsed() < Duration::from_secs(2), "after {:?}", began.elapsed());
+    assert!(start.elapsed() < Duration::from_secs(2), "after {:?}", start.elapsed());
 }

@@ -1,6 +1,6 @@
 //! Refusals by other members, and when they end this one.
 
-use super::super::removal::SECOND_OPINION_TIMEOUT;
+use super::super::removal::REMOVAL_CONFIRM_TIMEOUT;
 use super::*;
 
 const THIRD: MemberId = MemberId(3);
@@ -8,7 +8,7 @@ const THIRD: MemberId = MemberId(3);
 #[tokio::test]
 async fn only_members_can_report_removal_or_lost_data() {
     let rig = Rig::new();
-    let _guard = rig.link_back(STRANGER).expect("there is room");
+    let _guard = rig.link_back(UNKNOWN).expect("there is room");
     let verdicts = |from| {
         let peers = &rig.service.peers;
         for text in [REMOVED, LOST_DATA] {
@@ -16,7 +16,7 @@ async fn only_members_can_report_removal_or_lost_data() {
         }
         (*peers.removed().borrow(), *peers.lost_data().borrow())
     };
-    assert_eq!(verdicts(STRANGER), (false, false));
+    assert_eq!(verdicts(UNKNOWN), (false, false));
     assert_eq!(verdicts(OTHER), (true, true));
 }
 
@@ -24,10 +24,10 @@ async fn only_members_can_report_removal_or_lost_data() {
 async fn a_majority_overrules_a_report_of_removal() {
     let (rig, connections) = (Rig::new(), Connections::default());
     let peers = &rig.service.peers;
-    peers.0.tables.members.replace(membership(&[OWN, OTHER, THIRD]));
-    let believes = |from| peers.believes_removal(from, &connections);
+    peers.0.tables.members.replace(membership(&[LOCAL, OTHER, THIRD]));
+    let believes = |from| peers.confirm_removal(from, &connections);
     assert!(!believes(OTHER), "the third member may still connect");
-    tokio::time::advance(SECOND_OPINION_TIMEOUT).await;
+    tokio::time::advance(REMOVAL_CONFIRM_TIMEOUT).await;
     assert!(believes(OTHER), "no member has contradicted");
     let connected = connections.begin(THIRD);
     assert!(!believes(OTHER), "two of three accept this member");

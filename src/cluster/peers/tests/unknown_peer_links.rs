@@ -6,49 +6,49 @@ use super::*;
 async fn an_unknown_peers_link_ends_with_its_stream() {
     let rig = Rig::new();
     for newest_ends_first in [false, true] {
-        let mut streams = vec![rig.link_back(STRANGER).expect("there is room")];
-        assert_eq!(rig.is_unknown(STRANGER), Some(true));
-        streams.push(rig.link_back(STRANGER).expect("there is room"));
+        let mut streams = vec![rig.link_back(UNKNOWN).expect("there is room")];
+        assert_eq!(rig.is_unknown(UNKNOWN), Some(true));
+        streams.push(rig.link_back(UNKNOWN).expect("there is room"));
         drop(streams.remove(usize::from(newest_ends_first)));
-        assert_eq!(rig.is_unknown(STRANGER), Some(true), "another stream keeps the link");
+        assert_eq!(rig.is_unknown(UNKNOWN), Some(true), "another stream keeps the link");
         drop(streams);
-        assert_eq!(rig.is_unknown(STRANGER), None);
+        assert_eq!(rig.is_unknown(UNKNOWN), None);
     }
     // More peers than there is room for, one after the other.
     for number in 0..100 {
         assert!(rig.link_back(MemberId(0x1000 + number)).is_some());
     }
     assert!(rig.link_back(MemberId(0)).is_none(), "no member has this id");
-    assert!(rig.link_back(OWN).is_none(), "it is this member");
+    assert!(rig.link_back(LOCAL).is_none(), "it is this member");
     assert!(rig.link_back(OTHER).is_none(), "it is a member");
 }
 
 #[tokio::test]
 async fn an_unknown_peer_gets_a_new_link_as_member() {
     let mut rig = Rig::new();
-    let guard = rig.link_back(STRANGER).expect("there is room");
-    let message = Message { to: STRANGER.0, ..Message::default() };
+    let guard = rig.link_back(UNKNOWN).expect("there is room");
+    let message = Message { to: UNKNOWN.0, ..Message::default() };
     rig.outbound.send(message.clone());
     rig.outbound.send_buffered();
-    rig.outbound.set_members(&membership(&[OWN, OTHER, STRANGER]));
-    assert_eq!(rig.is_unknown(STRANGER), Some(false));
+    rig.outbound.set_members(&membership(&[LOCAL, OTHER, UNKNOWN]));
+    assert_eq!(rig.is_unknown(UNKNOWN), Some(false));
     drop(guard);
-    assert_eq!(rig.is_unknown(STRANGER), Some(false), "the link of a member outlives the stream");
-    rig.outbound.set_members(&membership(&[OWN, OTHER]));
-    assert_eq!(rig.is_unknown(STRANGER), None);
+    assert_eq!(rig.is_unknown(UNKNOWN), Some(false), "the link of a member outlives the stream");
+    rig.outbound.set_members(&membership(&[LOCAL, OTHER]));
+    assert_eq!(rig.is_unknown(UNKNOWN), None);
 }
 
 /// Prevents this bug: a queue that had been looked up was still used after its link had ended.
 #[tokio::test]
 async fn a_returning_unknown_peer_uses_its_new_link() {
     let mut rig = Rig::new();
-    let guard = rig.link_back(STRANGER).expect("there is room");
-    rig.outbound.set_members(&membership(&[OWN, OTHER]));
+    let guard = rig.link_back(UNKNOWN).expect("there is room");
+    rig.outbound.set_members(&membership(&[LOCAL, OTHER]));
     drop(guard);
-    let _guard = rig.link_back(STRANGER).expect("there is room");
-    rig.outbound.send(Message { to: STRANGER.0, ..Message::default() });
+    let _guard = rig.link_back(UNKNOWN).expect("there is room");
+    rig.outbound.send(Message { to: UNKNOWN.0, ..Message::default() });
     rig.outbound.send_buffered();
-    assert!(!rig.is_counted(STRANGER), "nothing was lost");
+    assert!(!rig.has_metrics(UNKNOWN), "nothing was lost");
 }
 
 /// The link of an unknown peer lasts as long as its stream. A peer whose machine is gone does not close the stream.
@@ -56,8 +56,8 @@ async fn a_returning_unknown_peer_uses_its_new_link() {
 async fn a_silent_peer_is_disconnected() {
     let rig = Rig::new();
     let (stream, serving) = served_connection(&rig).await;
-    frames::write(&stream, &hello(CLUSTER, STRANGER, OWN)).await.expect("written");
-    let ended = serving.await.expect("it does not panic").expect_err("the peer is silent");
-    assert_eq!(ended.kind(), std::io::ErrorKind::TimedOut);
-    assert_eq!(rig.is_unknown(STRANGER), None);
+    frames::write(&stream, &hello(CLUSTER, UNKNOWN, LOCAL)).await.expect("written");
+    let error = serving.await.expect("it does not panic").expect_err("the peer is silent");
+    assert_eq!(error.kind(), std::io::ErrorKind::TimedOut);
+    assert_eq!(rig.is_unknown(UNKNOWN), None);
 }

@@ -8,64 +8,66 @@ use super::majority::{Majority, majority};
 use super::verdict::{Change, Verdict};
 use super::{JoinRequest, NextStep};
 use crate::cluster::start::history::{Relation, relation};
-use crate::cluster::start::inputs::{DataState, DiskRoom, OwnMember};
+use crate::cluster::start::inputs::{DataState, DiskSpace, LocalMember};
 use crate::cluster::start::report::{
-    ClusterView, FoundingPlan, Holding, Leadership, ListedMember, MemberReport, PeerAnswer, Standing,
+    BootstrapPlan, ClusterView, DirContents, Leadership, ListedMember, MemberReport, PeerResponse,
+    UnopenedReason,
 };
 use crate::cluster::start::waits::Wait;
 use crate::state::members::size::is_wanted;
 
 /// Of the folders whose writes the cluster has, this many are kept while there is room.
-const KEPT_FOLDERS: usize = 2;
+const KEPT_SET_ASIDE_DIRS: usize = 2;
 /// The log and the reserve of a new member.
 const EMPTY_MEMBER_BYTES: u64 = 96 << 20;
 
 /// `view` is the best one among the answers.
 pub(super) fn join(facts: &Facts<'_>, view: &ClusterView) -> Verdict {
-    let answers = facts.answers;
-    let views = || answers.iter().filter_map(PeerAnswer::view).filter(|it| it.cluster == view.cluster);
+    let responses = facts.responses;
+    let views =
+        || responses.iter().filter_map(PeerResponse::running_view).filter(|it| it.cluster == view.cluster);
     let is_used = |id: u64| {
         views().any(|view| {
             let has_name = view.member(id).is_some_and(|member| !member.name.is_empty());
-            has_name || view.begun.contains(&id) || view.removed.contains(&id)
+            has_name || view.started_peers.contains(&id) || view.removed.contains(&id)
         })
     };
-    if is_used(facts.notes.id) {
-        return NextStep::Repeat.after([Change::Id(facts.round.random)]);
+    if is_used(facts.persisted.chosen_id) {
+        return NextStep::Repeat.after([Change::ChosenId(facts.round.random)]);
     }
-    let is_wanted = facts.flags.is_standby || is_wanted(&facts.flags.name, view.size);
-    let earlier = view.members.iter().find(|member| member.has_any(&facts.flags.urls));
+    let is_wanted = facts.flags.is_standby || is_wanted(&facts.flags.name, view.target_size);
+    let existing = view.members.iter().find(|member| member.has_any_url(&facts.flags.urls));
     // A standby neither replaces a voter nor becomes one. But a second voter that was added by mistake has cost the
     // cluster its quorum, and only its start brings that back.
-    if let Some(voter) = earlier.filter(|member| facts.flags.is_standby && !member.is_learner)
+    if let Some(voter) = existing.filter(|member| facts.flags.is_standby && !member.is_learner)
         && (is_used(voter.id) || view.voters().count() != 2)
     {
         return Wait::StandbyIsVoter(voter.id).into();
     }
     // An operator has added this member, or its directory was lost before its first message.
-    if let Some(unused) = earlier.filter(|member| member.urls == facts.flags.urls && !is_used(member.id))
+    if let Some(unused) = existing.filter(|member| member.urls == facts.flags.urls && !is_used(member.id))
         && (is_wanted || !unused.is_learner)
-        && facts.notes.id != unused.id
-        && facts.notes.removed != Some(unused.id)
-        && view.voters().all(|voter| voter.id == unused.id || has_answered(voter, view, answers))
+        && facts.persisted.chosen_id != unused.id
+        && facts.persisted.removed_id != Some(unused.id)
+        && view.voters().all(|voter| voter.id == unused.id || has_responded(voter, view, responses))
     {
-        return NextStep::Repeat.after([Change::Id(unused.id)]);
+        return NextStep::Repeat.after([Change::ChosenId(unused.id)]);
     }
-    let is_listed = view.member(facts.notes.id).is_some();
+    let is_listed = view.member(facts.persisted.chosen_id).is_some();
     if !is_listed && view.leader == Leadership::Absent {
         return without_leader(facts, view);
     }
-    if let Some(wait) = why_unwelcome(facts, view, earlier).filter(|_| !is_listed) {
+    if let Some(wait) = why_not_admitted(facts, view, existing).filter(|_| !is_listed) {
         return wait.into();
     }
     if let Some(removed) = facts.stored {
         return set_aside(facts, removed, view);
     }
-    match (make_room(view, facts.round.room), earlier) {
+    match (ensure_space(view, facts.round.space), existing) {
         (Some(step), _) => step.into(),
-        _ if is_listed => enter(facts, view, views().find_map(|view| view.founded.as_ref())),
-        (None, Some(earlier)) => {
-            NextStep::Request(Box::new(view.clone()), JoinRequest::Remove(earlier.id)).into()
+        _ if is_listed => become_member(facts, view, views().find_map(|view| view.bootstrap_plan.as_ref())),
+        (None, Some(existing)) => {
+            NextStep::RequestChange(Box::new(view.clone()), JoinRequest::Remove(existing.id)).into()
         }
         (None, None) => add_learner(facts, view),
     }
@@ -83,16 +85,18 @@ fn without_leader(facts: &Facts<'_>, view: &ClusterView) -> Verdict {
 }
 
 /// `earlier` is the member that the cluster lists at the URLs of this one.
-fn why_unwelcome(facts: &Facts<'_>, view: &ClusterView, earlier: Option<&ListedMember>) -> Option<Wait> {
+fn why_not_admitted(facts: &Facts<'_>, view: &ClusterView, existing: Option<&ListedMember>) -> Option<Wait> {
     let name = facts.flags.name.clone();
-    match (earlier, view.members.iter().find(|member| member.name == name)) {
+    match (existing, view.members.iter().find(|member| member.name == name)) {
         // The leader removes unwanted members by their names, so it would keep an id that never got one.
-        (Some(it), _) if it.name.is_empty() => None,
-        _ if !facts.flags.is_standby && !is_wanted(&name, view.size) => {
-            view.size.map(|size| Wait::Unwanted { name, size })
+        (Some(entry), _) if entry.name.is_empty() => None,
+        _ if !facts.flags.is_standby && !is_wanted(&name, view.target_size) => {
+            view.target_size.map(|size| Wait::ExcludedBySize { name, size })
         }
-        (Some(it), _) if it.name != name => Some(Wait::UrlTaken { name, other: it.name.clone(), id: it.id }),
-        (None, Some(it)) => Some(Wait::NameTaken { name, urls: it.urls.join(","), id: it.id }),
+        (Some(entry), _) if entry.name != name => {
+            Some(Wait::UrlTaken { name, other: entry.name.clone(), id: entry.id })
+        }
+        (None, Some(entry)) => Some(Wait::NameTaken { name, urls: entry.urls.join(","), id: entry.id }),
         _ => None,
     }
 }
@@ -100,95 +104,103 @@ fn why_unwelcome(facts: &Facts<'_>, view: &ClusterView, earlier: Option<&ListedM
 /// Moves the data of the removed member into a folder, which may be deleted later only if the cluster has all its writes.
 /// The cluster's word of a removal does not show that, because this may be a copy that has taken writes of its own. Nor
 /// does a force, because a copy of the whole cluster can reach the same terms and indexes with other writes.
-fn set_aside(facts: &Facts<'_>, own: &OwnMember, view: &ClusterView) -> Verdict {
-    let (record, id) = (&facts.notes.own, own.view.own);
-    let is_covered = match relation(&own.view, view) {
-        Relation::Same if record.has_resigned || own.view.removed.contains(&id) => view.removed.contains(&id),
-        _ if own.state == DataState::Closed => return NextStep::Examine.into(),
-        _ if own.state == DataState::WithoutLog => false,
+fn set_aside(facts: &Facts<'_>, local: &LocalMember, view: &ClusterView) -> Verdict {
+    let (record, id) = (&facts.persisted.member, local.view.member_id);
+    let is_covered = match relation(&local.view, view) {
+        Relation::Same if record.requested_removal || local.view.removed.contains(&id) => {
+            view.removed.contains(&id)
+        }
+        _ if local.state == DataState::MetadataOnly => return NextStep::Inspect.into(),
+        _ if local.state == DataState::WalMissing => false,
         _ => record.last_write.is_some_and(|write| write.entry == (0, 0)),
     };
-    let covered_by = is_covered.then(|| view.tag());
-    NextStep::SetAside { covered_by }.after([Change::BeginToSetAside(covered_by)])
+    let covered_by = is_covered.then(|| view.history_id());
+    NextStep::SetAside { covered_by }.after([Change::StartSetAside(covered_by)])
 }
 
 /// A late founder begins with the first state, like the others. If that takes a restore, it prefers a snapshot from
 /// the leader, because the backup may no longer have the point.
-fn enter(facts: &Facts<'_>, view: &ClusterView, plan: Option<&FoundingPlan>) -> Verdict {
-    let plan = plan.filter(|plan| plan.founders.iter().any(|founder| founder.id == facts.notes.id));
+fn become_member(facts: &Facts<'_>, view: &ClusterView, plan: Option<&BootstrapPlan>) -> Verdict {
+    let plan =
+        plan.filter(|plan| plan.initial_members.iter().any(|member| member.id == facts.persisted.chosen_id));
     let change = Change::BecomeMember(view.lineage.clone());
-    match plan.filter(|plan| facts.notes.removed.is_none() && (plan.point.is_none() || !view.is_confirmed()))
-    {
-        Some(plan) => NextStep::Found(plan.clone()).after([change, Change::Founded(plan.clone())]),
-        None => {
-            NextStep::Enter(Box::new(view.clone())).after([change, Change::Resumed(view.resumed.clone())])
-        }
+    match plan.filter(|plan| {
+        facts.persisted.removed_id.is_none() && (plan.restore_point.is_none() || !view.is_confirmed())
+    }) {
+        Some(plan) => NextStep::Bootstrap(plan.clone()).after([change, Change::Bootstrapped(plan.clone())]),
+        None => NextStep::Join(Box::new(view.clone()))
+            .after([change, Change::ResumeCodes(view.resume_codes.clone())]),
     }
 }
 
 fn add_learner(facts: &Facts<'_>, view: &ClusterView) -> Verdict {
-    let request = |change| NextStep::Request(Box::new(view.clone()), change);
-    if view.takes_learner {
+    let request = |change| NextStep::RequestChange(Box::new(view.clone()), change);
+    if view.accepts_learner {
         // Each request has a new id, so that a cluster and its copy never both list this directory.
-        return request(JoinRequest::Add(facts.round.random)).after([Change::Id(facts.round.random)]);
+        return request(JoinRequest::Add(facts.round.random)).after([Change::ChosenId(facts.round.random)]);
     }
     let (standbys, learners): (Vec<_>, Vec<_>) =
         view.members.iter().filter(|member| member.is_learner).partition(|member| member.is_standby);
     if let ([standby, ..], []) = (&standbys[..], &learners[..]) {
-        return Wait::StandbyHasPlace { name: standby.label(), id: standby.id }.into();
+        return Wait::StandbyHoldsLearnerSlot { name: standby.label(), id: standby.id }.into();
     }
     let is_starting = |learner: &ListedMember| {
-        let is_it = |report: &MemberReport| {
-            learner.has_any(&report.urls)
-                && report.holds == Holding::Unopened
-                && matches!(report.standing, Standing::Starting | Standing::WithoutData)
+        let is_its_report = |report: &MemberReport| {
+            learner.has_any_url(&report.urls)
+                && report.contents == DirContents::Unopened
+                && matches!(report.unopened_reason, UnopenedReason::Starting | UnopenedReason::WithoutData)
         };
-        facts.answers.iter().any(|answer| answer.report.as_ref().is_ok_and(is_it))
+        facts.responses.iter().any(|response| response.report.as_ref().is_ok_and(is_its_report))
     };
-    let silent = learners.iter().filter(|it| !has_answered(it, view, facts.answers) && !is_starting(it));
-    let since = |id| facts.memory.silent_since.get(&id).copied().unwrap_or(facts.round.uptime);
-    let silent: BTreeMap<_, _> = silent.map(|learner| (learner.id, since(learner.id))).collect();
+    let unresponsive =
+        learners.iter().filter(|it| !has_responded(it, view, facts.responses) && !is_starting(it));
+    let since = |id| facts.volatile.unresponsive_since.get(&id).copied().unwrap_or(facts.round.uptime);
+    let unresponsive: BTreeMap<_, _> = unresponsive.map(|learner| (learner.id, since(learner.id))).collect();
     // A learner has no vote, so its removal loses nothing. The leader refuses it while it reaches the learner.
     let names: Vec<_> = learners.iter().map(|learner| learner.label()).collect();
-    let step = match silent.iter().find(|(_, since)| facts.round.uptime >= **since + facts.flags.patience) {
-        Some((id, _)) => request(JoinRequest::Remove(*id)),
-        None => NextStep::Wait(Wait::TooManyLearners {
-            names: names.join(" or "),
-            id: learners.first().map_or(0, |learner| learner.id),
-        }),
-    };
-    step.after([Change::SilentSince(silent)])
+    let step =
+        match unresponsive.iter().find(|(_, since)| facts.round.uptime >= **since + facts.flags.grace_period)
+        {
+            Some((id, _)) => request(JoinRequest::Remove(*id)),
+            None => NextStep::Wait(Wait::TooManyLearners {
+                names: names.join(" or "),
+                id: learners.first().map_or(0, |learner| learner.id),
+            }),
+        };
+    step.after([Change::UnresponsiveSince(unresponsive)])
 }
 
-fn has_answered(member: &ListedMember, view: &ClusterView, answers: &[PeerAnswer]) -> bool {
-    let mut reports = answers.iter().filter_map(|answer| answer.report.as_ref().ok());
-    reports.any(|report| report.is_of(member) && report.view().is_some_and(|it| it.cluster == view.cluster))
+fn has_responded(member: &ListedMember, view: &ClusterView, responses: &[PeerResponse]) -> bool {
+    let mut reports = responses.iter().filter_map(|response| response.report.as_ref().ok());
+    reports.any(|report| {
+        report.holds_member(member) && report.running_view().is_some_and(|it| it.cluster == view.cluster)
+    })
 }
 
 /// Whether a snapshot of this cluster may not fit. The estimate is generous only where deleting old data can help.
-pub(super) fn lacks_room(view: &ClusterView, room: &DiskRoom) -> bool {
-    let needed = if room.aside.is_empty() { view.bytes } else { needed_bytes(view) };
-    room.bytes.is_some_and(|bytes| bytes < needed)
+pub(super) fn lacks_space(view: &ClusterView, space: &DiskSpace) -> bool {
+    let needed = if space.set_aside.is_empty() { view.data_bytes } else { needed_bytes(view) };
+    space.bytes.is_some_and(|bytes| bytes < needed)
 }
 
 /// A generous estimate for a member of this cluster.
 pub(super) fn needed_bytes(view: &ClusterView) -> u64 {
-    view.bytes.saturating_add(view.bytes / 8 + EMPTY_MEMBER_BYTES)
+    view.data_bytes.saturating_add(view.data_bytes / 8 + EMPTY_MEMBER_BYTES)
 }
 
 /// A learner that cannot store its snapshot would keep all others from joining.
-fn make_room(view: &ClusterView, room: &DiskRoom) -> Option<NextStep> {
-    let is_short = lacks_room(view, room);
-    let covered = room.aside.iter().filter(|folder| {
-        folder.covered_by == Some(view.tag()) && view.is_confirmed() && view.has_dropped(folder.member)
+fn ensure_space(view: &ClusterView, space: &DiskSpace) -> Option<NextStep> {
+    let is_short = lacks_space(view, space);
+    let covered = space.set_aside.iter().filter(|dir| {
+        dir.covered_by == Some(view.history_id()) && view.is_confirmed() && view.has_dropped(dir.member)
     });
     let covered: Vec<_> = covered.collect();
-    if covered.len() > if is_short { 0 } else { KEPT_FOLDERS } {
-        return Some(NextStep::Delete(covered[0].member));
+    if covered.len() > if is_short { 0 } else { KEPT_SET_ASIDE_DIRS } {
+        return Some(NextStep::DeleteSetAside(covered[0].member));
     }
-    let remedy = |folder: u64| {
-        format!(", or move removed-{folder:016x} elsewhere (it may contain writes that the cluster lacks)")
+    let remedy = |dir: u64| {
+        format!(", or move removed-{dir:016x} elsewhere (it may contain writes that the cluster lacks)")
     };
-    let folders = room.aside.iter().map(|folder| remedy(folder.member)).collect();
-    is_short.then_some(NextStep::Wait(Wait::NoRoom { mebibytes: view.bytes >> 20, folders }))
+    let remedies = space.set_aside.iter().map(|dir| remedy(dir.member)).collect();
+    is_short.then_some(NextStep::Wait(Wait::NoSpace { mebibytes: view.data_bytes >> 20, remedies }))
 }

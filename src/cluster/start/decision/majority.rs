@@ -5,18 +5,20 @@ use std::cmp::Reverse;
 
 use crate::cluster::start::history::{Relation, relation};
 use crate::cluster::start::inputs::BackupEnd;
-use crate::cluster::start::report::{ClusterView, Holding, ListedMember, MemberReport, Standing, digest};
+use crate::cluster::start::report::{
+    ClusterView, DirContents, ListedMember, MemberReport, UnopenedReason, digest,
+};
 use crate::cluster::start::waits::{Wait, remedy_for_loss};
 
 pub(super) enum Majority<'a> {
     /// A majority has confirmed a leader to the member with this view.
-    Led(&'a ClusterView),
+    HasLeader(&'a ClusterView),
     /// Enough voters answer with their data.
     Present,
-    Missing(Loss<'a>),
+    Missing(QuorumLoss<'a>),
 }
 
-pub(super) struct Loss<'a> {
+pub(super) struct QuorumLoss<'a> {
     /// Each missing voter, with the reason.
     missing: Vec<String>,
     /// The member with the newest log, and a standby only if no voter has that log. All members name the same one.
@@ -27,46 +29,54 @@ pub(super) struct Loss<'a> {
 
 /// The value of `--continue-alone` for a member. Each new entry in its log changes the code, so it works only once.
 pub(super) fn recovery_code(name: &str, view: &ClusterView) -> String {
-    let ClusterView { cluster, own, last_entry: (term, index), code_salt, .. } = view;
+    let ClusterView { cluster, member_id, last_entry: (term, index), code_salt, .. } = view;
     let salt = if *code_salt == 0 { String::new() } else { format!("/{code_salt:x}") };
-    format!("{name}:{:08x}", digest(&format!("{cluster:x}/{own:x}/{term}/{index}{salt}")) >> 32)
+    format!("{name}:{:08x}", digest(&format!("{cluster:x}/{member_id:x}/{term}/{index}{salt}")) >> 32)
 }
 
 /// Judges the history of `known` by the reports of all processes, including the one that asks.
 pub(super) fn majority<'a>(known: &'a ClusterView, reports: &[&'a MemberReport]) -> Majority<'a> {
-    let is_ours = |view: &ClusterView| relation(known, view) == Relation::Same;
-    let ours: Vec<_> =
-        reports.iter().filter_map(|it| Some((*it, it.data().filter(|view| is_ours(view))?))).collect();
-    if let Some((_, view)) = ours.iter().find(|(_, view)| view.is_confirmed()) {
-        return Majority::Led(view);
+    let is_same_history = |view: &ClusterView| relation(known, view) == Relation::Same;
+    let peers: Vec<_> = reports
+        .iter()
+        .filter_map(|it| Some((*it, it.data_view().filter(|view| is_same_history(view))?)))
+        .collect();
+    if let Some((_, view)) = peers.iter().find(|(_, view)| view.is_confirmed()) {
+        return Majority::HasLeader(view);
     }
-    let survivor = ours.iter().copied().filter(|(_, view)| view.has_data()).max_by_key(|(report, view)| {
-        let place = (report.standing != Standing::Misplaced, !report.has_standby_flag);
-        (view.last_entry, report.may_force, place, Reverse(&report.name))
+    let survivor = peers.iter().copied().filter(|(_, view)| view.has_data()).max_by_key(|(report, view)| {
+        let suitability = (report.unopened_reason != UnopenedReason::Misplaced, !report.has_standby_flag);
+        (view.last_entry, report.may_force, suitability, Reverse(&report.name))
     });
     let newest = survivor.map_or(known, |(_, view)| view);
     let is_present = |voter: &ListedMember| {
-        ours.iter().any(|(report, view)| {
-            report.is_of(voter) && report.is_active() && !report.is_opening() && !view.has_dropped(newest.own)
+        peers.iter().any(|(report, view)| {
+            report.holds_member(voter)
+                && report.is_active()
+                && !report.is_opening()
+                && !view.has_dropped(newest.member_id)
         })
     };
     let missing: Vec<_> = newest.voters().filter(|voter| !is_present(voter)).collect();
     if 2 * missing.len() < newest.voters().count() {
         return Majority::Present;
     }
-    let mut missing: Vec<_> = missing.into_iter().map(|voter| absence(voter, &ours, reports)).collect();
+    let mut missing: Vec<_> =
+        missing.into_iter().map(|voter| describe_missing(voter, &peers, reports)).collect();
     missing.sort_unstable();
-    let is_undecided = |it: &MemberReport| it.is_opening() || matches!(it.standing, Standing::Yielded(_));
-    let undecided = reports.iter().copied().find(|it| is_undecided(it) && it.data().is_none_or(is_ours));
-    Majority::Missing(Loss { missing, survivor, undecided })
+    let is_undecided =
+        |it: &MemberReport| it.is_opening() || matches!(it.unopened_reason, UnopenedReason::Fenced(_));
+    let undecided =
+        reports.iter().copied().find(|it| is_undecided(it) && it.data_view().is_none_or(is_same_history));
+    Majority::Missing(QuorumLoss { missing, survivor, undecided })
 }
 
-impl Loss<'_> {
+impl QuorumLoss<'_> {
     pub fn advice(&self, backup: BackupEnd) -> Wait {
         let missing = self.missing.join(", ");
-        match (self.undecided.map(|it| (it.name.clone(), &it.standing)), self.survivor) {
-            (Some((name, Standing::Yielded(_))), _) => Wait::MateYielded { missing, name },
-            (Some((name, _)), _) => Wait::MateOpens { missing, name },
+        match (self.undecided.map(|it| (it.name.clone(), &it.unopened_reason)), self.survivor) {
+            (Some((name, UnopenedReason::Fenced(_))), _) => Wait::PeerFenced { missing, name },
+            (Some((name, _)), _) => Wait::PeerOpening { missing, name },
             (None, None) => Wait::NoSurvivor(missing),
             (None, Some((report, view))) => {
                 let code = recovery_code(&report.name, view);
@@ -79,23 +89,29 @@ impl Loss<'_> {
     }
 }
 
-fn absence(
+fn describe_missing(
     voter: &ListedMember,
-    ours: &[(&MemberReport, &ClusterView)],
+    peers: &[(&MemberReport, &ClusterView)],
     reports: &[&MemberReport],
 ) -> String {
-    let holder = ours.iter().find(|(_, view)| view.own == voter.id).map(|(it, _)| (&it.standing, &it.urls));
-    let at_url = reports.iter().find(|it| voter.has_any(&it.urls)).map(|it| (&it.holds, it.data()));
+    let holder = peers
+        .iter()
+        .find(|(_, view)| view.member_id == voter.id)
+        .map(|(it, _)| (&it.unopened_reason, &it.urls));
+    let at_url =
+        reports.iter().find(|it| voter.has_any_url(&it.urls)).map(|it| (&it.contents, it.data_view()));
     let why = match (holder, at_url) {
-        (Some((Standing::Misplaced, at)), _) => {
+        (Some((UnopenedReason::Misplaced, at)), _) => {
             &format!("has its data at {}, which is not its registered URL", at.join(" "))
         }
-        (Some((Standing::Yielded(_), _)), _) => "has stopped because of a split brain",
-        (Some((Standing::WithoutData, _)), _) => "cannot read its data, or has not received it yet",
-        (Some(_), _) | (None, Some((Holding::Unopened, None))) => "has not opened or received its data yet",
+        (Some((UnopenedReason::Fenced(_), _)), _) => "has stopped because of a split brain",
+        (Some((UnopenedReason::WithoutData, _)), _) => "cannot read its data, or has not received it yet",
+        (Some(_), _) | (None, Some((DirContents::Unopened, None))) => {
+            "has not opened or received its data yet"
+        }
         (None, None) => "does not respond",
-        (None, Some((Holding::Nothing { .. }, _))) => "has lost its data",
-        (None, Some((Holding::Removed, _))) => "was removed",
+        (None, Some((DirContents::Empty { .. }, _))) => "has lost its data",
+        (None, Some((DirContents::Removed, _))) => "was removed",
         (None, Some(_)) => "is now a different member",
     };
     format!("{} {why}", voter.label())

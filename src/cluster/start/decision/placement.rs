@@ -3,40 +3,41 @@
 
 use super::facts::{Facts, MemberFacts};
 use super::verdict::Verdict;
-use super::{LISTENING_TIME, NextStep};
-use crate::cluster::start::inputs::{DataState, OwnMember, StartFlags};
-use crate::cluster::start::report::{ClusterView, ListedMember, MemberReport, PeerAnswer};
+use super::{NextStep, PEER_CONTACT_WINDOW};
+use crate::cluster::start::inputs::{DataState, LocalMember, StartFlags};
+use crate::cluster::start::report::{ClusterView, ListedMember, MemberReport, PeerResponse};
 use crate::cluster::start::waits::Wait;
 
 /// The stored name and URLs of a member that is about to start elsewhere. As with etcd, that does not matter for a
 /// single member whose flags name no other.
-pub(super) fn moved_from<'a>(flags: &StartFlags, own: &'a OwnMember) -> Option<&'a ListedMember> {
-    let is_single = own.view.members.len() == 1 && flags.founders.len() == 1 && flags.is_founder();
-    let stored = own.view.member(own.view.own).filter(|stored| !stored.has_any(&flags.urls));
-    stored.filter(|_| !is_single && own.state != DataState::Running)
+pub(super) fn entry_if_moved<'a>(flags: &StartFlags, local: &'a LocalMember) -> Option<&'a ListedMember> {
+    let is_single =
+        local.view.members.len() == 1 && flags.initial_members.len() == 1 && flags.is_initial_member();
+    let stored = local.view.member(local.view.member_id).filter(|stored| !stored.has_any_url(&flags.urls));
+    stored.filter(|_| !is_single && local.state != DataState::Running)
 }
 
 pub(super) fn misplacement(
     facts: &Facts<'_>,
-    own: &OwnMember,
-    mates: &[(&MemberReport, &ClusterView)],
-    led: Option<&ClusterView>,
+    local: &LocalMember,
+    peers: &[(&MemberReport, &ClusterView)],
+    confirmed: Option<&ClusterView>,
 ) -> Option<Wait> {
-    let (flags, id) = (facts.flags, own.view.own);
-    let stored = moved_from(flags, own)?;
+    let (flags, id) = (facts.flags, local.view.member_id);
+    let stored = entry_if_moved(flags, local)?;
     // `member update` may have run while this member was down.
-    let lists_here = |view: &ClusterView| view.member(id).is_some_and(|it| it.has_any(&flags.urls));
-    let is_updated = led.map_or_else(|| mates.iter().any(|(_, view)| lists_here(view)), lists_here);
-    let leads_here = |answer: &PeerAnswer| {
-        stored.urls.contains(&answer.place)
-            && answer.report.as_ref().is_ok_and(|it| it.process == facts.report.process)
+    let lists_here = |view: &ClusterView| view.member(id).is_some_and(|it| it.has_any_url(&flags.urls));
+    let is_updated = confirmed.map_or_else(|| peers.iter().any(|(_, view)| lists_here(view)), lists_here);
+    let reaches_this_process = |response: &PeerResponse| {
+        stored.urls.contains(&response.url)
+            && response.report.as_ref().is_ok_and(|it| it.run_id == facts.report.run_id)
     };
-    if is_updated || (stored.name == flags.name && facts.answers.iter().any(leads_here)) {
+    if is_updated || (stored.name == flags.name && facts.responses.iter().any(reaches_this_process)) {
         return None;
     }
     let (old_urls, urls) = (stored.urls.join(","), flags.urls.join(","));
     let found = format!("{:?} at {old_urls}, but the flags specify {:?} at {urls}", stored.name, flags.name);
-    Some(if mates.iter().any(|(report, view)| view.own == id && report.is_active()) {
+    Some(if peers.iter().any(|(report, view)| view.member_id == id && report.is_active()) {
         Wait::ClonedVolume(found)
     } else if stored.name == flags.name {
         Wait::ChangedAddress { found, id, urls }
@@ -47,11 +48,11 @@ pub(super) fn misplacement(
 
 pub(super) fn wait_if_misplaced(facts: &MemberFacts<'_>) -> Verdict {
     // A single member under another name and URL may be a wrong volume, on a host whose cluster is about to call.
-    let stored = facts.view.member(facts.view.own).filter(|it| !it.has_any(&facts.flags.urls));
+    let stored = facts.view.member(facts.view.member_id).filter(|it| !it.has_any_url(&facts.flags.urls));
     let is_renamed = stored.is_some_and(|it| it.name != facts.flags.name && !it.name.is_empty());
     match facts.misplacement.clone() {
         Some(wait) => wait.into(),
-        None if is_renamed && !facts.is_running() && facts.round.uptime < LISTENING_TIME => {
+        None if is_renamed && !facts.is_running() && facts.round.uptime < PEER_CONTACT_WINDOW => {
             NextStep::Repeat.into()
         }
         None => Verdict::pass(),

@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use super::{Decider, NextStep};
 use crate::cluster::start::history::Lineage;
-use crate::cluster::start::notes::{MemberRecord, Offer, QuietBackup, Rival, StartNotes, UnfinishedStep};
-use crate::cluster::start::report::FoundingPlan;
+use crate::cluster::start::persisted::{
+    BackupActivity, CodeOffer, ConflictingCluster, MemberRecord, PersistedState, UnfinishedStep,
+};
+use crate::cluster::start::report::BootstrapPlan;
 use crate::cluster::start::waits::Wait;
 
 #[derive(Default)]
@@ -18,32 +20,32 @@ pub(super) struct Verdict {
 
 /// Most changes set one field of the notes or of `Memory`, which has their description.
 pub(super) enum Change {
-    Id(u64),
-    Seen { cluster: u64, urls: BTreeSet<String> },
+    ChosenId(u64),
+    LastCluster { cluster: u64, urls: BTreeSet<String> },
     BecomeMember(Option<Lineage>),
-    Founded(FoundingPlan),
-    BecomeApplicant(Box<StartNotes>),
-    BeginToSetAside(Option<u64>),
+    Bootstrapped(BootstrapPlan),
+    BecomeNonMember(Box<PersistedState>),
+    StartSetAside(Option<u64>),
     Lineage(Lineage),
-    Yielded(Option<Rival>),
-    Resumed(BTreeSet<u64>),
-    Offer(Offer),
-    QuietBackup(QuietBackup),
+    FencedBy(Option<ConflictingCluster>),
+    ResumeCodes(BTreeSet<u64>),
+    CodeOffer(CodeOffer),
+    BackupActivity(BackupActivity),
     DropCode(String),
     RefuseForce,
     ForgetDamage,
-    Resign,
+    RequestedRemoval,
     Repairs(Vec<u64>),
 
-    Plan(Option<FoundingPlan>),
+    Plan(Option<BootstrapPlan>),
     Callers(Vec<String>),
-    SilentSince(BTreeMap<u64, Duration>),
+    UnresponsiveSince(BTreeMap<u64, Duration>),
     Misplaced(bool),
-    Rivals(Vec<u64>),
+    ConflictingIds(Vec<u64>),
     SplitBrain(Option<String>),
     Trusted(BTreeSet<u64>),
     WitnessedVote(u64),
-    Remark(String),
+    Warning(String),
 }
 
 impl Verdict {
@@ -78,47 +80,53 @@ impl From<Wait> for Verdict {
 
 impl Decider {
     pub(super) fn apply(&mut self, change: Change) {
-        let Self { notes, memory, .. } = self;
-        let own = &mut notes.own;
+        let Self { persisted, volatile, .. } = self;
+        let record = &mut persisted.member;
         match change {
-            Change::Id(id) => notes.id = id,
-            Change::Seen { cluster, urls } => (notes.cluster, notes.seen) = (Some(cluster), urls),
-            Change::BecomeMember(of) => (notes.removed, *own) = (None, MemberRecord::new(notes.id, of)),
-            Change::Founded(plan) => notes.founded = Some(plan),
-            Change::BecomeApplicant(next) => *notes = *next,
-            Change::BeginToSetAside(by) => own.unfinished = Some(UnfinishedStep::SetAside { covered_by: by }),
-            Change::Lineage(lineage) => own.lineage = Some(lineage),
-            Change::Yielded(rival) => own.yielded_to = rival,
-            Change::Resumed(rivals) => own.resumed = rivals,
-            Change::Offer(offer) => own.offer = offer,
-            Change::QuietBackup(quiet) => own.quiet_backup = quiet,
+            Change::ChosenId(id) => persisted.chosen_id = id,
+            Change::LastCluster { cluster, urls } => {
+                (persisted.last_cluster, persisted.last_peer_urls) = (Some(cluster), urls)
+            }
+            Change::BecomeMember(lineage) => {
+                (persisted.removed_id, *record) = (None, MemberRecord::new(persisted.chosen_id, lineage))
+            }
+            Change::Bootstrapped(plan) => persisted.bootstrap_plan = Some(plan),
+            Change::BecomeNonMember(next) => *persisted = *next,
+            Change::StartSetAside(by) => {
+                record.unfinished = Some(UnfinishedStep::SetAside { covered_by: by })
+            }
+            Change::Lineage(lineage) => record.lineage = Some(lineage),
+            Change::FencedBy(conflict) => record.fenced_by = conflict,
+            Change::ResumeCodes(codes) => record.resume_codes = codes,
+            Change::CodeOffer(offer) => record.code_offer = offer,
+            Change::BackupActivity(activity) => record.backup_activity = activity,
             Change::DropCode(why) => self.drop_code(&why),
-            Change::RefuseForce => own.was_refused = true,
-            Change::ForgetDamage => own.damage = None,
-            Change::Resign => own.has_resigned = true,
-            Change::Repairs(times) => notes.repairs = times,
-            Change::Plan(plan) => memory.plan = plan,
+            Change::RefuseForce => record.was_force_refused = true,
+            Change::ForgetDamage => record.damage = None,
+            Change::RequestedRemoval => record.requested_removal = true,
+            Change::Repairs(times) => persisted.repair_times = times,
+            Change::Plan(plan) => volatile.plan = plan,
             Change::Callers(urls) => {
-                memory.callers.clear();
+                volatile.callers.clear();
                 urls.into_iter().for_each(|url| self.add_callers([url]));
             }
-            Change::SilentSince(times) => memory.silent_since = times,
-            Change::Misplaced(is_misplaced) => memory.is_misplaced = is_misplaced,
-            Change::Rivals(ids) => memory.rivals = ids,
-            Change::SplitBrain(text) => memory.split_brain = text,
-            Change::Trusted(members) => memory.trusted = members,
-            Change::WitnessedVote(term) => memory.witnessed_vote = term,
-            Change::Remark(text) => self.remarks.push(text),
+            Change::UnresponsiveSince(times) => volatile.unresponsive_since = times,
+            Change::Misplaced(is_misplaced) => volatile.is_misplaced = is_misplaced,
+            Change::ConflictingIds(ids) => volatile.conflicting_ids = ids,
+            Change::SplitBrain(text) => volatile.split_brain = text,
+            Change::Trusted(members) => volatile.trusted = members,
+            Change::WitnessedVote(term) => volatile.witnessed_vote_term = term,
+            Change::Warning(text) => self.warnings.push(text),
         }
     }
 
     fn drop_code(&mut self, why: &str) {
         // The note spares later starts from examining the data for this code.
-        if self.fresh_code().is_some() && self.member().is_some_and(|own| own.view.has_data()) {
-            self.notes.own.spent_code.clone_from(&self.flags.code);
+        if self.unspent_code().is_some() && self.member().is_some_and(|record| record.view.has_data()) {
+            self.persisted.member.spent_code.clone_from(&self.flags.recovery_code);
         }
-        if self.flags.code.take().is_some() {
-            self.remarks.push(format!("--continue-alone has no effect: {why}"));
+        if self.flags.recovery_code.take().is_some() {
+            self.warnings.push(format!("--continue-alone has no effect: {why}"));
         }
     }
 }

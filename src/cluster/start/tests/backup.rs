@@ -3,9 +3,9 @@
 use rand::Rng;
 
 use super::World;
-use super::replica::{LoggedCommand, Truth};
+use super::replica::{GroundTruth, LoggedCommand};
 use crate::backup::{
-    BackupSummary, Moment, RestoreChoice, RestorePoint, TimelineEnd, TimelineOrigin, TimelineSummary,
+    BackupSummary, RestoreChoice, RestorePoint, RestoreTarget, TimelineEnd, TimelineOrigin, TimelineSummary,
 };
 use crate::cluster::start::inputs::{BackupContent, BackupEnd};
 
@@ -13,14 +13,14 @@ use crate::cluster::start::inputs::{BackupContent, BackupEnd};
 pub(super) struct SimulatedBackup {
     summary: BackupSummary,
     /// For each timeline, its history and its writes.
-    contents: Vec<(Truth, Vec<usize>)>,
+    contents: Vec<(GroundTruth, Vec<usize>)>,
     /// `--accept-restore` of production.
     pub code: Option<String>,
 }
 
 impl World {
     fn backup_of(&self, host: usize) -> Option<&SimulatedBackup> {
-        self.backup.as_ref().filter(|_| self.hosts[host].guest.is_none_or(|guest| guest.uses_backup))
+        self.backup.as_ref().filter(|_| self.hosts[host].foreign.is_none_or(|foreign| foreign.uses_backup))
     }
 
     /// Saves the committed state of a leader, most of the time.
@@ -31,24 +31,35 @@ impl World {
         let (Some(backup), Some(own)) = (&mut self.backup, &self.hosts[host].volume.data) else { return };
         let (writes, timelines): (Vec<_>, _) = (own.writes().collect(), &mut backup.summary.timelines);
         let time = self.now.try_into().expect("a short run");
-        let end = Moment { index: writes.len() as u64, revision: own.revision, time, ..Moment::default() };
-        let place =
-            backup.contents.iter().position(|(truth, _)| truth.line == own.truth.line).unwrap_or_else(|| {
-                let (founders, replaces) =
-                    (self.hosts[host].guest.is_some().into(), own.truth.replaces.clone());
-                timelines.push(TimelineSummary {
-                    number: timelines.len() as u64 + 1,
-                    cluster: Some(own.cluster),
-                    origin: Some(TimelineOrigin { founders, replaces, ..TimelineOrigin::default() }),
-                    ..TimelineSummary::default()
-                });
-                backup.contents.push((own.truth.clone(), Vec::new()));
-                timelines.len() - 1
-            });
-        let timeline = &mut timelines[place];
+        let end = RestorePoint {
+            index: writes.len() as u64,
+            revision: own.revision,
+            time,
+            ..RestorePoint::default()
+        };
+        let index =
+            backup.contents.iter().position(|(truth, _)| truth.history == own.truth.history).unwrap_or_else(
+                || {
+                    let (configured_id, replaces) =
+                        (self.hosts[host].foreign.is_some().into(), own.truth.replaces.clone());
+                    timelines.push(TimelineSummary {
+                        number: timelines.len() as u64 + 1,
+                        cluster: Some(own.cluster),
+                        origin: Some(TimelineOrigin {
+                            initial_cluster_hash: configured_id,
+                            replaces,
+                            ..TimelineOrigin::default()
+                        }),
+                        ..TimelineSummary::default()
+                    });
+                    backup.contents.push((own.truth.clone(), Vec::new()));
+                    timelines.len() - 1
+                },
+            );
+        let timeline = &mut timelines[index];
         timeline.extent = Some((timeline.extent.map_or(end, |(first, _)| first), end));
         (timeline.restorable, timeline.last_segment) = (Some(end), timeline.last_segment + 1);
-        backup.contents[place].1 = writes;
+        backup.contents[index].1 = writes;
     }
 
     /// The timelines that a force replaces.
@@ -56,8 +67,8 @@ impl World {
         let (Some(backup), Some(own)) = (self.backup_of(host), &self.hosts[host].volume.data) else {
             return Vec::new();
         };
-        let ends = backup.summary.ends().into_iter().zip(&backup.contents);
-        let own_end = ends.filter(|(_, (truth, _))| truth.line == own.truth.line).map(|(end, _)| end);
+        let ends = backup.summary.timeline_ends().into_iter().zip(&backup.contents);
+        let own_end = ends.filter(|(_, (truth, _))| truth.history == own.truth.history).map(|(end, _)| end);
         own_end.chain(own.truth.replaces.iter().copied()).collect()
     }
 
@@ -73,45 +84,45 @@ impl World {
     }
 
     pub fn read_backup(&self, host: usize) -> BackupContent {
-        let Some(backup) = self.backup_of(host) else { return BackupContent::Nothing };
-        let is_guest = self.hosts[host].guest.is_some();
-        let code = backup.code.as_deref().filter(|_| !is_guest);
-        match backup.summary.choose(is_guest.into(), code) {
-            RestoreChoice::Nothing => BackupContent::Nothing,
-            RestoreChoice::Point(point) => {
-                let is_of_guest = backup.contents[point.timeline as usize - 1].0.is_of_guest;
-                let has_own = backup.contents.iter().any(|(truth, _)| !truth.is_of_guest);
-                let is_unasked = !is_guest && backup.summary.accepted(code).is_none();
-                assert!(!(is_unasked && is_of_guest && has_own), "production restores a drill");
-                BackupContent::Point(point.to_string())
+        let Some(backup) = self.backup_of(host) else { return BackupContent::Empty };
+        let is_foreign = self.hosts[host].foreign.is_some();
+        let code = backup.code.as_deref().filter(|_| !is_foreign);
+        match backup.summary.choose(is_foreign.into(), code) {
+            RestoreChoice::Nothing => BackupContent::Empty,
+            RestoreChoice::Target(point) => {
+                let is_foreign_backup = backup.contents[point.timeline as usize - 1].0.is_foreign;
+                let has_own = backup.contents.iter().any(|(truth, _)| !truth.is_foreign);
+                let is_unasked = !is_foreign && backup.summary.accepted_target(code).is_none();
+                assert!(!(is_unasked && is_foreign_backup && has_own), "production restores a drill");
+                BackupContent::Restorable(point.to_string())
             }
             RestoreChoice::Doubt { candidates, .. } => {
                 let codes = candidates.iter().map(|it| format!("--accept-restore={};", it.code));
-                BackupContent::Obstacle(codes.collect())
+                BackupContent::Blocked(codes.collect())
             }
         }
     }
 
     /// The first entries of a founder.
     pub fn restore(&mut self, host: usize, point: Option<&str>) -> Vec<LoggedCommand> {
-        let Some(point) = point.map(|text| text.parse::<RestorePoint>().expect("a point")) else {
+        let Some(point) = point.map(|text| text.parse::<RestoreTarget>().expect("a point")) else {
             return Vec::new();
         };
         self.count("restores", host);
         let backup = self.backup.as_mut().expect("a point is in a backup");
-        backup.summary.restored = backup.summary.restored.max(point.raised);
+        backup.summary.restored_revision = backup.summary.restored_revision.max(point.start_revision);
         let ((source, writes), replaces) =
-            (backup.contents[point.timeline as usize - 1].clone(), backup.summary.ends());
+            (backup.contents[point.timeline as usize - 1].clone(), backup.summary.timeline_ends());
         let truth = &mut self.data(host).truth;
         truth.replaces = replaces;
-        if !truth.is_of_guest && !source.is_of_guest {
-            truth.era = source.era;
+        if !truth.is_foreign && !source.is_foreign {
+            truth.epoch = source.epoch;
         }
         writes
             .into_iter()
             .take(point.index as usize)
             .map(LoggedCommand::Write)
-            .chain([LoggedCommand::Raise(point.raised)])
+            .chain([LoggedCommand::RaiseRevision(point.start_revision)])
             .collect()
     }
 }

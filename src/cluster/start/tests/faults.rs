@@ -2,10 +2,10 @@
 
 use rand::Rng;
 
-use super::replica::{LoggedCommand, Replica, Seat, Truth};
-use super::{Day, Guest, HOSTS, SECOND, SPARE, Volume, World};
+use super::replica::{GroundTruth, LoggedCommand, MemberEntry, Replica};
+use super::{ForeignCluster, HOSTS, SECOND, SPARE, Scenario, Volume, World};
 use crate::cluster::start::decision::NextStep;
-use crate::cluster::start::notes::{Damage, DamagedPart, StartNotes};
+use crate::cluster::start::persisted::{Damage, DamagedPart, PersistedState};
 
 /// The only host with mistakes on a day of strangers.
 pub(super) const VICTIM: usize = 2;
@@ -13,25 +13,29 @@ pub(super) const VICTIM: usize = 2;
 impl World {
     pub fn inject_fault(&mut self) {
         let [host, other] = [(); 2].map(|()| self.random.random_range(0..self.replicas));
-        match (self.day, self.random.random_range(0..10)) {
-            (Day::Strangers, 0..=2) => self.cut_or_heal(VICTIM, VICTIM),
-            (Day::Strangers, 3..=7) if self.use_the_code_of(VICTIM, "for a drill, use --continue-alone=") => {
+        match (self.scenario, self.random.random_range(0..10)) {
+            (Scenario::OneHostMistakes, 0..=2) => self.partition_or_heal(VICTIM, VICTIM),
+            (Scenario::OneHostMistakes, 3..=7)
+                if self.use_the_code_of(VICTIM, "for a drill, use --continue-alone=") =>
+            {
                 self.count("drills on a copy", VICTIM);
             }
-            (Day::Strangers, _) => self.mistake(VICTIM, other),
-            (Day::Ordinary | Day::Intruders, _) | (Day::Disasters, 0..=2) => self.failure(host, other),
-            (Day::Disasters, 3) => self.mistake(host, other),
-            (Day::Disasters, 4..=6) if self.use_a_code() => {}
-            (Day::Disasters, _) => self.disaster(host, other),
+            (Scenario::OneHostMistakes, _) => self.mistake(VICTIM, other),
+            (Scenario::Ordinary | Scenario::AddressConflicts, _) | (Scenario::Disasters, 0..=2) => {
+                self.failure(host, other)
+            }
+            (Scenario::Disasters, 3) => self.mistake(host, other),
+            (Scenario::Disasters, 4..=6) if self.use_a_code() => {}
+            (Scenario::Disasters, _) => self.disaster(host, other),
         }
     }
 
     pub fn end_faults(&mut self) {
         (self.has_faults, self.facts.disturbed_at) = (false, self.now);
-        self.cuts.clear();
+        self.partitions.clear();
         for host in 0..HOSTS {
             self.hosts[host].down_until = 0;
-            if self.hosts[host].guest.is_some() || self.hosts[host].late_until.is_some() {
+            if self.hosts[host].foreign.is_some() || self.hosts[host].mounts_late_at.is_some() {
                 self.return_volume(host);
             }
         }
@@ -39,37 +43,39 @@ impl World {
 
     fn failure(&mut self, host: usize, other: usize) {
         match self.random.random_range(0..9) {
-            0 | 1 if self.day != Day::Ordinary || self.majority_survives(Some(host)) => {
+            0 | 1 if self.scenario != Scenario::Ordinary || self.majority_survives(Some(host)) => {
                 self.count("lost volumes", host);
                 self.mount(host, Volume::default());
             }
-            2 if self.day == Day::Disasters && self.running(host).is_some() => self.damage_log(host),
+            2 if self.scenario == Scenario::Disasters && self.running(host).is_some() => {
+                self.damage_wal(host)
+            }
             2 | 3 => self.take_down(host, 5),
             4 => (0..HOSTS).for_each(|host| self.stop(host)),
-            5..=7 => self.cut_or_heal(host, other),
+            5..=7 => self.partition_or_heal(host, other),
             8 if self.leader_of(host).is_some() => self.target = [1, 3, 5][self.random.random_range(0..3)],
             _ => {}
         }
     }
 
     /// A running member notes the damage, and stops. It may have lost votes, so it must never run again.
-    pub fn damage_log(&mut self, host: usize) {
+    pub fn damage_wal(&mut self, host: usize) {
         self.count("damaged logs", host);
-        self.data(host).has_damaged_log = true;
-        let damage = Damage::new(DamagedPart::Log, "the log is damaged".to_owned());
-        self.hosts[host].volume.notes.get_or_insert_default().own.damage = Some(damage);
+        self.data(host).has_damaged_wal = true;
+        let damage = Damage::new(DamagedPart::Wal, "the log is damaged".to_owned());
+        self.hosts[host].volume.persisted.get_or_insert_default().member.damage = Some(damage);
         self.stop(host);
     }
 
-    pub fn cut_or_heal(&mut self, host: usize, other: usize) {
+    pub fn partition_or_heal(&mut self, host: usize, other: usize) {
         self.facts.disturbed_at = self.now;
-        if self.cuts.is_empty() || self.random.random_ratio(1, 4) {
+        if self.partitions.is_empty() || self.random.random_ratio(1, 4) {
             let others = (0..HOSTS).filter(|it| *it == other || host == other);
-            self.cuts.extend(others.map(|other| (host.min(other), host.max(other))));
+            self.partitions.extend(others.map(|other| (host.min(other), host.max(other))));
         } else {
-            self.cuts.clear();
+            self.partitions.clear();
         }
-        self.print(host, format_args!("cuts {:?}", self.cuts));
+        self.print(host, format_args!("cuts {:?}", self.partitions));
     }
 
     pub fn take_down(&mut self, host: usize, max_seconds: u64) {
@@ -79,12 +85,12 @@ impl World {
     }
 
     fn mistake(&mut self, host: usize, other: usize) {
-        if self.hosts[host].shelved.is_some() {
+        if self.hosts[host].original.is_some() {
             return self.return_volume(host);
         }
         match self.random.random_range(0..5) {
             // The clone of a clone could be an old copy of the own directory: see `roll_back`.
-            0 if host != other && self.hosts[other].shelved.is_none() => {
+            0 if host != other && self.hosts[other].original.is_none() => {
                 self.count("clones", host);
                 let clone = self.copy_of(other);
                 self.mount_instead(host, clone);
@@ -101,7 +107,8 @@ impl World {
                 self.mount_instead(host, Volume::default());
                 let (has_same_name, has_same_token) =
                     [(true, false), (false, true), (false, false)][other % 3];
-                self.hosts[host].guest = Some(Guest { has_same_name, has_same_token, uses_backup: false });
+                self.hosts[host].foreign =
+                    Some(ForeignCluster { has_same_name, has_same_token, uses_backup: false });
             }
             3 => self.mount_late(host),
             _ => self.roll_back(host),
@@ -120,7 +127,7 @@ impl World {
                     }
                 }
             }
-            5 | 6 => self.cut_or_heal(host, host),
+            5 | 6 => self.partition_or_heal(host, host),
             7 | 8 => {
                 self.count("losses of all other volumes", host);
                 others.into_iter().for_each(|other| drop(self.mount(other, Volume::default())));
@@ -131,7 +138,7 @@ impl World {
                     drop(self.mount(host, Volume::default()))
                 }
             }
-            9 if self.hosts[host].guest.is_none() => {
+            9 if self.hosts[host].foreign.is_none() => {
                 self.count("snapshots restored on one host", host);
                 let writes: Vec<_> = self.hosts[host]
                     .volume
@@ -144,7 +151,7 @@ impl World {
                 self.mount(host, volume);
                 others.into_iter().for_each(|other| self.take_down(other, 10));
             }
-            10 if host != other && [host, other].iter().all(|it| self.hosts[*it].shelved.is_none()) => {
+            10 if host != other && [host, other].iter().all(|it| self.hosts[*it].original.is_none()) => {
                 self.count("swapped volumes", host);
                 let [one, two] = [host, other].map(|it| self.hosts[it].volume.clone());
                 self.mount(host, two);
@@ -160,8 +167,8 @@ impl World {
             _ if self.backup.is_some() => {
                 self.count("drills", SPARE);
                 self.mount(SPARE, Volume::default());
-                self.hosts[SPARE].guest =
-                    Some(Guest { has_same_name: false, has_same_token: true, uses_backup: true });
+                self.hosts[SPARE].foreign =
+                    Some(ForeignCluster { has_same_name: false, has_same_token: true, uses_backup: true });
             }
             _ => self.roll_back(host),
         }
@@ -170,7 +177,7 @@ impl World {
     /// Copies a volume, or puts the copy back. Raft survives that only while all others have the whole log.
     fn roll_back(&mut self, host: usize) {
         // A shelved volume may be outdated, too, and can return at any time.
-        let are_current = self.is_complete() && self.hosts.iter().all(|it| it.shelved.is_none());
+        let are_current = self.is_complete() && self.hosts.iter().all(|it| it.original.is_none());
         match self.old_copy.take() {
             None => self.old_copy = Some((host, self.copy_of(host))).filter(|it| it.1.data.is_some()),
             Some((host, copy)) if are_current && self.replicas > 1 => {
@@ -185,35 +192,35 @@ impl World {
     fn copy_of(&mut self, host: usize) -> Volume {
         let mut copy = self.hosts[host].volume.clone();
         if let Some(data) = copy.data.as_mut().filter(|data| data.voters().eq([data.id])) {
-            (data.truth.era, data.truth.line) = (self.new_id(), self.new_id());
+            (data.truth.epoch, data.truth.history) = (self.new_id(), self.new_id());
         }
         copy
     }
 
     pub fn single_member(&mut self, address: usize, name: usize, writes: &[LoggedCommand]) -> Volume {
-        let seat = Seat { id: self.new_id(), address, name: Some(name), is_learner: false };
-        self.restored_volumes(&[seat], writes).remove(0)
+        let entry = MemberEntry { id: self.new_id(), address, name: Some(name), is_learner: false };
+        self.restored_volumes(&[entry], writes).remove(0)
     }
 
     /// The directories that `snapshot restore` makes for these members. Those of an earlier release have no notes.
-    pub fn restored_volumes(&mut self, seats: &[Seat], writes: &[LoggedCommand]) -> Vec<Volume> {
-        let (cluster, has_notes) = (self.new_id(), self.random.random::<bool>());
-        let volume = |seat: &Seat| {
+    pub fn restored_volumes(&mut self, entries: &[MemberEntry], writes: &[LoggedCommand]) -> Vec<Volume> {
+        let (cluster, has_state) = (self.new_id(), self.random.random::<bool>());
+        let volume = |entry: &MemberEntry| {
             let mut data = Replica {
                 cluster,
-                id: seat.id,
+                id: entry.id,
                 incarnation: self.new_id(),
-                remembered: seats.to_vec(),
-                truth: Truth { era: cluster, line: cluster, ..Truth::default() },
+                stored_members: entries.to_vec(),
+                truth: GroundTruth { epoch: cluster, history: cluster, ..GroundTruth::default() },
                 written_at: self.now,
                 ..Replica::default()
             };
-            data.found(writes);
-            let mut notes = StartNotes::default();
-            notes.note_restore(seat.id, data.closed_view().members, self.clock(0), self.new_id());
-            Volume { data: Some(data), notes: has_notes.then_some(notes), aside: Vec::new() }
+            data.bootstrap(writes);
+            let mut persisted = PersistedState::default();
+            persisted.record_restore(entry.id, data.metadata_view().members, self.clock(0), self.new_id());
+            Volume { data: Some(data), persisted: has_state.then_some(persisted), set_aside: Vec::new() }
         };
-        seats.iter().map(volume).collect()
+        entries.iter().map(volume).collect()
     }
 
     pub fn mount(&mut self, host: usize, volume: Volume) -> Volume {
@@ -224,32 +231,32 @@ impl World {
 
     fn mount_instead(&mut self, host: usize, volume: Volume) {
         let own = self.mount(host, volume);
-        self.hosts[host].shelved.get_or_insert(own);
+        self.hosts[host].original.get_or_insert(own);
     }
 
     pub fn return_volume(&mut self, host: usize) {
         self.print(host, format_args!("gets its own volume"));
-        let own = self.hosts[host].shelved.take().unwrap_or_default();
+        let own = self.hosts[host].original.take().unwrap_or_default();
         self.mount(host, own);
-        (self.hosts[host].guest, self.hosts[host].late_until) = (None, None);
+        (self.hosts[host].foreign, self.hosts[host].mounts_late_at) = (None, None);
     }
 
     fn mount_late(&mut self, host: usize) {
-        if self.hosts[host].shelved.is_none() {
+        if self.hosts[host].original.is_none() {
             self.count("late volumes", host);
             self.mount_instead(host, Volume::default());
-            self.hosts[host].late_until = Some(self.now + self.random.random_range(0..10 * SECOND));
+            self.hosts[host].mounts_late_at = Some(self.now + self.random.random_range(0..10 * SECOND));
         }
     }
 
     /// A process that has become a member meanwhile is restarted.
     pub fn mount_if_due(&mut self, host: usize) {
-        if self.hosts[host].late_until.is_some_and(|time| time <= self.now) {
+        if self.hosts[host].mounts_late_at.is_some_and(|time| time <= self.now) {
             let is_empty = self.hosts[host].volume.data.is_none();
             let waiting = self.hosts[host]
                 .process
                 .take()
-                .filter(|it| matches!(it.step, NextStep::Wait(_) | NextStep::Ask(_)));
+                .filter(|it| matches!(it.step, NextStep::Wait(_) | NextStep::Poll(_)));
             self.return_volume(host);
             self.hosts[host].process = waiting.filter(|_| is_empty);
         }

@@ -4,7 +4,7 @@ use rand::Rng;
 use rand::seq::{IndexedRandom, SliceRandom};
 
 use super::replica::{LoggedCommand, number_in};
-use super::{Day, HOSTS, SECOND, Volume, World};
+use super::{HOSTS, SECOND, Scenario, Volume, World};
 
 /// The operator waits this long after each step, and gives up after this many.
 const PAUSE: u64 = 12 * SECOND;
@@ -17,8 +17,8 @@ fn words_after<'a>(text: &'a str, prefix: &str) -> Vec<&'a str> {
 
 impl World {
     pub fn follow_advice(&mut self) {
-        if self.day == Day::Ordinary {
-            self.day = Day::Disasters;
+        if self.scenario == Scenario::Ordinary {
+            self.scenario = Scenario::Disasters;
         }
         for step in 0..MAX_STEPS {
             if self.becomes_complete(PAUSE) {
@@ -36,7 +36,7 @@ impl World {
             remedies.rotate_left(if step > MAX_STEPS / 2 { step % 3 } else { 0 });
             let has_acted =
                 remedies.iter().any(|remedy| reasons.iter().any(|(host, text)| remedy(self, *host, text)));
-            if !has_acted && !self.end_a_split_brain() && !self.reclaim_a_host() {
+            if !has_acted && !self.resolve_split_brain() && !self.reclaim_a_host() {
                 self.print(0, format_args!("no message has a remedy"));
             }
         }
@@ -74,7 +74,7 @@ impl World {
 
     fn reasons(&self) -> Vec<(usize, String)> {
         let reason = |host: usize| self.hosts[host].process.as_ref()?.reason.clone().map(|text| (host, text));
-        (0..self.replicas).filter(|host| self.hosts[*host].guest.is_none()).filter_map(reason).collect()
+        (0..self.replicas).filter(|host| self.hosts[*host].foreign.is_none()).filter_map(reason).collect()
     }
 
     fn set_code(&mut self, code: &str) -> usize {
@@ -87,17 +87,17 @@ impl World {
     fn repair(&mut self, host: usize, text: &str) -> bool {
         let leader = (0..HOSTS).find_map(|it| self.leader_of(it));
         let id = |command| words_after(text, command).first().and_then(|id| u64::from_str_radix(id, 16).ok());
-        let is_listed = |id: &u64| leader.and_then(|it| self.running(it)?.seat(*id)).is_some();
+        let is_listed = |id: &u64| leader.and_then(|it| self.running(it)?.member(*id)).is_some();
         let holder = self.hosts[host]
             .volume
             .data
             .as_ref()
-            .and_then(|own| own.remembered.iter().find(|it| it.id == own.id).copied());
-        let home = holder.map(|seat| seat.address % HOSTS).filter(|home| *home != host);
+            .and_then(|own| own.stored_members.iter().find(|it| it.id == own.id).copied());
+        let home = holder.map(|entry| entry.address % HOSTS).filter(|home| *home != host);
         // Without a quorum in sight, the message leaves `member update` to the manual.
         let moved =
             id("member update ").or(holder.map(|it| it.id).filter(|_| text.contains("old URL, or see")));
-        if home.is_some() && text.contains("volume") && self.hosts[host].shelved.is_some() {
+        if home.is_some() && text.contains("volume") && self.hosts[host].original.is_some() {
             self.count("volumes returned", host);
             self.return_volume(host);
         } else if let Some(home) = home.filter(|it| *it < self.replicas && text.contains("its own volume"))
@@ -108,26 +108,27 @@ impl World {
             self.mount(host, other);
         } else if let Some((id, leader)) =
             moved.filter(is_listed).filter(|_| home.is_none() && holder.is_some()).zip(leader)
-            && self.data(leader).seats.clone().iter().all(|seat| seat.address != self.hosts[host].address)
+            && self.data(leader).members.clone().iter().all(|entry| entry.address != self.hosts[host].address)
         {
             self.count("addresses updated", host);
-            self.propose(leader, LoggedCommand::Move(id, self.hosts[host].address));
+            self.propose(leader, LoggedCommand::UpdateAddress(id, self.hosts[host].address));
         } else if let Some((id, leader)) = id("member remove ").zip(leader)
             // No simulated learner is meant to stay one, so a joining member must remove a silent one by itself.
             && !text.contains("meant to stay a learner")
         {
             self.propose(leader, LoggedCommand::Remove(id));
-        } else if let Some(own) =
-            self.running(0).filter(|it| it.seats.len() == 1 && it.seats[0].address != self.hosts[0].address)
+        } else if let Some(own) = self
+            .running(0)
+            .filter(|it| it.members.len() == 1 && it.members[0].address != self.hosts[0].address)
             && text.contains("that member's URL with etcdctl member update")
         {
-            self.propose(0, LoggedCommand::Move(own.id, self.hosts[0].address));
+            self.propose(0, LoggedCommand::UpdateAddress(own.id, self.hosts[0].address));
         } else if text.contains("restart this member if its address")
             && holder.is_some_and(|it| it.address != self.hosts[host].address)
         {
             self.stop(host);
         } else if text.contains("stop that copy") {
-            self.end_serving_clusters();
+            self.wipe_serving_clusters();
         } else if text.contains("has a different --initial-cluster;") {
             (0..HOSTS).for_each(|host| self.stop(host));
         } else {
@@ -144,16 +145,16 @@ impl World {
             self.count("points accepted", host);
             self.backup.as_mut().expect("a point is in a backup").code = Some((*code).to_owned());
             // The real message says to stop any cluster that writes to the backup first.
-            self.end_serving_clusters();
+            self.wipe_serving_clusters();
         } else if text.contains("To keep this side") && self.random.random() {
             self.count("waiting sides kept", host);
-            let line = |host: usize| self.hosts[host].volume.data.as_ref().map(|it| it.truth.line);
+            let history = |host: usize| self.hosts[host].volume.data.as_ref().map(|it| it.truth.history);
             let names = text.split("(of ").nth(1).and_then(|rest| rest.split(')').next()).unwrap_or_default();
             let others = names
                 .split(", ")
                 .filter_map(number_in)
                 .map(|it| it % 100 % HOSTS)
-                .filter(|it| line(*it) != line(host));
+                .filter(|it| history(*it) != history(host));
             for other in others.collect::<Vec<_>>() {
                 self.mount(other, Volume::default());
             }
@@ -169,22 +170,23 @@ impl World {
     }
 
     /// The simulation restarts every stopped host, so these members lose their volumes.
-    fn end_serving_clusters(&mut self) {
+    fn wipe_serving_clusters(&mut self) {
         for host in (0..HOSTS).filter(|it| self.leader_of(*it).is_some()).collect::<Vec<_>>() {
             self.mount(host, Volume::default());
         }
     }
 
     /// Keeps the side of a member that reports a split brain, and empties all members of the other side.
-    fn end_a_split_brain(&mut self) -> bool {
+    fn resolve_split_brain(&mut self) -> bool {
         let mut processes = self.hosts.iter().filter_map(|host| host.process.as_ref());
-        let Some(rival) = processes.find_map(|it| number_in(it.decider.memory.split_brain.as_deref()?))
+        let Some(other_host) =
+            processes.find_map(|it| number_in(it.decider.volatile.split_brain.as_deref()?))
         else {
             return false;
         };
-        self.count("split brains ended", rival);
-        let line = |host: usize| self.hosts[host].volume.data.as_ref().map(|it| it.truth.line);
-        for host in (0..HOSTS).filter(|it| line(*it) == line(rival % HOSTS)).collect::<Vec<_>>() {
+        self.count("split brains ended", other_host);
+        let history = |host: usize| self.hosts[host].volume.data.as_ref().map(|it| it.truth.history);
+        for host in (0..HOSTS).filter(|it| history(*it) == history(other_host % HOSTS)).collect::<Vec<_>>() {
             self.mount(host, Volume::default());
         }
         true
@@ -196,7 +198,7 @@ impl World {
         let (Some(leader), Some(own)) = (self.leader_of(0), self.running(0)) else { return false };
         let is_apart = |host: &usize| {
             self.leader_of(*host).is_some_and(|it| it != leader)
-                && own.seats.iter().all(|seat| seat.address != self.hosts[*host].address)
+                && own.members.iter().all(|entry| entry.address != self.hosts[*host].address)
         };
         let apart: Vec<_> = (0..self.replicas).filter(is_apart).collect();
         for host in &apart {
@@ -206,7 +208,7 @@ impl World {
         !apart.is_empty()
     }
 
-    fn empty_one_cluster(&mut self, text: &str) -> bool {
+    fn wipe_one_cluster(&mut self, text: &str) -> bool {
         let Some(names) = text.split("and one with ").nth(1).and_then(|rest| rest.split('.').next()) else {
             return false;
         };
@@ -224,16 +226,16 @@ impl World {
             "#keep-a-running-side",
             "#wrong-volume-or-address",
         ];
-        let emptied = match words_after(text, " at http://").choose(&mut self.random) {
+        let wiped = match words_after(text, " at http://").choose(&mut self.random) {
             _ if says_so.iter().any(|words| text.contains(words)) => host,
             _ if text.contains("its own volume, or an empty one") => number_in(text).expect("a name"),
             Some(url) if text.contains("If a member's data is lost") => {
                 number_in(url).expect("a number") % HOSTS
             }
-            _ => return self.empty_one_cluster(text),
+            _ => return self.wipe_one_cluster(text),
         };
-        self.count("directories emptied", emptied);
-        self.mount(emptied, Volume::default());
+        self.count("directories emptied", wiped);
+        self.mount(wiped, Volume::default());
         // The list of a waiting founder may name a host that a resize has dropped.
         self.stop(host);
         true

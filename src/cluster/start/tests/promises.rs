@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 
 use super::faults::VICTIM;
 use super::replica::{LoggedCommand, Replica};
-use super::{Day, HOSTS, SECOND, SimulatedHost, World, url};
+use super::{HOSTS, SECOND, Scenario, SimulatedHost, World, url};
 use crate::cluster::start::decision::NextStep;
-use crate::cluster::start::history::Force;
-use crate::cluster::start::report::FoundingPlan;
+use crate::cluster::start::history::ForcedRecovery;
+use crate::cluster::start::report::BootstrapPlan;
 
 #[derive(Default)]
 pub(super) struct Facts {
@@ -19,13 +19,13 @@ pub(super) struct Facts {
     /// The members whose removal a leader has committed.
     removed: Vec<u64>,
     /// The forces by a code without `-drill`, each with the writes that it has kept.
-    forces: Vec<(u64, Vec<usize>)>,
+    recoveries: Vec<(u64, Vec<usize>)>,
     /// Since when two hosts serve different histories without reporting it.
     forks: BTreeMap<(usize, usize), u64>,
     /// When the network last lost or misled a question.
     pub disturbed_at: u64,
     /// For each host: the tag of the rival that it has yielded to, and when that was last checked.
-    yields: [Option<(u64, u64)>; HOSTS],
+    fences: [Option<(u64, u64)>; HOSTS],
     /// The tags that any process has had in `--resume`.
     resumed: Vec<u64>,
 }
@@ -41,14 +41,14 @@ impl World {
     /// Commits the log of a leader.
     pub fn acknowledge(&mut self, host: usize) {
         let open = self.data(host).commit..self.data(host).log.len();
-        for place in open.clone() {
+        for index in open.clone() {
             let own = self.data(host);
-            own.commit_through(place + 1);
-            if let LoggedCommand::Remove(id) = own.log[place].1 {
+            own.commit_through(index + 1);
+            if let LoggedCommand::Remove(id) = own.log[index].1 {
                 self.facts.removed.push(id);
             }
             let own = self.data(host);
-            if let (LoggedCommand::Write(write), key) = (own.log[place].1, (own.truth.era, own.revision)) {
+            if let (LoggedCommand::Write(write), key) = (own.log[index].1, (own.truth.epoch, own.revision)) {
                 self.facts.writes[write].1 = true;
                 let earlier = self.facts.revisions.insert(key, write).unwrap_or(write);
                 assert_eq!(
@@ -72,22 +72,25 @@ impl World {
 
     pub fn check_reports(&mut self) {
         let reports = |host: usize| {
-            self.hosts[host].process.as_ref().is_some_and(|it| it.decider.memory.split_brain.is_some())
+            self.hosts[host].process.as_ref().is_some_and(|it| it.decider.volatile.split_brain.is_some())
         };
-        let is_false_alarm = self.day == Day::Ordinary && (0..HOSTS).any(reports);
+        let is_false_alarm = self.scenario == Scenario::Ordinary && (0..HOSTS).any(reports);
         assert!(!is_false_alarm, "promise 10: a split brain is reported {}", self.describe());
-        let serves = |host: &usize| self.hosts[*host].guest.is_none() && self.leader_of(*host).is_some();
+        let serves = |host: &usize| self.hosts[*host].foreign.is_none() && self.leader_of(*host).is_some();
         let serving: Vec<_> =
             (0..HOSTS).filter(serves).filter_map(|it| Some((it, self.running(it)?))).collect();
         let mut forks = BTreeMap::new();
         for ((host, own), (at, other)) in
             serving.iter().flat_map(|one| serving.iter().map(move |two| (*one, *two)))
         {
-            if own.truth.line == other.truth.line || own.has_same_history(other) || !self.reaches(host, at) {
+            if own.truth.history == other.truth.history
+                || own.has_same_history(other)
+                || !self.reaches(host, at)
+            {
                 continue;
             }
             let is_listed =
-                own.seats.iter().any(|seat| seat.address == self.hosts[at].address && seat.id != own.id);
+                own.members.iter().any(|entry| entry.address == self.hosts[at].address && entry.id != own.id);
             if is_listed && !(reports(host) && reports(at)) {
                 let since = self.facts.forks.get(&(host, at)).copied().unwrap_or(self.now);
                 let is_recent = self.now - since.max(self.facts.disturbed_at) <= 10 * SECOND;
@@ -102,35 +105,41 @@ impl World {
     }
 
     pub fn check_same_owner(&self, host: usize, leader: usize) {
-        let is_same = self.hosts[host].guest.is_some() == self.hosts[leader].guest.is_some();
+        let is_same = self.hosts[host].foreign.is_some() == self.hosts[leader].foreign.is_some();
         assert!(is_same, "promise 7: {host} changes the cluster of {leader} {}", self.describe());
     }
 
     pub fn check_step(&mut self, host: usize, step: &NextStep) {
-        self.check_yield(host);
-        let (is_running, notes) = (self.running(host).is_some(), self.process(host).decider.notes.removed);
-        let is_member = self.hosts[host].volume.data.as_ref().is_some_and(|own| Some(own.id) != notes);
+        self.check_fence(host);
+        let (is_running, removed_id) =
+            (self.running(host).is_some(), self.process(host).decider.persisted.removed_id);
+        let is_member = self.hosts[host].volume.data.as_ref().is_some_and(|own| Some(own.id) != removed_id);
         match step {
             NextStep::Wait(_) if is_member && !is_running => {
-                assert_ne!(self.day, Day::Ordinary, "promise 10: {host} waits {step:?} {}", self.describe());
+                assert_ne!(
+                    self.scenario,
+                    Scenario::Ordinary,
+                    "promise 10: {host} waits {step:?} {}",
+                    self.describe()
+                );
             }
-            NextStep::Serve if !is_running => self.check_place(host),
-            NextStep::Found(plan) => self.check_founding(host, plan),
-            NextStep::Force(force) => self.check_force(host, force),
+            NextStep::Serve if !is_running => self.check_address(host),
+            NextStep::Bootstrap(plan) => self.check_bootstrap(host, plan),
+            NextStep::Recover(recovery) => self.check_recovery(host, recovery),
             NextStep::SetAside { .. } => {
                 self.count("directories set aside", host);
                 let own = self.hosts[host].volume.data.as_ref().expect("the host has data");
                 let writes = self.acknowledged_writes(host);
                 let is_kept =
-                    self.facts.forces.iter().any(|(_, kept)| writes.iter().all(|it| kept.contains(it)));
+                    self.facts.recoveries.iter().any(|(_, kept)| writes.iter().all(|it| kept.contains(it)));
                 let has_proof = is_kept || writes.is_empty() || self.facts.removed.contains(&own.id);
                 assert!(has_proof, "promise 3: {host} sets data aside {}", self.describe());
             }
-            NextStep::Delete(member) => {
+            NextStep::DeleteSetAside(member) => {
                 self.count("folders deleted", host);
                 let (_, data) = self.hosts[host]
                     .volume
-                    .aside
+                    .set_aside
                     .iter()
                     .find(|it| it.0.member == *member)
                     .expect("it exists");
@@ -143,9 +152,10 @@ impl World {
     /// The time of the last acknowledged write that no cluster has that this host is about to join.
     fn newest_lost_write(&self, host: usize, data: &Replica) -> Option<u64> {
         let process = self.hosts[host].process.as_ref()?;
-        let is_stable = self.hosts.iter().all(|it| it.mounted_at < process.asked_at);
+        let is_stable = self.hosts.iter().all(|it| it.mounted_at < process.polled_at);
         let leaders = (0..HOSTS).filter_map(|it| self.running(self.leader_of(it)?));
-        let joined = leaders.filter(|it| Some(it.cluster) == process.decider.notes.cluster && is_stable);
+        let joined =
+            leaders.filter(|it| Some(it.cluster) == process.decider.persisted.last_cluster && is_stable);
         let lost_in = |leader: &Replica| {
             let lost = data.writes().filter(|write| leader.writes().all(|it| it != *write));
             lost.map(|write| self.facts.writes[write]).filter(|it| it.1).map(|it| it.0).max()
@@ -154,26 +164,27 @@ impl World {
     }
 
     /// A member yields only in the two exceptions, and only an operator lets it serve again.
-    fn check_yield(&mut self, host: usize) {
+    fn check_fence(&mut self, host: usize) {
         let SimulatedHost { volume, mounted_at, resume, .. } = &self.hosts[host];
-        self.facts.resumed.extend(resume.filter(|tag| !self.facts.resumed.contains(tag)));
-        let (Some(own), Some(notes)) = (&volume.data, &volume.notes) else { return };
-        let tag = notes.own.yielded_to.as_ref().map(|rival| rival.tag);
-        let before = std::mem::replace(&mut self.facts.yields[host], tag.map(|tag| (tag, self.now)));
-        match (before.filter(|(_, time)| mounted_at < time), tag) {
-            (None, Some(tag)) => {
-                let is_given_up = self.facts.forces.iter().any(|(force, _)| own.cluster ^ force == tag);
-                let was_always_alone = own.seats.len() <= 1 && own.removed.is_empty();
-                let is_healthy = self.day == Day::Ordinary
-                    || (self.day == Day::Strangers && host != VICTIM)
+        self.facts.resumed.extend(resume.filter(|code| !self.facts.resumed.contains(code)));
+        let (Some(own), Some(persisted)) = (&volume.data, &volume.persisted) else { return };
+        let code = persisted.member.fenced_by.as_ref().map(|conflict| conflict.resume_code);
+        let before = std::mem::replace(&mut self.facts.fences[host], code.map(|code| (code, self.now)));
+        match (before.filter(|(_, time)| mounted_at < time), code) {
+            (None, Some(code)) => {
+                let is_given_up =
+                    self.facts.recoveries.iter().any(|(recovery, _)| own.cluster ^ recovery == code);
+                let was_always_alone = own.members.len() <= 1 && own.removed.is_empty();
+                let is_healthy = self.scenario == Scenario::Ordinary
+                    || (self.scenario == Scenario::OneHostMistakes && host != VICTIM)
                     || self.production.contains(&host);
-                let may_yield = (is_given_up || was_always_alone) && !is_healthy;
-                assert!(may_yield, "promise 1: {host} yields {}", self.describe());
+                let may_fence = (is_given_up || was_always_alone) && !is_healthy;
+                assert!(may_fence, "promise 1: {host} yields {}", self.describe());
                 self.count("yields", host);
             }
-            (Some((tag, _)), None) if notes.removed.is_none() => {
+            (Some((code, _)), None) if persisted.removed_id.is_none() => {
                 assert!(
-                    self.facts.resumed.contains(&tag),
+                    self.facts.resumed.contains(&code),
                     "promise 9: {host} resumes unasked {}",
                     self.describe()
                 );
@@ -185,28 +196,29 @@ impl World {
     }
 
     /// A directory serves only at an address that its cluster has had for it, unless the flags name no other member.
-    fn check_place(&self, host: usize) {
+    fn check_address(&self, host: usize) {
         let SimulatedHost { volume, address, process, .. } = &self.hosts[host];
         let (Some(own), Some(process)) = (&volume.data, process) else { return };
-        let is_single = process.flags.founders.len() == 1 && process.flags.is_founder();
+        let is_single = process.flags.initial_members.len() == 1 && process.flags.is_initial_member();
         let is_at_home = own
-            .seats
+            .members
             .iter()
-            .chain(&own.remembered)
+            .chain(&own.stored_members)
             .any(|it| it.id == own.id && it.address % HOSTS == address % HOSTS);
         assert!(is_at_home || is_single, "{host} serves another's directory {}", self.describe());
     }
 
-    fn check_founding(&mut self, host: usize, plan: &FoundingPlan) {
+    fn check_bootstrap(&mut self, host: usize, plan: &BootstrapPlan) {
         self.count("foundings", host);
         let all = || {
             self.hosts
                 .iter()
                 .filter_map(|it| it.volume.data.as_ref().filter(|data| data.commit > 0).zip(Some(it)))
         };
-        let is_founder = |host: &SimulatedHost| plan.founders.iter().any(|it| it.urls == [url(host.address)]);
-        let is_first = all().all(|(data, _)| data.cluster != plan.cluster());
-        let hides_data = all().any(|(_, it)| is_founder(it) && it.mounted_at + 3 * SECOND < self.now);
+        let is_initial_member =
+            |host: &SimulatedHost| plan.initial_members.iter().any(|it| it.urls == [url(host.address)]);
+        let is_first = all().all(|(data, _)| data.cluster != plan.cluster_id());
+        let hides_data = all().any(|(_, it)| is_initial_member(it) && it.mounted_at + 3 * SECOND < self.now);
         let is_late = self.hosts.iter().any(|it| it.mounted_at + 3 * SECOND >= self.now);
         assert!(
             !is_first || is_late || !hides_data,
@@ -216,33 +228,33 @@ impl World {
     }
 
     /// No member of the same history that could be asked has a newer log.
-    fn check_force(&mut self, host: usize, force: &Force) {
+    fn check_recovery(&mut self, host: usize, recovery: &ForcedRecovery) {
         self.count("forces", host);
         let kept = self.data(host).writes().collect();
         let process = self.hosts[host].process.as_ref().expect("it has decided");
-        if process.decider.notes.own.unfinished.is_some() {
+        if process.decider.persisted.member.unfinished.is_some() {
             return;
         }
-        if !process.flags.code.as_ref().expect("only a code forces").ends_with("-drill") {
-            self.facts.forces.push((force.id, kept));
+        if !process.flags.recovery_code.as_ref().expect("only a code forces").ends_with("-drill") {
+            self.facts.recoveries.push((recovery.id, kept));
         }
         let own = self.hosts[host].volume.data.as_ref().expect("the host has data");
-        for seat in own.seats.iter().filter(|_| self.facts.disturbed_at < process.asked_at) {
+        for entry in own.members.iter().filter(|_| self.facts.disturbed_at < process.polled_at) {
             let Some(other) =
-                self.host_at(seat.address).filter(|it| self.reaches(host, *it)).map(|it| &self.hosts[it])
+                self.host_at(entry.address).filter(|it| self.reaches(host, *it)).map(|it| &self.hosts[it])
             else {
                 continue;
             };
             let was_there = other.process.as_ref().is_some_and(|it| {
-                it.began.max(other.mounted_at + 3 * SECOND) < process.asked_at
-                    && it.decider.notes.removed.is_none()
+                it.started_at.max(other.mounted_at + 3 * SECOND) < process.polled_at
+                    && it.decider.persisted.removed_id.is_none()
             });
             let is_newer = other.volume.data.as_ref().is_some_and(|it| {
-                it.truth.line == own.truth.line
-                    && it.seat(it.id).is_some()
-                    && !it.has_damaged_log
+                it.truth.history == own.truth.history
+                    && it.member(it.id).is_some()
+                    && !it.has_damaged_wal
                     && it.last_entry() > own.last_entry()
-                    && it.written_at < process.asked_at
+                    && it.written_at < process.polled_at
             });
             assert!(
                 !(was_there && is_newer),

@@ -2,8 +2,8 @@
 
 use rand::Rng;
 
-use super::replica::{LoggedCommand, Replica, STANDBY, Seat};
-use super::{Day, HOSTS, SECOND, SPARE, World, url};
+use super::replica::{LoggedCommand, MemberEntry, Replica, STANDBY};
+use super::{HOSTS, SECOND, SPARE, Scenario, World, url};
 use crate::cluster::start::decision::JoinRequest;
 use crate::cluster::start::report::{ClusterView, Leadership};
 
@@ -25,33 +25,36 @@ impl World {
     }
 
     /// The host of the member in a seat, if it accepts this one.
-    pub fn link(&self, host: usize, seat: &Seat) -> Option<usize> {
+    pub fn connection(&self, host: usize, entry: &MemberEntry) -> Option<usize> {
         let own = self.running(host)?;
-        if seat.id == own.id {
+        if entry.id == own.id {
             return Some(host);
         }
-        let to = self.host_at(seat.address).filter(|to| self.reaches(host, *to))?;
+        let to = self.host_at(entry.address).filter(|to| self.reaches(host, *to))?;
         let (other, process) = (self.running(to)?, self.hosts[to].process.as_ref()?);
-        let can_answer = match other.seat(own.id) {
+        let can_respond = match other.member(own.id) {
             Some(known) => known.address == self.hosts[host].address,
-            None => other.commit == 0 || process.decider.memory.trusted.contains(&own.id),
+            None => other.commit == 0 || process.decider.volatile.trusted.contains(&own.id),
         };
-        let knows_another =
-            |one: &Replica, two: &Replica| one.met.iter().any(|it| it.0 == two.id && it.1 != two.incarnation);
+        let knows_another = |one: &Replica, two: &Replica| {
+            one.peer_incarnations.iter().any(|it| it.0 == two.id && it.1 != two.incarnation)
+        };
         if knows_another(own, other) || knows_another(other, own) {
-            assert_ne!(self.day, Day::Ordinary, "an id that may have voted is used again");
+            assert_ne!(self.scenario, Scenario::Ordinary, "an id that may have voted is used again");
             return None;
         }
         (other.cluster == own.cluster
-            && other.id == seat.id
-            && can_answer
+            && other.id == entry.id
+            && can_respond
             && !other.removed.contains(&own.id))
         .then_some(to)
     }
 
-    fn linked(&self, host: usize) -> impl Iterator<Item = (usize, &Replica)> {
-        let seats = self.running(host).into_iter().flat_map(|own| &own.seats);
-        seats.filter_map(move |seat| self.link(host, seat)).filter_map(|to| Some((to, self.running(to)?)))
+    fn connected(&self, host: usize) -> impl Iterator<Item = (usize, &Replica)> {
+        let entries = self.running(host).into_iter().flat_map(|own| &own.members);
+        entries
+            .filter_map(move |entry| self.connection(host, entry))
+            .filter_map(|to| Some((to, self.running(to)?)))
     }
 
     /// The leader that this member follows, if a majority confirms it.
@@ -60,7 +63,7 @@ impl World {
         let leader = follows(host).filter(|leader| follows(*leader) == Some(*leader))?;
         let own = self.running(leader)?;
         let is_follower = |id| {
-            let to = own.seat(id).and_then(|seat| self.link(leader, seat));
+            let to = own.member(id).and_then(|entry| self.connection(leader, entry));
             to.is_some_and(|to| follows(to) == Some(leader))
         };
         (own.log[own.commit - 1].0 == own.term
@@ -83,10 +86,10 @@ impl World {
 
     pub fn step_raft(&mut self, host: usize) {
         let Some(own) = self.running(host) else { return };
-        let (id, seat) = (own.id, own.seat(own.id).copied());
+        let (id, entry) = (own.id, own.member(own.id).copied());
         if own.removed.contains(&id) {
-            let (view, id) = (own.closed_view(), self.new_id());
-            self.hosts[host].volume.notes.get_or_insert_default().note_removal(&view, id);
+            let (view, id) = (own.metadata_view(), self.new_id());
+            self.hosts[host].volume.persisted.get_or_insert_default().record_removal(&view, id);
             return self.stop(host);
         }
         if self.now.is_multiple_of(SECOND) {
@@ -95,29 +98,32 @@ impl World {
         if self.process(host).leader == Some(host) {
             self.lead(host);
         }
-        let Some(seat) = seat.filter(|_| self.random.random_ratio(1, 5)) else { return };
+        let Some(entry) = entry.filter(|_| self.random.random_ratio(1, 5)) else { return };
         // Like `server::save_members`, this does not require a leader.
-        self.data(host).remembered = self.data(host).seats.clone();
+        self.data(host).stored_members = self.data(host).members.clone();
         let Some(leader) = self.leader_of(host) else { return self.campaign(host) };
         let name = self.name_of(host);
-        if seat.name != Some(name) {
+        if entry.name != Some(name) {
             self.propose(leader, LoggedCommand::Announce(id, name));
-        } else if seat.is_learner
+        } else if entry.is_learner
             && !self.process(host).flags.is_standby
             && self.data(leader).size.is_none_or(|size| name < size)
         {
             self.propose(leader, LoggedCommand::Promote(id));
-        } else if leader == host && self.hosts[host].guest.is_none() && self.day != Day::Intruders {
+        } else if leader == host
+            && self.hosts[host].foreign.is_none()
+            && self.scenario != Scenario::AddressConflicts
+        {
             self.resize(host);
         }
     }
 
     fn call_missing_members(&mut self, host: usize) {
         let own = self.running(host).expect("the member runs");
-        let missing = own.seats.iter().filter(|seat| self.link(host, seat).is_none());
+        let missing = own.members.iter().filter(|entry| self.connection(host, entry).is_none());
         let called =
-            missing.filter_map(|seat| self.host_at(seat.address)).filter(|to| self.reaches(host, *to));
-        let address = own.seat(own.id).map(|seat| seat.address);
+            missing.filter_map(|entry| self.host_at(entry.address)).filter(|to| self.reaches(host, *to));
+        let address = own.member(own.id).map(|entry| entry.address);
         for to in called.collect::<Vec<_>>() {
             self.hosts[to].process.iter_mut().for_each(|process| process.callers.extend(address.map(url)));
         }
@@ -126,7 +132,7 @@ impl World {
     pub fn campaign(&mut self, host: usize) {
         let own = self.running(host).expect("the member runs");
         let voters: Vec<_> =
-            self.linked(host).filter(|(_, other)| other.last_entry() <= own.last_entry()).collect();
+            self.connected(host).filter(|(_, other)| other.last_entry() <= own.last_entry()).collect();
         let has_leader = |voter| self.leader_of(voter).is_some() && self.leader_of(host).is_none();
         if !own.is_voter()
             || !own.is_majority(|id| voters.iter().any(|(at, it)| it.id == id && !has_leader(*at)))
@@ -135,7 +141,7 @@ impl World {
         }
         let term = 1 + voters.iter().map(|(_, voter)| voter.term).max().unwrap_or_default();
         for voter in voters.into_iter().map(|(voter, _)| voter).collect::<Vec<_>>() {
-            self.meet(host, voter);
+            self.exchange_incarnations(host, voter);
             (self.data(voter).term, self.process(voter).leader) = (term, None);
         }
         self.process(host).leader = Some(host);
@@ -144,26 +150,27 @@ impl World {
         self.lead(host);
     }
 
-    fn meet(&mut self, one: usize, other: usize) {
+    fn exchange_incarnations(&mut self, one: usize, other: usize) {
         for (host, met) in [(one, other), (other, one)] {
             let met = (self.data(met).id, self.data(met).incarnation);
-            if !self.data(host).met.contains(&met) {
-                self.data(host).met.push(met);
+            if !self.data(host).peer_incarnations.contains(&met) {
+                self.data(host).peer_incarnations.push(met);
             }
         }
     }
 
-    fn append(&mut self, host: usize, entry: LoggedCommand) {
+    fn append(&mut self, host: usize, command: LoggedCommand) {
         let (now, own) = (self.now, self.data(host));
-        own.log.push((own.term, entry));
+        own.log.push((own.term, command));
         own.written_at = now;
     }
 
     fn lead(&mut self, host: usize) {
-        let (term, linked) = (self.data(host).term, self.linked(host).map(|(at, it)| (at, it.id, it.term)));
-        let linked: Vec<_> = linked.collect();
-        let has_quorum = self.data(host).is_majority(|id| linked.iter().any(|it| it.1 == id));
-        if linked.iter().any(|it| it.2 > term) || (!has_quorum && self.random.random_ratio(1, 8)) {
+        let (term, connected) =
+            (self.data(host).term, self.connected(host).map(|(at, it)| (at, it.id, it.term)));
+        let connected: Vec<_> = connected.collect();
+        let has_quorum = self.data(host).is_majority(|id| connected.iter().any(|it| it.1 == id));
+        if connected.iter().any(|it| it.2 > term) || (!has_quorum && self.random.random_ratio(1, 8)) {
             self.process(host).leader = None;
             return;
         }
@@ -172,7 +179,7 @@ impl World {
             self.append(host, LoggedCommand::Write(write));
         }
         let reached: Vec<_> =
-            linked.into_iter().filter(|it| it.0 == host || self.random.random_ratio(4, 5)).collect();
+            connected.into_iter().filter(|it| it.0 == host || self.random.random_ratio(4, 5)).collect();
         if self.data(host).is_majority(|id| reached.iter().any(|it| it.1 == id)) {
             self.acknowledge(host);
         }
@@ -186,14 +193,14 @@ impl World {
         // only reports that. Real members compare checksums of their entries: the follower ignores the copy, and the
         // copy exits when the true leader reaches it, with the advice to empty it.
         let [own, source] = [host, leader].map(|host| self.running(host).expect("both run"));
-        if source.truth.era != own.truth.era && !own.has_same_history(source) {
+        if source.truth.epoch != own.truth.epoch && !own.has_same_history(source) {
             match [source, own].map(|it| it.voters().count()) {
                 [1, _] => return,
                 [_, 1] => return drop(self.mount(host, Default::default())),
                 _ => {}
             }
         }
-        self.meet(host, leader);
+        self.exchange_incarnations(host, leader);
         self.process(host).leader = Some(leader);
         let [own, source] = [host, leader].map(|host| self.running(host).expect("both run"));
         if (own.term, own.last_entry(), own.commit) == (source.term, source.last_entry(), source.commit) {
@@ -203,7 +210,8 @@ impl World {
         assert!(fits, "promise 4: {leader} overwrites the history of {host} {}", self.describe());
         // A follower learns of a commit after the entry. But as in raft, a change of members arrives with the commit of
         // the change before it. Otherwise a follower could be two changes behind, and elect a second leader.
-        let last_change = source.log.iter().rposition(|(_, entry)| !matches!(entry, LoggedCommand::Write(_)));
+        let last_change =
+            source.log.iter().rposition(|(_, command)| !matches!(command, LoggedCommand::Write(_)));
         let known = own.log.len().max(last_change.unwrap_or(0));
         let commit = if own.commit == 0 { source.commit } else { source.commit.min(known) };
         let (term, log, truth, now) = (source.term, source.log.clone(), source.truth.clone(), self.now);
@@ -215,23 +223,27 @@ impl World {
     /// Like the chart: hosts are added after the size is stored, and dropped after their members are removed.
     fn resize(&mut self, host: usize) {
         let (own, target) = (self.running(host).expect("the leader runs"), self.target);
-        let unwanted =
-            own.seats.iter().filter(|seat| seat.name.is_some_and(|name| name >= target && name != STANDBY));
-        let unwanted =
-            unwanted.max_by_key(|seat| (seat.is_learner, seat.id != own.id, self.link(host, seat).is_none()));
-        let is_sound =
-            |seat: &&Seat| self.link(host, seat).is_some_and(|at| self.confirmed_leader(at).is_some());
+        let unwanted = own
+            .members
+            .iter()
+            .filter(|entry| entry.name.is_some_and(|name| name >= target && name != STANDBY));
+        let unwanted = unwanted.max_by_key(|entry| {
+            (entry.is_learner, entry.id != own.id, self.connection(host, entry).is_none())
+        });
+        let is_sound = |entry: &&MemberEntry| {
+            self.connection(host, entry).is_some_and(|at| self.confirmed_leader(at).is_some())
+        };
         if own.size.unwrap_or(self.replicas) != target || (own.size.is_none() && unwanted.is_some()) {
             self.propose(host, LoggedCommand::Resize(target));
         } else if let Some(unwanted) = unwanted {
-            let rest = || own.seats.iter().filter(|seat| !seat.is_learner && seat.id != unwanted.id);
-            match rest().find(is_sound).and_then(|seat| self.link(host, seat)) {
+            let rest = || own.members.iter().filter(|entry| !entry.is_learner && entry.id != unwanted.id);
+            match rest().find(is_sound).and_then(|entry| self.connection(host, entry)) {
                 _ if rest().filter(is_sound).count() <= rest().count() / 2 => {}
                 Some(successor) if unwanted.id == own.id => self.campaign(successor),
                 _ => self.propose(host, LoggedCommand::Remove(unwanted.id)),
             }
         } else if self.replicas != target
-            && own.seats.iter().all(|it| it.is_learner || it.name.unwrap_or(it.address % HOSTS) < target)
+            && own.members.iter().all(|it| it.is_learner || it.name.unwrap_or(it.address % HOSTS) < target)
         {
             self.count("resizes", host);
             self.replicas = target;
@@ -241,20 +253,21 @@ impl World {
 
     /// The leader's answer to a process without an id.
     pub fn request(&mut self, from: usize, view: &ClusterView, request: JoinRequest) {
-        let is_asked = |host: &usize| {
+        let is_addressed = |host: &usize| {
             self.running(*host).is_some_and(|it| view.leader == Leadership::Confirmed(it.id))
                 && self.leader_of(*host) == Some(*host)
                 && self.reaches(from, *host)
         };
-        let Some(leader) = (0..HOSTS).find(is_asked) else { return };
+        let Some(leader) = (0..HOSTS).find(is_addressed) else { return };
         self.check_same_owner(from, leader);
         let address = self.hosts[from].address;
         match request {
-            JoinRequest::Remove(id) if self.linked(leader).any(|(_, other)| other.id == id) => {}
+            JoinRequest::Remove(id) if self.connected(leader).any(|(_, other)| other.id == id) => {}
             JoinRequest::Remove(id) => self.propose(leader, LoggedCommand::Remove(id)),
-            JoinRequest::Add(id) => {
-                self.propose(leader, LoggedCommand::Add(Seat { id, address, name: None, is_learner: true }))
-            }
+            JoinRequest::Add(id) => self.propose(
+                leader,
+                LoggedCommand::Add(MemberEntry { id, address, name: None, is_learner: true }),
+            ),
         }
     }
 

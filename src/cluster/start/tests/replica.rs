@@ -2,7 +2,7 @@
 
 use super::{SPARE, url};
 use crate::backup::TimelineEnd;
-use crate::cluster::start::notes::LastWrite;
+use crate::cluster::start::persisted::LastWrite;
 use crate::cluster::start::report::{ClusterView, ListedMember};
 
 /// Stands for the standby's name, whose own number is also that of a host.
@@ -15,17 +15,17 @@ pub(super) enum LoggedCommand {
     Mark(u64),
     /// An index into `Facts::writes`.
     Write(usize),
-    Raise(i64),
+    RaiseRevision(i64),
     Announce(u64, usize),
-    Add(Seat),
+    Add(MemberEntry),
     Promote(u64),
     Remove(u64),
-    Move(u64, usize),
+    UpdateAddress(u64, usize),
     Resize(usize),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) struct Seat {
+pub(super) struct MemberEntry {
     pub id: u64,
     pub address: usize,
     /// The number in its name, once it has started.
@@ -38,30 +38,30 @@ pub(super) struct Replica {
     pub cluster: u64,
     pub id: u64,
     pub incarnation: u64,
-    pub met: Vec<(u64, u64)>,
+    pub peer_incarnations: Vec<(u64, u64)>,
     /// The list in the small files, which follows the members with a delay.
-    pub remembered: Vec<Seat>,
+    pub stored_members: Vec<MemberEntry>,
     pub term: u64,
     pub log: Vec<(u64, LoggedCommand)>,
     pub commit: usize,
-    pub has_damaged_log: bool,
+    pub has_damaged_wal: bool,
     /// When the log was last touched, by the clock of the world.
     pub written_at: u64,
-    pub seats: Vec<Seat>,
+    pub members: Vec<MemberEntry>,
     pub removed: Vec<u64>,
     pub size: Option<usize>,
     pub revision: i64,
-    pub truth: Truth,
+    pub truth: GroundTruth,
 }
 
 /// Facts about a history that only the checks know.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Truth {
-    pub is_of_guest: bool,
+pub(super) struct GroundTruth {
+    pub is_foreign: bool,
     /// No revision may repeat within an era. A force and a restore from the backup stay in theirs.
-    pub era: u64,
+    pub epoch: u64,
     /// Changes wherever a timeline of the backup begins.
-    pub line: u64,
+    pub history: u64,
     pub replaces: Vec<TimelineEnd>,
 }
 
@@ -77,7 +77,7 @@ pub(super) fn number_in(text: &str) -> Option<usize> {
     text.split(|letter: char| !letter.is_ascii_digit()).find_map(|digits| digits.parse().ok())
 }
 
-impl Seat {
+impl MemberEntry {
     pub fn of(member: &ListedMember) -> Self {
         let address = number_in(&member.urls[0]).expect("a URL has a number");
         Self { id: member.id, address, name: number_in(&member.name), is_learner: member.is_learner }
@@ -101,20 +101,23 @@ impl Seat {
 
 impl Replica {
     /// Writes the first state, which is the same on all founders.
-    pub fn found(&mut self, data: &[LoggedCommand]) {
-        let seats = self.remembered.iter().map(|seat| LoggedCommand::Add(Seat { name: None, ..*seat }));
+    pub fn bootstrap(&mut self, data: &[LoggedCommand]) {
+        let members = self
+            .stored_members
+            .iter()
+            .map(|member| LoggedCommand::Add(MemberEntry { name: None, ..*member }));
         let entries =
-            [LoggedCommand::Mark(self.cluster)].into_iter().chain(data.iter().copied()).chain(seats);
+            [LoggedCommand::Mark(self.cluster)].into_iter().chain(data.iter().copied()).chain(members);
         (self.log, self.term) = (entries.map(|entry| (1, entry)).collect(), 1);
         self.commit_through(self.log.len());
     }
 
-    pub fn seat(&self, id: u64) -> Option<&Seat> {
-        self.seats.iter().find(|seat| seat.id == id)
+    pub fn member(&self, id: u64) -> Option<&MemberEntry> {
+        self.members.iter().find(|member| member.id == id)
     }
 
     pub fn voters(&self) -> impl Iterator<Item = u64> {
-        self.seats.iter().filter(|seat| !seat.is_learner).map(|seat| seat.id)
+        self.members.iter().filter(|member| !member.is_learner).map(|member| member.id)
     }
 
     pub fn is_voter(&self) -> bool {
@@ -130,9 +133,9 @@ impl Replica {
     }
 
     pub fn last_write(&self, clock_offset: u64) -> LastWrite {
-        let place = self.log.iter().rposition(|(_, entry)| matches!(entry, LoggedCommand::Write(_)));
-        let place = place.or((!self.log.is_empty()).then_some(0));
-        let entry = place.map_or((0, 0), |place| (self.log[place].0, place as u64 + 1));
+        let index = self.log.iter().rposition(|(_, entry)| matches!(entry, LoggedCommand::Write(_)));
+        let index = index.or((!self.log.is_empty()).then_some(0));
+        let entry = index.map_or((0, 0), |index| (self.log[index].0, index as u64 + 1));
         LastWrite { entry, time: self.written_at + clock_offset }
     }
 
@@ -160,91 +163,96 @@ impl Replica {
         }
     }
 
-    fn takes_learner(&self) -> bool {
-        self.seats.iter().all(|seat| !seat.is_learner || seat.is_standby())
+    fn accepts_learner(&self) -> bool {
+        self.members.iter().all(|member| !member.is_learner || member.is_standby())
     }
 
     fn apply(&mut self, entry: LoggedCommand) {
-        let is_free = |address| self.seats.iter().all(|seat| seat.address != address);
+        let is_free = |address| self.members.iter().all(|member| member.address != address);
         let is_refused = match entry {
-            LoggedCommand::Add(seat) => {
-                let is_used = self.seat(seat.id).is_some() || self.removed.contains(&seat.id);
-                is_used || !is_free(seat.address) || !self.takes_learner()
+            LoggedCommand::Add(member) => {
+                let is_used = self.member(member.id).is_some() || self.removed.contains(&member.id);
+                is_used || !is_free(member.address) || !self.accepts_learner()
             }
-            LoggedCommand::Move(_, address) => !is_free(address),
-            LoggedCommand::Remove(id) => self.seat(id).is_none() || self.voters().eq([id]),
+            LoggedCommand::UpdateAddress(_, address) => !is_free(address),
+            LoggedCommand::Remove(id) => self.member(id).is_none() || self.voters().eq([id]),
             _ => false,
         };
-        let mut change =
-            |id, change: &dyn Fn(&mut Seat)| self.seats.iter_mut().filter(|it| it.id == id).for_each(change);
+        let mut change = |id, change: &dyn Fn(&mut MemberEntry)| {
+            self.members.iter_mut().filter(|it| it.id == id).for_each(change)
+        };
         match entry {
             _ if is_refused => {}
             LoggedCommand::Mark(_) => {}
             LoggedCommand::Write(_) => self.revision += 1,
-            LoggedCommand::Raise(revision) => self.revision = self.revision.max(revision),
-            LoggedCommand::Announce(id, name) => change(id, &|seat| seat.name = Some(name)),
-            LoggedCommand::Promote(id) => change(id, &|seat| seat.is_learner = false),
-            LoggedCommand::Move(id, address) => change(id, &|seat| seat.address = address),
-            LoggedCommand::Add(seat) => self.seats.push(seat),
+            LoggedCommand::RaiseRevision(revision) => self.revision = self.revision.max(revision),
+            LoggedCommand::Announce(id, name) => change(id, &|member| member.name = Some(name)),
+            LoggedCommand::Promote(id) => change(id, &|member| member.is_learner = false),
+            LoggedCommand::UpdateAddress(id, address) => change(id, &|member| member.address = address),
+            LoggedCommand::Add(member) => self.members.push(member),
             LoggedCommand::Remove(id) => {
-                self.seats.retain(|seat| seat.id != id);
+                self.members.retain(|member| member.id != id);
                 self.removed.push(id);
             }
             LoggedCommand::Resize(size) => self.size = Some(size),
         }
     }
 
-    pub fn force(&mut self, mark: u64, address: usize, revision: i64) {
+    pub fn recover(&mut self, mark: u64, address: usize, revision: i64) {
         let own = self.id;
         let removals =
             self.log[self.commit..].iter_mut().filter(|(_, entry)| *entry == LoggedCommand::Remove(own));
         removals.for_each(|(_, entry)| *entry = LoggedCommand::Mark(mark));
         self.commit_through(self.log.len());
         self.term += 1;
-        let others =
-            self.seats.iter().filter(|seat| seat.id != own).map(|seat| LoggedCommand::Remove(seat.id));
+        let others = self
+            .members
+            .iter()
+            .filter(|member| member.id != own)
+            .map(|member| LoggedCommand::Remove(member.id));
         let entries = [LoggedCommand::Mark(mark), LoggedCommand::Promote(own)].into_iter().chain(others);
-        let entries = entries.chain([LoggedCommand::Move(own, address), LoggedCommand::Raise(revision)]);
+        let entries = entries
+            .chain([LoggedCommand::UpdateAddress(own, address), LoggedCommand::RaiseRevision(revision)]);
         self.log.extend(entries.map(|entry| (self.term, entry)));
         self.commit_through(self.log.len());
-        self.remembered.clone_from(&self.seats);
+        self.stored_members.clone_from(&self.members);
     }
 
     /// The view in the small files, which do not tell learners from voters.
-    pub fn closed_view(&self) -> ClusterView {
-        self.view_of(self.remembered.iter().map(|seat| Seat { is_learner: false, ..*seat }))
+    pub fn metadata_view(&self) -> ClusterView {
+        self.view_of(self.stored_members.iter().map(|member| MemberEntry { is_learner: false, ..*member }))
     }
 
     pub fn open_view(&self) -> ClusterView {
         if self.commit == 0 {
-            return self.closed_view();
+            return self.metadata_view();
         }
         ClusterView {
             removed: self.removed.clone(),
-            size: self.size.and_then(|size| size.try_into().ok()),
-            takes_learner: self.takes_learner(),
+            target_size: self.size.and_then(|size| size.try_into().ok()),
+            accepts_learner: self.accepts_learner(),
             last_entry: self.last_entry(),
             revision: self.revision,
-            ..self.view_of(self.seats.iter().copied())
+            ..self.view_of(self.members.iter().copied())
         }
     }
 
-    fn view_of(&self, seats: impl Iterator<Item = Seat>) -> ClusterView {
+    fn view_of(&self, members: impl Iterator<Item = MemberEntry>) -> ClusterView {
         ClusterView {
             cluster: self.cluster,
-            own: self.id,
-            members: seats.map(|seat| seat.listed()).collect(),
-            begun: self.met.iter().map(|(id, _)| *id).collect(),
+            member_id: self.id,
+            members: members.map(|member| member.listed()).collect(),
+            started_peers: self.peer_incarnations.iter().map(|(id, _)| *id).collect(),
             incarnation: self.incarnation,
-            met: self.met.clone(),
+            peer_incarnations: self.peer_incarnations.clone(),
             ..ClusterView::default()
         }
     }
 
     pub fn describe(&self) -> String {
-        let seats: Vec<_> =
-            self.seats.iter().map(|it| (it.id % 1000, it.address, u8::from(it.is_learner))).collect();
-        let (id, cluster, line) = (self.id % 1000, self.cluster % 1000, self.truth.line % 1000);
-        format!("{id} of {cluster}/{line}, log {:?} {}, {seats:?}", self.last_entry(), self.commit)
+        let members: Vec<_> =
+            self.members.iter().map(|it| (it.id % 1000, it.address, u8::from(it.is_learner))).collect();
+        let (id, cluster, history) = (self.id % 1000, self.cluster % 1000, self.truth.history % 1000);
+        format!("{id} of {cluster}/{history}, log {:?} {}, {members:?}", self.last_entry(), self.commit)
     }
 }

@@ -1,12 +1,12 @@
 //! Runs each row of the table of outcomes in `docs/internals/start.md`, from both sides.
 
-use super::rules::{answer, decide_in, founder, settings};
+use super::rules::{decide_in, initial_member, response, settings};
 use crate::cluster::start::history::Lineage;
-use crate::cluster::start::notes::MemberRecord;
+use crate::cluster::start::persisted::MemberRecord;
 use crate::cluster::start::report::Leadership;
 use crate::cluster::start::{
-    BackupContent, ClusterView, DataState, Decider, Directory, Force, LastWrite, ListedMember, MemberReport,
-    NextStep, OwnMember, StartFlags,
+    BackupContent, ClusterView, DataState, Decider, Directory, ForcedRecovery, LastWrite, ListedMember,
+    LocalMember, MemberReport, NextStep, StartFlags,
 };
 
 /// The ids of A and B, which are also the numbers of their hosts.
@@ -17,7 +17,7 @@ const END: (u64, u64) = (2, 20);
 
 struct Side {
     decider: Decider,
-    own: OwnMember,
+    own: LocalMember,
 }
 
 #[test]
@@ -35,23 +35,29 @@ fn each_row_holds_from_both_sides() {
     }
 }
 
-fn view(own: u64, members: &[u64], removed: &[u64], forces: &[Force]) -> ClusterView {
+fn view(own: u64, members: &[u64], removed: &[u64], recoveries: &[ForcedRecovery]) -> ClusterView {
     let token = Some("production".to_owned());
     ClusterView {
         cluster: 7,
-        own,
-        members: members.iter().map(|id| ListedMember { id: *id, ..founder(*id as usize) }).collect(),
+        member_id: own,
+        members: members.iter().map(|id| ListedMember { id: *id, ..initial_member(*id as usize) }).collect(),
         removed: removed.to_vec(),
         last_entry: END,
-        lineage: Some(Lineage { token, forces: forces.to_vec(), ..Lineage::default() }),
+        lineage: Some(Lineage { token, recoveries: recoveries.to_vec(), ..Lineage::default() }),
         ..ClusterView::default()
     }
 }
 
 fn views(case: &str) -> (ClusterView, ClusterView) {
     let (a, a_without_b) = (view(A, &[A, B, THIRD], &[], &[]), view(A, &[A, THIRD], &[B], &[]));
-    let code = Force { id: 9, survivor: B, kept: END, shown_at: Some(0), ..Force::default() };
-    let forced = |force| view(B, &[B], &[A, THIRD], &[force]);
+    let code = ForcedRecovery {
+        id: 9,
+        survivor: B,
+        last_entry: END,
+        code_shown_at: Some(0),
+        ..ForcedRecovery::default()
+    };
+    let forced = |recovery| view(B, &[B], &[A, THIRD], &[recovery]);
     let foreign = |members: &[u64]| ClusterView { cluster: 8, ..view(B, members, &[], &[]) };
     let without_lineage = |view| ClusterView { lineage: None, ..view };
     let (remover, of_test) =
@@ -61,16 +67,19 @@ fn views(case: &str) -> (ClusterView, ClusterView) {
         "a mate that has removed A" => (a, remover),
         "a mate that has removed A, without lineages" => (without_lineage(a), without_lineage(remover)),
         "forced by a code" => (a, forced(code)),
-        "forced by a code, before A's last write" => (a, forced(Force { kept: (2, 19), ..code })),
+        "forced by a code, before A's last write" => {
+            (a, forced(ForcedRecovery { last_entry: (2, 19), ..code }))
+        }
         "forced by a code, after A removed it" => (a_without_b, forced(code)),
         "forced by a code, and A was resumed" => {
-            (ClusterView { resumed: [a.cluster ^ code.id].into(), ..a }, forced(code))
+            (ClusterView { resume_codes: [a.cluster ^ code.id].into(), ..a }, forced(code))
         }
-        "forced by a code, and so is A" => {
-            (view(A, &[A], &[B, THIRD], &[Force { id: 10, survivor: A, ..code.clone() }]), forced(code))
-        }
-        "a drill" => (a, forced(Force { is_drill: true, ..code })),
-        "forced by `--force-new-cluster`" => (a, forced(Force { shown_at: None, ..code })),
+        "forced by a code, and so is A" => (
+            view(A, &[A], &[B, THIRD], &[ForcedRecovery { id: 10, survivor: A, ..code.clone() }]),
+            forced(code),
+        ),
+        "a drill" => (a, forced(ForcedRecovery { is_drill: true, ..code })),
+        "forced by `--force-new-cluster`" => (a, forced(ForcedRecovery { code_shown_at: None, ..code })),
         "forced without a record" => (without_lineage(a), without_lineage(forced(code))),
         "a new single member" => (a, foreign(&[B])),
         "a new single member with another token" => {
@@ -85,21 +94,24 @@ fn views(case: &str) -> (ClusterView, ClusterView) {
 impl Side {
     /// Both sides have the same list of founders, which names only B.
     fn new(view: ClusterView, state: &str) -> Self {
-        let (token, founders) = (view.token().cloned().unwrap_or_default(), vec![founder(B as usize)]);
-        let mut decider =
-            Decider::new(StartFlags { token, founders, ..settings(view.own as usize, 0) }, view.own);
-        decider.notes.own = MemberRecord {
+        let (token, initial_members) =
+            (view.token().cloned().unwrap_or_default(), vec![initial_member(B as usize)]);
+        let mut decider = Decider::new(
+            StartFlags { token, initial_members, ..settings(view.member_id as usize, 0) },
+            view.member_id,
+        );
+        decider.persisted.member = MemberRecord {
             last_write: Some(LastWrite { entry: END, time: 0 }),
-            resumed: view.resumed.clone(),
-            ..MemberRecord::new(view.own, view.lineage.clone())
+            resume_codes: view.resume_codes.clone(),
+            ..MemberRecord::new(view.member_id, view.lineage.clone())
         };
         let (leader, state) = match state {
-            "starts" => (Leadership::Absent, DataState::Examined),
-            "has a leader" => (Leadership::Confirmed(view.own), DataState::Running),
+            "starts" => (Leadership::Absent, DataState::Inspected),
+            "has a leader" => (Leadership::Confirmed(view.member_id), DataState::Running),
             other => panic!("the test does not know the state {other:?}"),
         };
-        let own = OwnMember { view: ClusterView { leader, ..view }, state };
-        decide_in(&Directory::Member(Box::new(own.clone())), &mut decider, &[], &BackupContent::Nothing);
+        let own = LocalMember { view: ClusterView { leader, ..view }, state };
+        decide_in(&Directory::Member(Box::new(own.clone())), &mut decider, &[], &BackupContent::Empty);
         Self { decider, own }
     }
 
@@ -109,15 +121,15 @@ impl Side {
     }
 
     fn outcome(mut self, other: MemberReport) -> &'static str {
-        let (directory, answers) = (Directory::Member(Box::new(self.own)), [answer(other)]);
+        let (directory, responses) = (Directory::Member(Box::new(self.own)), [response(other)]);
         // A conflict is reported in its second round.
         for _ in 0..2 {
-            match decide_in(&directory, &mut self.decider, &answers, &BackupContent::Nothing) {
-                NextStep::Stop if self.decider.notes.removed.is_some() => return "leaves",
-                NextStep::Stop if self.decider.notes.own.yielded_to.is_some() => return "yields",
+            match decide_in(&directory, &mut self.decider, &responses, &BackupContent::Empty) {
+                NextStep::Stop if self.decider.persisted.removed_id.is_some() => return "leaves",
+                NextStep::Stop if self.decider.persisted.member.fenced_by.is_some() => return "yields",
                 step => assert_eq!(step, NextStep::Serve),
             }
         }
-        if self.decider.memory.split_brain.is_some() { "reports" } else { "serves" }
+        if self.decider.volatile.split_brain.is_some() { "reports" } else { "serves" }
     }
 }

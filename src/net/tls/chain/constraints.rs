@@ -6,21 +6,21 @@ use std::net::IpAddr;
 use x509_parser::prelude::GeneralName::{self, DNSName, IPAddress, RFC822Name, URI};
 use x509_parser::prelude::{GeneralSubtree, NameConstraints, X509Certificate};
 
-use super::{Flaw, form};
+use super::{Defect, form};
 
 /// The most pairs of a name and a constraint, for one CA.
 const MAX_COMPARISONS: usize = 250_000;
 
 /// Checks all names of the certificates below a CA, also those that no caller asks for.
-pub(super) fn check(ca: &X509Certificate<'_>, below: &[&X509Certificate<'_>]) -> Result<(), Flaw> {
+pub(super) fn check(ca: &X509Certificate<'_>, below: &[&X509Certificate<'_>]) -> Result<(), Defect> {
     let Some(limits) = ca.name_constraints().ok().flatten() else { return Ok(()) };
     let names = below.iter().flat_map(|certificate| form::names(certificate));
     let mut names = names.filter(|name| applies_to(name));
-    if names.clone().count() * bases(limits.value).count() > MAX_COMPARISONS {
-        return Err(Flaw::Malformed("it has too many name constraints for this many names"));
+    if names.clone().count() * all_constraints(limits.value).count() > MAX_COMPARISONS {
+        return Err(Defect::Malformed("it has too many name constraints for this many names"));
     }
     match names.find(|name| !allows(limits.value, name)) {
-        Some(name) => Err(Flaw::Name(name.to_string())),
+        Some(name) => Err(Defect::Name(name.to_string())),
         None => Ok(()),
     }
 }
@@ -31,20 +31,24 @@ pub(super) fn applies_to(name: &GeneralName<'_>) -> bool {
 }
 
 /// All constraints, permitted and excluded.
-pub(super) fn bases<'a>(limits: &'a NameConstraints<'a>) -> impl Iterator<Item = &'a GeneralName<'a>> {
+pub(super) fn all_constraints<'a>(
+    limits: &'a NameConstraints<'a>,
+) -> impl Iterator<Item = &'a GeneralName<'a>> {
     listed(&limits.permitted_subtrees).chain(listed(&limits.excluded_subtrees))
 }
 
 pub(super) fn are_valid(limits: &NameConstraints<'_>) -> bool {
-    let is_base = |base: &str| base.is_empty() || is_domain(base.strip_prefix('.').unwrap_or(base));
-    let is_valid = |base: &GeneralName<'_>| match base {
-        RFC822Name(base) if base.contains('@') => mailbox(base).is_some(),
-        DNSName(base) | RFC822Name(base) => is_base(base),
-        URI(base) => is_base(base) && base.parse::<IpAddr>().is_err(),
-        IPAddress(range) => matches!(range.len(), 8 | 32) && is_prefix(&range[range.len() / 2..]),
-        base => !matches!(base, GeneralName::Invalid(..)),
+    let is_domain_constraint = |constraint: &str| {
+        constraint.is_empty() || is_domain(constraint.strip_prefix('.').unwrap_or(constraint))
     };
-    bases(limits).next().is_some() && bases(limits).all(is_valid)
+    let is_valid = |constraint: &GeneralName<'_>| match constraint {
+        RFC822Name(constraint) if constraint.contains('@') => mailbox(constraint).is_some(),
+        DNSName(constraint) | RFC822Name(constraint) => is_domain_constraint(constraint),
+        URI(constraint) => is_domain_constraint(constraint) && constraint.parse::<IpAddr>().is_err(),
+        IPAddress(range) => matches!(range.len(), 8 | 32) && is_prefix(&range[range.len() / 2..]),
+        constraint => !matches!(constraint, GeneralName::Invalid(..)),
+    };
+    all_constraints(limits).next().is_some() && all_constraints(limits).all(is_valid)
 }
 
 /// The host of `scheme://user@host:port/path`. `None` for a URI without one.
@@ -68,42 +72,47 @@ fn allows(limits: &NameConstraints<'_>, name: &GeneralName<'_>) -> bool {
     };
     // A CA that permits only hosts says nothing about addresses, for example.
     let permitted = listed(&limits.permitted_subtrees);
-    let mut permitted = permitted.filter(|base| discriminant(*base) == discriminant(name)).peekable();
+    let mut permitted =
+        permitted.filter(|constraint| discriminant(*constraint) == discriminant(name)).peekable();
     is_comparable
-        && (permitted.peek().is_none() || permitted.any(|base| covers(base, name)))
-        && !listed(&limits.excluded_subtrees).any(|base| covers(base, name) || may_mean(name, base))
+        && (permitted.peek().is_none() || permitted.any(|constraint| covers(constraint, name)))
+        && !listed(&limits.excluded_subtrees)
+            .any(|constraint| covers(constraint, name) || wildcard_overlaps(name, constraint))
 }
 
-fn covers(base: &GeneralName<'_>, name: &GeneralName<'_>) -> bool {
-    match (base, name) {
-        (DNSName(base), DNSName(host)) => is_within(host, base),
-        (URI(base), URI(uri)) => host_of(uri).is_some_and(|host| is_within(host, base)),
-        (RFC822Name(base), RFC822Name(address)) => {
-            mailbox(address).is_some_and(|(user, host)| match mailbox(base) {
+fn covers(constraint: &GeneralName<'_>, name: &GeneralName<'_>) -> bool {
+    match (constraint, name) {
+        (DNSName(constraint), DNSName(host)) => is_within(host, constraint),
+        (URI(constraint), URI(uri)) => host_of(uri).is_some_and(|host| is_within(host, constraint)),
+        (RFC822Name(constraint), RFC822Name(address)) => {
+            mailbox(address).is_some_and(|(user, host)| match mailbox(constraint) {
                 Some((only_user, only_host)) => user == only_user && host.eq_ignore_ascii_case(only_host),
-                None => is_within(host, base),
+                None => is_within(host, constraint),
             })
         }
         (IPAddress(range), IPAddress(address)) => {
             let (network, mask) = range.split_at(range.len() / 2);
             let mut bytes = address.iter().zip(network).zip(mask);
-            address.len() == network.len() && bytes.all(|((own, network), mask)| own & mask == network & mask)
+            address.len() == network.len()
+                && bytes.all(|((byte, network), mask)| byte & mask == network & mask)
         }
         _ => false,
     }
 }
 
 /// Whether a wildcard includes the host of a constraint, as `*.example` includes `secret.example`.
-fn may_mean(name: &GeneralName<'_>, base: &GeneralName<'_>) -> bool {
-    let (DNSName(name), DNSName(base)) = (name, base) else { return false };
-    let parents = name.split_once('.').zip(base.split_once('.'));
+fn wildcard_overlaps(name: &GeneralName<'_>, constraint: &GeneralName<'_>) -> bool {
+    let (DNSName(name), DNSName(constraint)) = (name, constraint) else { return false };
+    let parents = name.split_once('.').zip(constraint.split_once('.'));
     name.starts_with('*') && parents.is_some_and(|((_, one), (_, other))| one.eq_ignore_ascii_case(other))
 }
 
 /// `example` includes itself and all names below it. `.example` includes only those below.
-fn is_within(host: &str, base: &str) -> bool {
-    match host.to_ascii_lowercase().strip_suffix(&base.to_ascii_lowercase()) {
-        Some(front) => base.is_empty() || base.starts_with('.') || front.is_empty() || front.ends_with('.'),
+fn is_within(host: &str, constraint: &str) -> bool {
+    match host.to_ascii_lowercase().strip_suffix(&constraint.to_ascii_lowercase()) {
+        Some(front) => {
+            constraint.is_empty() || constraint.starts_with('.') || front.is_empty() || front.ends_with('.')
+        }
         None => false,
     }
 }
@@ -119,8 +128,8 @@ fn is_domain(host: &str) -> bool {
 }
 
 /// Whether single dots separate runs of letters, digits and these signs.
-fn has_labels(text: &str, signs: &[u8]) -> bool {
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || signs.contains(&byte);
+fn has_labels(text: &str, symbols: &[u8]) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || symbols.contains(&byte);
     text.split('.').all(|label| !label.is_empty() && label.bytes().all(is_allowed))
 }
 

@@ -14,7 +14,7 @@ use x509_parser::prelude::{
     AttributeTypeAndValue, GeneralName, ParsedExtension, X509Certificate, X509Extension, X509Version,
 };
 
-use super::{Flaw, constraints};
+use super::{Defect, constraints};
 
 /// The extensions that etcd knows, and that may be critical.
 const KNOWN: [Oid<'static>; 10] = [
@@ -39,23 +39,23 @@ const NEVER_CRITICAL: [Oid<'static>; 3] = [
 const ANY_POLICY: &[u8] = &[0x55, 0x1d, 0x20, 0];
 
 /// Refuses a certificate that etcd cannot parse. An unreadable extension would otherwise count as absent.
-pub(super) fn check(certificate: &X509Certificate<'_>) -> Result<(), Flaw> {
-    let demand = |holds: bool, otherwise| if holds { Ok(()) } else { Err(Flaw::Malformed(otherwise)) };
+pub(super) fn check(certificate: &X509Certificate<'_>) -> Result<(), Defect> {
+    let require = |holds: bool, reason| if holds { Ok(()) } else { Err(Defect::Malformed(reason)) };
     let extensions = certificate.extensions();
     let fits_version = match certificate.version() {
         X509Version::V1 | X509Version::V2 => extensions.is_empty(),
         version => version == X509Version::V3,
     };
-    demand(fits_version, "its version does not match its contents")?;
-    demand(
+    require(fits_version, "its version does not match its contents")?;
+    require(
         certificate.signature == certificate.signature_algorithm,
         "it specifies two different signature algorithms",
     )?;
     let mut attributes =
         certificate.subject().iter_attributes().chain(certificate.issuer().iter_attributes());
-    demand(attributes.all(is_text), "its subject or issuer has an invalid string")?;
-    demand(are_distinct(extensions.iter().map(|extension| &extension.oid)), "it has a duplicate extension")?;
-    demand(extensions.iter().all(is_readable), "one of its extensions is invalid")
+    require(attributes.all(is_text), "its subject or issuer has an invalid string")?;
+    require(are_distinct(extensions.iter().map(|extension| &extension.oid)), "it has a duplicate extension")?;
+    require(extensions.iter().all(is_readable), "one of its extensions is invalid")
 }
 
 /// The first critical extension whose meaning is unknown, in whole or in part.
@@ -64,14 +64,16 @@ pub(super) fn unknown_critical<'a>(certificate: &'a X509Certificate<'_>) -> Opti
         ParsedExtension::SubjectAlternativeName(names) => {
             names.general_names.iter().any(constraints::applies_to)
         }
-        ParsedExtension::NameConstraints(limits) => constraints::bases(limits).all(constraints::applies_to),
+        ParsedExtension::NameConstraints(limits) => {
+            constraints::all_constraints(limits).all(constraints::applies_to)
+        }
         _ => KNOWN.contains(&extension.oid),
     };
     certificate.extensions().iter().find(|extension| extension.critical && !is_known(extension))
 }
 
 /// Whether policies could make a path invalid. No flag asks for a policy, so only these two extensions can.
-pub(super) fn demands_policies(certificate: &X509Certificate<'_>) -> bool {
+pub(super) fn requires_policy_validation(certificate: &X509Certificate<'_>) -> bool {
     certificate.extensions().iter().any(|extension| match extension.parsed_extension() {
         ParsedExtension::PolicyConstraints(limits) => limits.require_explicit_policy.is_some(),
         ParsedExtension::PolicyMappings(list) => list.mappings.iter().any(|mapping| {

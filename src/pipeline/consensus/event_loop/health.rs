@@ -6,8 +6,8 @@ use std::time::Instant;
 
 use raft::eraftpb::{Message, MessageType};
 
-use super::super::additions::{DiskTimes, FollowerReport, LeaderProgress, LeaderReport};
-use super::super::health::{DiskFacts, Fitness, Reluctance, Verdict};
+use super::super::extensions::{DiskLatencies, FollowerReport, LeaderProgress, LeaderReport};
+use super::super::health::{AvoidLeading, DiskFacts, DiskHealth, Verdict};
 use super::super::node::{Network, RefusalLog};
 use super::super::stall_detector::StallDetector;
 use super::{Loop, Transport};
@@ -24,12 +24,12 @@ pub(super) struct LoopHealth {
     store: HangDetector,
     apply: HangDetector,
     next_attempt: Option<Instant>,
-    reluctance: Reluctance,
+    avoid_leading: AvoidLeading,
     /// What this member had applied at the last tick, and the followers that it could do without as the leader.
     applied: LogIndex,
     dispensable: Vec<MemberId>,
     /// The leader's report, if one has arrived since the last tick.
-    heard: Option<LeaderReport>,
+    leader_report: Option<LeaderReport>,
     leader_commit: LogIndex,
 }
 
@@ -38,8 +38,8 @@ pub(super) struct ReportingNetwork<'a> {
     pub transport: &'a mut dyn Transport,
     pub health: &'a LoopHealth,
     pub stall_detector: &'a StallDetector,
-    pub disks: DiskTimes,
-    pub is_reluctant: bool,
+    pub disks: DiskLatencies,
+    pub avoids_leading: bool,
     pub refusals: &'a mut RefusalLog,
 }
 
@@ -49,18 +49,21 @@ impl Network for ReportingNetwork<'_> {
         match message.get_msg_type() {
             MessageType::MsgHeartbeatResponse if !self.refusals.count(&message) => {
                 // The verdict is older than this turn, whose flush may have taken long.
-                let best = self.stall_detector.stalled_for().map_or(Fitness::Fit, |_| Fitness::Slow);
-                let (fitness, is_reluctant) = (verdict.fitness.max(best), self.is_reluctant);
-                FollowerReport { fitness, disks: self.disks, is_reluctant }.add_to(&mut message);
+                let best = self.stall_detector.stalled_for().map_or(DiskHealth::Good, |_| DiskHealth::Slow);
+                let (disk_health, avoids_leading) = (verdict.disk_health.max(best), self.avoids_leading);
+                FollowerReport { disk_health, disks: self.disks, avoids_leading }.add_to(&mut message);
             }
             MessageType::MsgHeartbeat => {
-                let progress =
-                    if verdict.goes_on { LeaderProgress::Applied(*applied) } else { LeaderProgress::Waiting };
-                let others_suffice = dispensable.contains(&MemberId(message.to));
-                LeaderReport { progress, others_suffice }.add_to(&mut message);
+                let progress = if verdict.is_progressing {
+                    LeaderProgress::Applied(*applied)
+                } else {
+                    LeaderProgress::Blocked
+                };
+                let peers_have_quorum = dispensable.contains(&MemberId(message.to));
+                LeaderReport { progress, peers_have_quorum }.add_to(&mut message);
             }
             // Raft still gives up its leader, so that it votes for the others at once.
-            MessageType::MsgRequestPreVote if verdict.lets_others_campaign => return,
+            MessageType::MsgRequestPreVote if verdict.defers_campaign => return,
             _ => {}
         }
         self.transport.send(message);
@@ -74,18 +77,19 @@ impl Network for ReportingNetwork<'_> {
 impl Loop {
     /// Called for each message, also for the appends that this member drops. Raft caps the commit index in a heartbeat
     /// at what the follower has, so only an append shows how far behind this member is.
-    pub(super) fn hear_leader(&mut self, message: &Message) {
+    pub(super) fn observe_leader_message(&mut self, message: &Message) {
         if message.from == self.node.leader().0 {
             self.health.leader_commit = self.health.leader_commit.max(LogIndex(message.commit));
             if message.get_msg_type() == MessageType::MsgHeartbeat {
-                self.health.heard = Some(LeaderReport::of(message));
+                self.health.leader_report = Some(LeaderReport::of(message));
             }
         }
     }
 
     /// Called at each tick. After a long turn, the waiting messages come first: they may name another leader.
     pub(super) fn check_health(&mut self, now: Instant) {
-        let (disks, heard, applied) = (self.disk_facts(), self.take_report(), self.progress.applied().index);
+        let (disks, leader_report, applied) =
+            (self.disk_facts(), self.take_report(), self.progress.applied().index);
         let verdict = self.progress.health.update(now, applied, |record| {
             let facts = &mut record.facts;
             (facts.disks, facts.is_learner) = (disks, self.node.is_learner());
@@ -95,21 +99,21 @@ impl Loop {
             }
             if self.node.is_leader() {
                 record.forget_leader();
-            } else if let Some((applied, others_suffice)) = heard {
-                record.hear_leader(applied, others_suffice);
+            } else if let Some((applied, peers_have_quorum)) = leader_report {
+                record.record_leader_report(applied, peers_have_quorum);
             }
         });
         // Only after the first of several waits in a row. Otherwise a leader whose every flush is slow would never
         // believe a report.
-        if disks.has_waited && !self.health.verdict.hands_over {
-            self.node.doubt_reports();
+        if disks.loop_stalled && !self.health.verdict.should_transfer {
+            self.node.mark_reports_slow();
         }
         (self.health.verdict, self.health.applied) = (verdict, applied);
         self.health.dispensable =
-            if verdict.fitness.is_unfit() { Vec::new() } else { self.node.dispensable() };
-        *self.progress.reported_fitness.lock() = self.node.reported_fitness().collect();
-        if verdict.hands_over
-            && let Some(&(to, _)) = self.node.ready_successors(Fitness::Unknown).first()
+            if verdict.disk_health.is_degraded() { Vec::new() } else { self.node.dispensable_followers() };
+        *self.progress.reported_disk_health.lock() = self.node.reported_disk_health().collect();
+        if verdict.should_transfer
+            && let Some(&(to, _)) = self.node.ready_successors(DiskHealth::Unknown).first()
             && self.try_transfer(to, now)
         {
             let to = format!("{:x}", to.0);
@@ -118,16 +122,16 @@ impl Loop {
     }
 
     /// Called at each tick. A running transfer is left alone, because `move-leader` may wait for it.
-    pub(super) fn check_reluctance(&mut self, now: Instant) {
-        if !self.node.is_reluctant() || !self.node.is_leader() {
+    pub(super) fn check_avoid_leading(&mut self, now: Instant) {
+        if !self.node.avoids_leading() || !self.node.is_leader() {
             return;
         }
         let (ready, timeout) = (self.node.preferred_successors(), self.options.election_timeout);
-        if let Some(to) = self.health.reluctance.choose(&ready, self.node.term(), now, timeout)
-            && !self.node.is_handing_over()
+        if let Some(to) = self.health.avoid_leading.choose(&ready, self.node.term(), now, timeout)
+            && !self.node.is_transferring()
             && self.try_transfer(to, now)
         {
-            self.health.reluctance.pause(now, timeout);
+            self.health.avoid_leading.start_cooldown(now, timeout);
             let to = format!("{:x}", to.0);
             tracing::info!(to, "this member has --avoid-leading: transferring leadership");
         }
@@ -146,10 +150,10 @@ impl Loop {
 
     /// What a leader that goes on has applied, and whether the others are a majority without this member.
     fn take_report(&mut self) -> Option<(LogIndex, bool)> {
-        let (report, commit) = (self.health.heard.take()?, self.health.leader_commit);
+        let (report, commit) = (self.health.leader_report.take()?, self.health.leader_commit);
         match report.progress {
-            LeaderProgress::Applied(applied) => Some((applied, report.others_suffice)),
-            LeaderProgress::Waiting => None,
+            LeaderProgress::Applied(applied) => Some((applied, report.peers_have_quorum)),
+            LeaderProgress::Blocked => None,
             // An entry that is committed, and is not in this log, proves both.
             LeaderProgress::Unreported => Some((commit, commit > self.node.last_entry().index)),
         }
@@ -159,21 +163,21 @@ impl Loop {
         let (progress, health) = (&self.progress, &mut self.health);
         // The store's thread waits for writes, and `apply` for reads.
         let awaited = self.intake.awaited_after(progress.applied().index).map(|index| index.0);
-        let writing = health.store.tick(&progress.store_thread, progress.store_thread.piece());
+        let writing = health.store.tick(&progress.store_thread, progress.store_thread.current_task());
         let applying = health.apply.tick(&progress.apply_thread, awaited);
-        self.disks.sample_store(progress.store_thread.piece().is_some(), applying > 0);
-        let log_shortage = self.node.log_shortage();
-        progress.set_log_full(log_shortage == Some(Shortage::Full));
-        let waited = self.stalled.take();
-        if let Some(milliseconds) = waited.map(|time| time.as_millis()) {
+        self.disks.sample_store(progress.store_thread.current_task().is_some(), applying > 0);
+        let wal_shortage = self.node.log_shortage();
+        progress.set_wal_full(wal_shortage == Some(Shortage::Full));
+        let stall = self.stalled.take();
+        if let Some(milliseconds) = stall.map(|time| time.as_millis()) {
             tracing::warn!(milliseconds, "consensus stalled longer than an election timeout: slow disk?");
         }
         DiskFacts {
             store_is_full: progress.disk_full(),
-            log_shortage,
+            wal_shortage,
             store_wait: self.options.tick.saturating_mul(writing.max(applying)),
-            has_waited: waited.is_some(),
-            comparison: self.disks.fault(),
+            loop_stalled: stall.is_some(),
+            slow_disk: self.disks.fault(),
             ..DiskFacts::default()
         }
     }

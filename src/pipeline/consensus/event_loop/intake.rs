@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 
-use super::super::health::Fitness;
+use super::super::health::DiskHealth;
 use super::super::node::{CommittedEntry, Error};
 use super::super::{ConsensusError, Message, MessageType, is_vote};
 use super::Loop;
@@ -78,18 +78,18 @@ impl Loop {
         let count = intake.deferred.iter().take_while(fits).count();
         let messages = intake.deferred.drain(..count).collect();
         intake.deferred_bytes -= bytes;
-        self.take_messages(messages)
+        self.handle_messages(messages)
     }
 
-    pub(super) fn take_messages(&mut self, messages: Vec<Message>) -> Result<(), Error> {
+    pub(super) fn handle_messages(&mut self, messages: Vec<Message>) -> Result<(), Error> {
         for message in messages {
-            self.hear_leader(&message);
+            self.observe_leader_message(&message);
             match message.get_msg_type() {
-                MessageType::MsgPropose => self.take_proposal(message)?,
+                MessageType::MsgPropose => self.handle_forwarded_proposal(message)?,
                 // The entries would pile up in memory. To raft this is a lost message, which the leader repeats.
-                MessageType::MsgAppend if !message.entries.is_empty() && !self.takes_entries() => {}
+                MessageType::MsgAppend if !message.entries.is_empty() && !self.accepts_entries() => {}
                 _ if is_vote(&message) => {
-                    self.witness(&message);
+                    self.record_vote(&message);
                     self.node.receive(message)?;
                 }
                 _ => self.node.receive(message)?,
@@ -100,7 +100,7 @@ impl Loop {
 
     /// Remembers the last term in which the sender voted. If it later starts from an old copy of its directory, it
     /// could vote in that term again. This member's report then tells it that its log is outdated.
-    fn witness(&self, vote: &Message) {
+    fn record_vote(&self, vote: &Message) {
         let mut votes = self.progress.votes.lock();
         votes.entry(vote.from).and_modify(|term| *term = vote.term.max(*term)).or_insert(vote.term);
         votes.retain(|id, _| self.node.members().contains(MemberId(*id)));
@@ -117,8 +117,9 @@ impl Loop {
         }
         // `Handle` retries until the lagging follower has caught up, or has been silent for too long to count. That is
         // futile if the quorum needs a follower that reports a fault of its own.
-        let has_other_fault = self.node.reported_fitness().any(|(_, fitness)| fitness == Fitness::Unfit);
-        let is_futile = has_other_fault && self.node.dispensable().is_empty();
+        let has_other_fault =
+            self.node.reported_disk_health().any(|(_, disk_health)| disk_health == DiskHealth::Degraded);
+        let is_futile = has_other_fault && self.node.dispensable_followers().is_empty();
         Some(if is_futile { ConsensusError::NoSpace } else { ConsensusError::TooManyRequests })
     }
 
@@ -132,7 +133,7 @@ impl Loop {
         }
     }
 
-    fn take_proposal(&mut self, proposal: Message) -> Result<(), Error> {
+    fn handle_forwarded_proposal(&mut self, proposal: Message) -> Result<(), Error> {
         let frees_space =
             || proposal.entries.iter().all(|entry| command::batch_allowed_when_full(&entry.data));
         if let Some(error) = self.error_for_writes().filter(|_| !frees_space()) {
@@ -145,7 +146,7 @@ impl Loop {
             self.intake.deferred_bytes += bytes_of(&proposal);
             self.intake.deferred.push(proposal);
         } else {
-            self.node.refuse_for_now(&proposal);
+            self.node.refuse_temporarily(&proposal);
         }
         Ok(())
     }
@@ -153,12 +154,12 @@ impl Loop {
     /// Whether forwarded proposals may wait here for `apply`. A follower cannot take them, and an unfit leader is about
     /// to hand over. Both refuse at once, so that the proposer can try the next leader.
     fn may_defer(&self) -> bool {
-        self.node.is_leader() && !self.health.verdict.fitness.is_unfit()
+        self.node.is_leader() && !self.health.verdict.disk_health.is_degraded()
     }
 
     /// Whether this follower accepts more entries. A full store is no reason to stop, because the deletion that frees
     /// space comes through the log, too. But the log is not cut while the store cannot write, so memory sets a limit.
-    fn takes_entries(&self) -> bool {
+    fn accepts_entries(&self) -> bool {
         let fits = || self.node.log().bytes() < memory::part(8, MAX_BYTES_WHEN_FULL);
         !self.intake.is_behind() && (!self.progress.disk_full() || fits())
     }

@@ -12,13 +12,13 @@
 
 use std::time::{Duration, Instant};
 
-use super::super::additions::DiskTimes;
 use super::super::disk_fault::DiskFault;
-use super::super::health::Fitness;
+use super::super::extensions::DiskLatencies;
+use super::super::health::DiskHealth;
 use super::Loop;
 
 /// The leader's time must be this many times the follower's, and `MIN_DIFFERENCE` more.
-const FACTOR: u32 = 4;
+const SLOWDOWN_FACTOR: u32 = 4;
 const MIN_DIFFERENCE: Duration = Duration::from_millis(20);
 /// A store works in bursts, so its times are moving averages for one second, over about this many ticks.
 const AVERAGED_TICKS: u32 = 50;
@@ -28,7 +28,7 @@ const MIN_STORE_WAIT: Duration = Duration::from_millis(500);
 const SLOW_PERIODS: u32 = 10;
 /// Periods until a member may hand over again. Without this pause, a load that slows any leader would cause endless
 /// changes.
-const PAUSE_PERIODS: u32 = 600;
+const COOLDOWN_PERIODS: u32 = 600;
 /// The same after a transfer that has failed. Writes wait during each attempt.
 const RETRY_PERIODS: u32 = 30;
 
@@ -37,60 +37,61 @@ pub(super) struct DiskComparison {
     /// When the period began, with the number of flushes and their seconds until then.
     period: Option<(Instant, u64, f64)>,
     /// The flush is that of the last period with one.
-    pub own: DiskTimes,
+    pub local: DiskLatencies,
     store_wait: Duration,
     /// Why this member has handed over, and the time of its successor.
     successor: Option<(DiskFault, Duration)>,
-    patience: Patience,
+    policy: TransferPolicy,
 }
 
 /// Decides when a slow leader hands over. It is called once per period.
 #[derive(Default)]
-struct Patience {
+struct TransferPolicy {
     slow_periods: u32,
-    paused_periods: u32,
+    cooldown_periods: u32,
     has_tried: bool,
 }
 
-impl DiskTimes {
+impl DiskLatencies {
     fn of(self, fault: DiskFault) -> Duration {
-        if fault == DiskFault::StoreSlow { self.store_work } else { self.flush }
+        if fault == DiskFault::StoreSlow { self.store_busy } else { self.flush }
     }
 }
 
 impl DiskComparison {
     /// The fault for which this member has handed over, if that disk is still as slow.
     pub(super) fn fault(&self) -> Option<DiskFault> {
-        self.successor.filter(|_| self.patience.paused_periods > 0).map(|(fault, _)| fault)
+        self.successor.filter(|_| self.policy.cooldown_periods > 0).map(|(fault, _)| fault)
     }
 
     /// Called at each tick. `apply_waits` if it has entries, but has slept since the previous tick.
-    pub(super) fn sample_store(&mut self, store_works: bool, apply_waits: bool) {
-        let average = |before: Duration, holds: bool| {
-            (before * (AVERAGED_TICKS - 1) + Duration::from_secs(holds.into())) / AVERAGED_TICKS
+    pub(super) fn sample_store(&mut self, store_is_busy: bool, apply_waits: bool) {
+        let average = |before: Duration, is_active: bool| {
+            (before * (AVERAGED_TICKS - 1) + Duration::from_secs(is_active.into())) / AVERAGED_TICKS
         };
-        self.own.store_work = average(self.own.store_work, store_works);
-        self.store_wait = average(self.store_wait, store_works && apply_waits);
+        self.local.store_busy = average(self.local.store_busy, store_is_busy);
+        self.store_wait = average(self.store_wait, store_is_busy && apply_waits);
     }
 }
 
-impl Patience {
-    fn follow(&mut self) {
-        let pause = if self.has_tried { PAUSE_PERIODS } else { self.paused_periods.saturating_sub(1) };
-        *self = Self { paused_periods: pause, ..Self::default() };
+impl TransferPolicy {
+    fn period_as_follower(&mut self) {
+        let cooldown =
+            if self.has_tried { COOLDOWN_PERIODS } else { self.cooldown_periods.saturating_sub(1) };
+        *self = Self { cooldown_periods: cooldown, ..Self::default() };
     }
 
     /// Whether to hand over now. `times` are those of the leader and of the fastest follower, if the period has both.
-    fn lead(&mut self, times: Option<(Duration, Duration)>) -> bool {
-        self.paused_periods = self.paused_periods.saturating_sub(1);
-        self.has_tried &= self.paused_periods > 0;
-        let Some((own, fastest)) = times else { return false };
-        let is_slow = is_much_slower(own, fastest);
+    fn period_as_leader(&mut self, times: Option<(Duration, Duration)>) -> bool {
+        self.cooldown_periods = self.cooldown_periods.saturating_sub(1);
+        self.has_tried &= self.cooldown_periods > 0;
+        let Some((local, fastest)) = times else { return false };
+        let is_slow = is_much_slower(local, fastest);
         self.slow_periods = if is_slow { self.slow_periods.saturating_add(1) } else { 0 };
-        if self.slow_periods < SLOW_PERIODS || self.paused_periods > 0 {
+        if self.slow_periods < SLOW_PERIODS || self.cooldown_periods > 0 {
             return false;
         }
-        *self = Self { slow_periods: 0, paused_periods: RETRY_PERIODS, has_tried: true };
+        *self = Self { slow_periods: 0, cooldown_periods: RETRY_PERIODS, has_tried: true };
         true
     }
 }
@@ -98,7 +99,7 @@ impl Patience {
 impl Loop {
     /// Called at each tick.
     pub(super) fn compare_disks(&mut self, now: Instant) {
-        if self.disks.period.is_some_and(|(began, ..)| now < began + self.options.election_timeout) {
+        if self.disks.period.is_some_and(|(started, ..)| now < started + self.options.election_timeout) {
             return;
         }
         let (count, seconds) = self.node.log().flushes();
@@ -108,30 +109,30 @@ impl Loop {
         let mean =
             Duration::try_from_secs_f64((seconds - seconds_before) / (count - count_before) as f64).ok();
         let disks = &mut self.disks;
-        disks.own.flush = mean.unwrap_or(disks.own.flush);
-        disks.successor.take_if(|(fault, time)| !is_much_slower(disks.own.of(*fault), *time));
+        disks.local.flush = mean.unwrap_or(disks.local.flush);
+        disks.successor.take_if(|(fault, time)| !is_much_slower(disks.local.of(*fault), *time));
         if !self.node.is_leader() {
-            return disks.patience.follow();
+            return disks.policy.period_as_follower();
         }
-        let mut fit = self.node.ready_successors(Fitness::Fit);
+        let mut candidates = self.node.ready_successors(DiskHealth::Good);
         // A reluctant member may be distant, so its fast disk counts only if there is no other choice.
-        if fit.iter().any(|(id, _)| !self.node.reports_reluctance(*id)) {
-            fit.retain(|(id, _)| !self.node.reports_reluctance(*id));
+        if candidates.iter().any(|(id, _)| !self.node.peer_avoids_leading(*id)) {
+            candidates.retain(|(id, _)| !self.node.peer_avoids_leading(*id));
         }
-        let compare = |fault, own: Duration| {
-            let times = fit.iter().map(|(id, times)| (times.of(fault), *id));
-            times.filter(|(time, _)| !time.is_zero()).min().map(|(time, to)| (own, time, to, fault))
+        let compare = |fault, local: Duration| {
+            let times = candidates.iter().map(|(id, times)| (times.of(fault), *id));
+            times.filter(|(time, _)| !time.is_zero()).min().map(|(time, to)| (local, time, to, fault))
         };
         let compared = compare(DiskFault::StoreSlow, disks.store_wait)
-            .filter(|(own, time, ..)| *own >= MIN_STORE_WAIT && is_much_slower(*own, *time))
-            .or_else(|| compare(DiskFault::LogSlow, mean?));
-        if disks.patience.lead(compared.map(|(own, time, ..)| (own, time)))
-            && let Some((own, time, to, fault)) = compared
+            .filter(|(local, time, ..)| *local >= MIN_STORE_WAIT && is_much_slower(*local, *time))
+            .or_else(|| compare(DiskFault::WalSlow, mean?));
+        if disks.policy.period_as_leader(compared.map(|(local, time, ..)| (local, time)))
+            && let Some((local, time, to, fault)) = compared
             && self.try_transfer(to, now)
         {
             tracing::warn!(
                 disk = fault.labels()[0],
-                milliseconds = own.as_millis(),
+                milliseconds = local.as_millis(),
                 follower_milliseconds = time.as_millis(),
                 to = format!("{:x}", to.0),
                 "this leader's disk is much slower than a follower's: transferring leadership"
@@ -141,8 +142,8 @@ impl Loop {
     }
 }
 
-fn is_much_slower(own: Duration, other: Duration) -> bool {
-    own / FACTOR >= other && own.saturating_sub(other) >= MIN_DIFFERENCE
+fn is_much_slower(local: Duration, other: Duration) -> bool {
+    local / SLOWDOWN_FACTOR >= other && local.saturating_sub(other) >= MIN_DIFFERENCE
 }
 
 #[cfg(test)]
@@ -150,27 +151,30 @@ mod tests {
     use super::*;
 
     /// The number of periods with these milliseconds until the leader hands over.
-    fn periods(patience: &mut Patience, own: u64, fastest: u64) -> Option<u32> {
-        let times = (Duration::from_millis(own), Duration::from_millis(fastest));
-        (1..1000).find(|_| patience.lead(Some(times)))
+    fn periods(policy: &mut TransferPolicy, local: u64, fastest: u64) -> Option<u32> {
+        let times = (Duration::from_millis(local), Duration::from_millis(fastest));
+        (1..1000).find(|_| policy.period_as_leader(Some(times)))
     }
 
     #[test]
     fn only_a_large_lasting_difference_counts() {
-        let patience = &mut Patience::default();
-        assert_eq!(periods(patience, 15, 1), None);
-        assert_eq!(periods(patience, 300, 100), None);
+        let policy = &mut TransferPolicy::default();
+        assert_eq!(periods(policy, 15, 1), None);
+        assert_eq!(periods(policy, 300, 100), None);
         let sometimes = |period| Duration::from_millis(if period % SLOW_PERIODS == 0 { 1 } else { 900 });
-        assert!(!(1..=100).any(|period| patience.lead(Some((sometimes(period), Duration::from_millis(1))))));
-        assert_eq!(periods(patience, 40, 2), Some(SLOW_PERIODS));
+        assert!(
+            !(1..=100)
+                .any(|period| policy.period_as_leader(Some((sometimes(period), Duration::from_millis(1)))))
+        );
+        assert_eq!(periods(policy, 40, 2), Some(SLOW_PERIODS));
     }
 
     #[test]
-    fn a_member_hands_over_seldom() {
-        let patience = &mut Patience::default();
-        assert_eq!(periods(patience, 40, 2), Some(SLOW_PERIODS));
-        assert_eq!(periods(patience, 40, 2), Some(RETRY_PERIODS));
-        patience.follow();
-        assert_eq!(periods(patience, 40, 2), Some(PAUSE_PERIODS));
+    fn transfers_are_followed_by_a_cooldown() {
+        let policy = &mut TransferPolicy::default();
+        assert_eq!(periods(policy, 40, 2), Some(SLOW_PERIODS));
+        assert_eq!(periods(policy, 40, 2), Some(RETRY_PERIODS));
+        policy.period_as_follower();
+        assert_eq!(periods(policy, 40, 2), Some(COOLDOWN_PERIODS));
     }
 }

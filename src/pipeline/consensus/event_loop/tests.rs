@@ -1,7 +1,7 @@
 //! The limits of the loop's queues, which hold for local clients and for other members, and its decisions over time.
 
-mod by_hand;
 mod health;
+mod manual;
 
 use prost::Message as _;
 use raft::Storage as _;
@@ -9,7 +9,7 @@ use raft::eraftpb::Entry;
 use tokio::task::yield_now;
 
 use super::super::timer::Timer;
-use super::shell::BURST_EVENTS;
+use super::driver::BURST_EVENTS;
 use super::*;
 use crate::base::ids::{ClusterId, Term};
 use crate::base::inbox::WaitResult;
@@ -104,7 +104,7 @@ fn a_full_disk_refuses_proposals_of_other_members() {
     consensus.step_until_idle().expect("it leads");
     let mut appended = |full| {
         consensus.progress.set_disk_full(full);
-        consensus.take_messages(vec![forwarded_proposal()]).expect("handled");
+        consensus.handle_messages(vec![forwarded_proposal()]).expect("handled");
         consensus.step_until_idle().expect("stepped");
         consensus.progress.status().committed.index.0
     };
@@ -119,10 +119,10 @@ fn queued_messages_are_bounded_by_their_bytes() {
     for _ in 0..10 {
         parts.handle.receive(vec![forwarded_proposal()], 32 << 20);
     }
-    consensus.events.take_now(&mut consensus.taken);
-    assert_eq!(consensus.taken.len(), 4);
-    while !consensus.taken.is_empty() {
-        consensus.take_events().expect("handled");
+    consensus.events.take_now(&mut consensus.dequeued);
+    assert_eq!(consensus.dequeued.len(), 4);
+    while !consensus.dequeued.is_empty() {
+        consensus.handle_events().expect("handled");
     }
     assert!(consensus.progress.queued_messages.add(1, 1), "the queue is empty");
 }
@@ -140,7 +140,7 @@ async fn queued_proposals_are_bounded_by_their_bytes() {
         assert_eq!(refused, 300 - 255, "each is slightly larger than 1 MiB");
         let mut timer = Timer::new(Instant::now());
         while consensus.wait_for_events(Instant::now(), &mut timer).await == WaitResult::Items {
-            consensus.take_events().expect("handled");
+            consensus.handle_events().expect("handled");
             consensus.step_until_idle().expect("stepped");
         }
         apply_all(&mut consensus);
@@ -161,10 +161,10 @@ fn a_change_from_etcd_can_directly_follow_an_applied_one() {
 
     let peer_ur_ls = vec!["http://learner:2380".to_owned()];
     let learner = pb::Member { id: 8, is_learner: true, peer_ur_ls, ..pb::Member::default() };
-    let entry = crate::state::command::etcd::entry_of(change(Change::Add(learner)).into(), 1);
+    let entry = crate::state::command::etcd::encode_entry(change(Change::Add(learner)).into(), 1);
     let mut proposal = forwarded_proposal();
     proposal.entries[0].data = entry.expect("etcd has such entries");
-    consensus.take_messages(vec![proposal]).expect("handled");
+    consensus.handle_messages(vec![proposal]).expect("handled");
     consensus.step_until_idle().expect("stepped");
     assert!(consensus.node.members().contains(MemberId(8)));
 }
@@ -185,7 +185,7 @@ async fn only_essential_proposals_pass_while_apply_is_behind() {
         consensus.step_until_idle().expect("stepped");
     }
     let before = consensus.progress.status().committed.index.0;
-    consensus.take_messages(vec![forwarded_proposal()]).expect("handled");
+    consensus.handle_messages(vec![forwarded_proposal()]).expect("handled");
     consensus.step_until_idle().expect("stepped");
     assert_eq!(consensus.progress.status().committed.index.0, before);
     let mut waiting = std::pin::pin!(parts.handle.propose(put(1).into()));
@@ -206,8 +206,8 @@ async fn only_messages_are_taken_while_events_are_left() {
     let (mut consensus, parts) = loop_of(3);
     let mut timer = Timer::new(Instant::now());
     for left in [0, 1, 2 * BURST_EVENTS] {
-        consensus.taken.clear();
-        consensus.taken.extend((0..left).map(|_| LoopEvent::Readers));
+        consensus.dequeued.clear();
+        consensus.dequeued.extend((0..left).map(|_| LoopEvent::Readers));
         for number in 0..BURST_EVENTS {
             parts.handle.transfer_leadership(None);
             parts.handle.receive(vec![forwarded_proposal()], number);
@@ -215,14 +215,14 @@ async fn only_messages_are_taken_while_events_are_left() {
         assert_eq!(consensus.wait_for_events(Instant::now(), &mut timer).await, WaitResult::Items);
         let bytes =
             |event: &LoopEvent| if let LoopEvent::Messages(_, bytes) = event { Some(*bytes) } else { None };
-        let messages: Vec<_> = consensus.taken.iter().map_while(bytes).collect();
+        let messages: Vec<_> = consensus.dequeued.iter().map_while(bytes).collect();
         if left == 0 {
-            assert_eq!(consensus.taken.len(), 2 * BURST_EVENTS);
+            assert_eq!(consensus.dequeued.len(), 2 * BURST_EVENTS);
         } else {
             assert_eq!(messages, Vec::from_iter(0..BURST_EVENTS), "messages go first, in order");
-            assert_eq!(consensus.taken.len(), BURST_EVENTS + left);
-            consensus.events.take_now(&mut consensus.taken);
-            assert_eq!(consensus.taken.len(), 2 * BURST_EVENTS + left, "the requests stayed");
+            assert_eq!(consensus.dequeued.len(), BURST_EVENTS + left);
+            consensus.events.take_now(&mut consensus.dequeued);
+            assert_eq!(consensus.dequeued.len(), 2 * BURST_EVENTS + left, "the requests stayed");
         }
     }
 }
@@ -234,17 +234,17 @@ fn queued_proposals_use_segments_of_the_usual_size() {
     consensus.node.campaign_if_alone().expect("campaigned");
     consensus.step_until_idle().expect("it leads");
     let before = consensus.progress.status().committed.index.0;
-    let mut answers = Vec::new();
+    let mut receivers = Vec::new();
     for _ in 0..50 {
-        let (reply, answer) = oneshot::channel();
-        answers.push(answer);
+        let (reply, receiver) = oneshot::channel();
+        receivers.push(receiver);
         let command = vec![0; 1 << 20].into();
         let proposal =
             Proposal { command, allowed_when_full: false, reply, reply_queue: ReplyQueue::current() };
-        consensus.taken.push_back(LoopEvent::Proposal(proposal));
+        consensus.dequeued.push_back(LoopEvent::Proposal(proposal));
     }
-    while !consensus.taken.is_empty() {
-        consensus.take_events().expect("handled");
+    while !consensus.dequeued.is_empty() {
+        consensus.handle_events().expect("handled");
         consensus.step_until_idle().expect("stepped");
     }
     assert_eq!(consensus.progress.status().committed.index.0, before + 50);
@@ -257,20 +257,23 @@ fn queued_proposals_use_segments_of_the_usual_size() {
 #[test]
 fn proposals_without_a_leader_are_bounded_by_their_bytes() {
     let (mut consensus, _parts) = loop_of(3);
-    let (mut proposals, mut answers) = (Vec::new(), Vec::new());
+    let (mut proposals, mut receivers) = (Vec::new(), Vec::new());
     for _ in 0..100 {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         proposals.push(Proposal {
             command: vec![0; 1 << 20].into(),
             allowed_when_full: false,
             reply,
             reply_queue: ReplyQueue::current(),
         });
-        answers.push(answer);
+        receivers.push(response);
     }
     consensus.node.propose(proposals);
-    let refused = answers.iter_mut().filter_map(|answer| answer.try_recv().ok());
-    assert_eq!(refused.filter(|answer| *answer == Err(ConsensusError::TooManyRequests)).count(), 100 - 64);
+    let refused = receivers.iter_mut().filter_map(|response| response.try_recv().ok());
+    assert_eq!(
+        refused.filter(|response| *response == Err(ConsensusError::TooManyRequests)).count(),
+        100 - 64
+    );
 }
 
 fn heartbeat_of(leader: u64) -> Message {
@@ -311,7 +314,7 @@ fn receive_response(consensus: &mut Loop, kind: MessageType, term: u64) {
     message.set_msg_type(kind);
     (message.from, message.to, message.term) = (2, 1, term);
     message.index = consensus.node.log().last_index().expect("known");
-    consensus.take_messages(vec![message]).expect("handled");
+    consensus.handle_messages(vec![message]).expect("handled");
     consensus.step_until_idle().expect("stepped");
 }
 
@@ -367,7 +370,7 @@ async fn a_single_voter_serves_each_reader_at_once() {
             WaitResult::Items,
             "it wakes up"
         );
-        consensus.take_events().expect("handled");
+        consensus.handle_events().expect("handled");
         consensus.step_until_idle().expect("stepped");
     }
     consensus.progress.set_applied(consensus.progress.status().committed);
@@ -378,7 +381,7 @@ async fn a_single_voter_serves_each_reader_at_once() {
 }
 
 #[test]
-fn only_a_quiet_single_voter_applies_entries_itself() {
+fn only_an_idle_sole_voter_applies_entries_directly() {
     let is_queued = |voters, bytes, has_events| {
         let (mut consensus, parts) = loop_of(voters);
         consensus.set_direct_apply(Box::new(|_| None));
@@ -386,7 +389,7 @@ fn only_a_quiet_single_voter_applies_entries_itself() {
             parts.handle.transfer_leadership(None);
         }
         let (data, replies) = (vec![0; bytes].into(), Default::default());
-        consensus.hand_over(vec![CommittedEntry { position: BEGINNING, data, replies }]);
+        consensus.deliver_to_apply(vec![CommittedEntry { position: BEGINNING, data, replies }]);
         consensus.pass_to_apply();
         !parts.committed.is_empty()
     };

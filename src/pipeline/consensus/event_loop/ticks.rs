@@ -15,16 +15,18 @@ const DEFERRED_TICKS: u32 = 2;
 impl Loop {
     pub(super) fn wake_at(&self) -> Instant {
         // `apply` and the reader of the log do not wake the loop, so it polls while it waits for one of them.
-        let is_settling = self.node.is_only_member() && !self.progress.reads_need_no_round();
-        let unsettled =
-            !self.backlog.is_empty() || self.intake.is_waiting() || self.log_reader.is_busy() || is_settling;
-        let soon = unsettled.then(|| self.progress.now() + APPLY_RETRY_INTERVAL);
-        let late = self.partial_round.map(|(_, since)| since + PARTIAL_ROUND_TIMEOUT);
-        let tick = match self.node.has_just_heard_leader() {
+        let awaits_read_shortcut = self.node.is_only_member() && !self.progress.reads_need_no_round();
+        let must_poll = !self.backlog.is_empty()
+            || self.intake.is_waiting()
+            || self.log_reader.is_busy()
+            || awaits_read_shortcut;
+        let poll_at = must_poll.then(|| self.progress.now() + APPLY_RETRY_INTERVAL);
+        let round_deadline = self.partial_round.map(|(_, since)| since + PARTIAL_ROUND_TIMEOUT);
+        let tick = match self.node.has_fresh_leader_contact() {
             true => self.last_deferred_tick(),
             false => self.next_tick,
         };
-        soon.into_iter().chain(late).fold(tick, Instant::min)
+        poll_at.into_iter().chain(round_deadline).fold(tick, Instant::min)
     }
 
     pub(super) fn last_deferred_tick(&self) -> Instant {
@@ -32,7 +34,7 @@ impl Loop {
     }
 
     pub(super) fn has_deferred_ticks(&self, now: Instant) -> bool {
-        now >= self.next_tick && self.node.has_just_heard_leader()
+        now >= self.next_tick && self.node.has_fresh_leader_contact()
     }
 
     /// Called in each turn, before the events are handled.
@@ -72,7 +74,7 @@ impl Loop {
         self.compare_disks(now);
         *self.progress.lags.lock() = self.node.lags();
         self.check_health(now);
-        self.check_reluctance(now);
+        self.check_avoid_leading(now);
         let dropped = std::mem::take(&mut *self.progress.dropped_proposals.lock());
         dropped.into_iter().for_each(|origin| self.node.refuse_dropped(origin));
         self.refusals.tick(now);

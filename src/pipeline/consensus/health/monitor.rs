@@ -7,19 +7,19 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::{DiskFault, Facts, Verdict, judge};
+use super::{DiskFault, Facts, Verdict, evaluate};
 use crate::base::ids::{LogIndex, MemberId, Term};
 
 #[derive(Debug, Default)]
 pub(crate) struct Health {
     /// Behind a lock, which is taken once per tick and once per probe.
     record: Mutex<Record>,
-    is_sick: watch::Sender<bool>,
+    is_unhealthy: watch::Sender<bool>,
 }
 
 /// Another member that says that it leads.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct OtherLeader {
+pub(crate) struct RemoteLeader {
     pub id: MemberId,
     pub term: Term,
     pub applied: LogIndex,
@@ -31,10 +31,10 @@ pub(in crate::pipeline::consensus) struct Record {
     verdict: Verdict,
     updated: Option<Instant>,
     /// What leaders had applied and this member has not, with the time at which it heard that. The oldest is first.
-    lacked: VecDeque<(Duration, LogIndex)>,
+    unapplied_reports: VecDeque<(Duration, LogIndex)>,
     /// What a leader has said counts until these times.
-    heard_until: Duration,
-    others_suffice_until: Duration,
+    report_expiry: Duration,
+    quorum_expiry: Duration,
 }
 
 impl Health {
@@ -43,13 +43,13 @@ impl Health {
         self.record.lock().facts = Facts { election_timeout, request_timeout, ..Facts::default() };
     }
 
-    pub fn is_sick(&self) -> bool {
-        *self.is_sick.borrow()
+    pub fn is_unhealthy(&self) -> bool {
+        *self.is_unhealthy.borrow()
     }
 
     /// Its value is `is_sick`.
     pub fn subscribe(&self) -> watch::Receiver<bool> {
-        self.is_sick.subscribe()
+        self.is_unhealthy.subscribe()
     }
 
     pub fn fault(&self) -> Option<DiskFault> {
@@ -57,7 +57,7 @@ impl Health {
     }
 
     /// Why this member is sick, for people.
-    pub fn cause_of_sickness(&self) -> String {
+    pub fn unhealthy_reason(&self) -> String {
         self.fault().map_or_else(|| "this member is behind the leader".to_owned(), |fault| fault.to_string())
     }
 
@@ -72,10 +72,10 @@ impl Health {
         record.advance_clock(now);
         observe(&mut record);
         record.measure_lag(applied);
-        let (before, verdict) = (record.verdict, judge(&record.facts, &record.verdict));
+        let (before, verdict) = (record.verdict, evaluate(&record.facts, &record.verdict));
         record.verdict = verdict;
-        if verdict.is_sick != before.is_sick {
-            self.is_sick.send_replace(verdict.is_sick);
+        if verdict.is_unhealthy != before.is_unhealthy {
+            self.is_unhealthy.send_replace(verdict.is_unhealthy);
         }
         drop(record);
         match verdict.fault {
@@ -83,13 +83,13 @@ impl Health {
             Some(cause) => tracing::warn!(%cause, "this member is degraded and avoids leadership"),
             None => tracing::info!("this member is no longer degraded"),
         }
-        if verdict.is_sick && !before.is_sick {
-            let cause = self.cause_of_sickness();
+        if verdict.is_unhealthy && !before.is_unhealthy {
+            let cause = self.unhealthy_reason();
             tracing::warn!(
                 cause,
                 "this member is unhealthy: it cannot keep up, and rejects clients so that they fail over"
             );
-        } else if before.is_sick && !verdict.is_sick {
+        } else if before.is_unhealthy && !verdict.is_unhealthy {
             tracing::info!("this member accepts clients again");
         }
         verdict
@@ -99,20 +99,20 @@ impl Health {
 impl Record {
     /// Another member leads and goes on, and has applied this index. That counts for half the request timeout, which
     /// outlasts an election. If all disks begin to hang, it has ended before any member's lag makes it sick.
-    pub fn hear_leader(&mut self, applied: LogIndex, others_suffice: bool) {
+    pub fn record_leader_report(&mut self, applied: LogIndex, peers_have_quorum: bool) {
         let Facts { now, request_timeout, .. } = self.facts;
-        self.heard_until = now + request_timeout / 2;
-        if others_suffice {
-            self.others_suffice_until = self.heard_until;
+        self.report_expiry = now + request_timeout / 2;
+        if peers_have_quorum {
+            self.quorum_expiry = self.report_expiry;
         }
-        if self.lacked.back().is_none_or(|(_, newest)| *newest < applied) {
-            self.lacked.push_back((now, applied));
+        if self.unapplied_reports.back().is_none_or(|(_, newest)| *newest < applied) {
+            self.unapplied_reports.push_back((now, applied));
         }
     }
 
     /// This member leads, so what earlier leaders have said no longer counts.
     pub fn forget_leader(&mut self) {
-        (self.heard_until, self.others_suffice_until) = (Duration::ZERO, Duration::ZERO);
+        (self.report_expiry, self.quorum_expiry) = (Duration::ZERO, Duration::ZERO);
     }
 
     /// The clock leaves out most of a long gap between updates, so that a paused process does not wake up sick.
@@ -124,16 +124,16 @@ impl Record {
 
     fn measure_lag(&mut self, applied: LogIndex) {
         let Facts { now, request_timeout, .. } = self.facts;
-        let is_heard = now < self.heard_until;
-        while self.lacked.front().is_some_and(|(_, index)| !is_heard || *index <= applied) {
-            self.lacked.pop_front();
+        let has_report = now < self.report_expiry;
+        while self.unapplied_reports.front().is_some_and(|(_, index)| !has_report || *index <= applied) {
+            self.unapplied_reports.pop_front();
         }
         // One figure beyond the request timeout is enough, which bounds the list.
-        while self.lacked.get(1).is_some_and(|(heard, _)| now - *heard >= request_timeout) {
-            self.lacked.pop_front();
+        while self.unapplied_reports.get(1).is_some_and(|(received, _)| now - *received >= request_timeout) {
+            self.unapplied_reports.pop_front();
         }
-        let lag = self.lacked.front().map_or(Duration::ZERO, |(heard, _)| now - *heard);
-        self.facts.lag = is_heard.then_some(lag);
-        self.facts.others_suffice = now < self.others_suffice_until;
+        let lag = self.unapplied_reports.front().map_or(Duration::ZERO, |(received, _)| now - *received);
+        self.facts.lag = has_report.then_some(lag);
+        self.facts.peers_have_quorum = now < self.quorum_expiry;
     }
 }

@@ -43,9 +43,9 @@ impl LogRead {
 impl EntriesOnDisk {
     /// The loaded entries from `index` to the end of their segment.
     fn from(&self, index: u64) -> Option<&[WalEntry]> {
-        self.loaded.iter().find_map(|part| {
-            let place = usize::try_from(index.checked_sub(part.first()?.index)?).ok()?;
-            part.get(place..).filter(|rest| !rest.is_empty())
+        self.loaded.iter().find_map(|segment| {
+            let offset = usize::try_from(index.checked_sub(segment.first()?.index)?).ok()?;
+            segment.get(offset..).filter(|rest| !rest.is_empty())
         })
     }
 
@@ -62,7 +62,7 @@ impl EntriesOnDisk {
         };
         let mut bytes = 0;
         let may_fit = loaded.iter().take_while(|entry| {
-            let fits = entry.index < high && max_bytes.is_none_or(|most| bytes <= most);
+            let fits = entry.index < high && max_bytes.is_none_or(|limit| bytes <= limit);
             bytes += entry.data.len() as u64;
             fits
         });
@@ -103,7 +103,7 @@ impl RaftLog {
             self.entries.shrink_to(2 * self.entries.len());
         }
         let retention = retention.filter(|needed| needed.from < self.base.index);
-        self.wal.cut_keeping(through.min(self.base.index), retention)?;
+        self.wal.cut_retaining(through.min(self.base.index), retention)?;
         self.on_disk.oldest = retention.map(|needed| needed.from.max(self.oldest_available()));
         Ok(())
     }
@@ -119,7 +119,7 @@ impl RaftLog {
             return None;
         }
         let missing = [next.0, next.0 - 1].into_iter().find(|index| self.on_disk.from(*index).is_none())?;
-        self.wal.read_of(LogIndex(missing), self.base.index).map(LogRead)
+        self.wal.plan_read(LogIndex(missing), self.base.index).map(LogRead)
     }
 
     pub(in super::super) fn finish_read(&mut self, finished: FinishedLogRead) {
@@ -127,10 +127,10 @@ impl RaftLog {
             Ok(entries) => {
                 // The newest segment is read again when more of its entries have left memory.
                 let first = entries.first().map(|first| first.index);
-                self.on_disk.loaded.retain(|part| part.first().map(|first| first.index) != first);
+                self.on_disk.loaded.retain(|segment| segment.first().map(|first| first.index) != first);
                 self.on_disk.loaded.push(entries);
             }
-            Err(error) if self.wal.give_up(&finished.read) => {
+            Err(error) if self.wal.drop_unreadable(&finished.read) => {
                 tracing::warn!(%error, "cannot read old WAL entries: members that need them will receive a snapshot");
                 let available = self.oldest_available();
                 self.on_disk.oldest = self.on_disk.oldest.map(|oldest| oldest.max(available));
@@ -146,6 +146,6 @@ impl RaftLog {
 
     /// Frees the loaded segments that `is_needed` refuses. It gets their first and last index.
     pub(in super::super) fn unload(&mut self, is_needed: impl Fn(u64, u64) -> bool) {
-        self.on_disk.loaded.retain(|part| is_needed(part[0].index, part[part.len() - 1].index));
+        self.on_disk.loaded.retain(|segment| is_needed(segment[0].index, segment[segment.len() - 1].index));
     }
 }

@@ -107,11 +107,11 @@ proptest! {
                 Step::Cut(_) | Step::Read { .. } => {}
             }
             prop_assert_eq!(log.last_index(), model.last_index());
-            let own_first = log.first_index().expect("known");
+            let actual_first = log.first_index().expect("known");
             if !has_reloaded_entries {
-                prop_assert_eq!(Ok(own_first), model.first_index());
+                prop_assert_eq!(Ok(actual_first), model.first_index());
             }
-            for (index, term) in terms.range(own_first - 1..) {
+            for (index, term) in terms.range(actual_first - 1..) {
                 prop_assert_eq!(log.term(*index), Ok(*term));
             }
             let (first, last) = (model.first_index().expect("known"), model.last_index().expect("known"));
@@ -129,20 +129,20 @@ fn a_log_that_contradicts_the_store_is_refused() {
     let entries = [(4, 2), (5, 2), (6, 3), (7, 3)].map(entry).to_vec();
     let hard_state = wal::HardState { term: 3, vote: 1, commit: 7 };
     let content = WalContent { hard_state, entries, ..WalContent::default() };
-    for (index, right) in [(4, 2), (5, 2), (6, 3), (7, 3)] {
+    for (index, expected_term) in [(4, 2), (5, 2), (6, 3), (7, 3)] {
         for term in 1..=4 {
-            let fits = check_fit(&content, applied(index, term));
-            assert_eq!(fits.is_ok(), term == right, "entry {index} of term {term}: {fits:?}");
+            let result = check_wal_matches_store(&content, applied(index, term));
+            assert_eq!(result.is_ok(), term == expected_term, "entry {index} of term {term}: {result:?}");
         }
     }
     // The entry itself was cut, so its term is unknown.
-    assert!(check_fit(&content, applied(3, 1)).is_ok());
+    assert!(check_wal_matches_store(&content, applied(3, 1)).is_ok());
 }
 
 /// Prevents a bug that other users of raft had, too: a snapshot was installed before the log had durably recorded it. Then a
 /// crash left log and store in contradiction.
 #[test]
-fn the_beginning_after_a_snapshot_is_durable_at_once() {
+fn the_snapshot_marker_is_durable_immediately() {
     let position = LogPosition { index: LogIndex(50), term: Term(3) };
     for seed in 0..20 {
         let disk = MemoryDisk::default();
@@ -156,7 +156,7 @@ fn the_beginning_after_a_snapshot_is_durable_at_once() {
 
 /// Prevents this bug: the segment with the mark of a received snapshot was removed before the store had switched to it.
 #[test]
-fn a_snapshots_mark_stays_until_the_store_has_it() {
+fn the_snapshot_marker_stays_until_the_store_has_the_snapshot() {
     let (disk, options) = (MemoryDisk::default(), WalOptions { segment_bytes: 512 });
     let owner = Owner { member: MemberId(1), cluster: ClusterId(2) };
     let open = || Wal::open(Arc::new(disk.clone()), owner, options).expect("opened");
@@ -172,7 +172,7 @@ fn a_snapshots_mark_stays_until_the_store_has_it() {
 }
 
 #[test]
-fn a_cut_frees_the_slots_of_a_backlog() {
+fn truncation_releases_the_capacity_of_a_backlog() {
     let mut log = open(&MemoryDisk::default(), BEGINNING);
     let first = BEGINNING.index.0 + 1;
     let entries: Vec<_> =

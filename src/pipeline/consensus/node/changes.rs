@@ -32,21 +32,21 @@ pub(super) struct CatchUp {
     /// The newest entry that the member has, or will have with the snapshot.
     pub through: LogIndex,
     /// The last tick at which raft was sending the snapshot, or the member made progress.
-    since: u64,
+    last_progress: u64,
 }
 
 /// The ticks at which a leader makes no snapshot.
 #[derive(Default)]
-pub(super) struct SnapshotPauses {
+pub(super) struct SnapshotBackoffs {
     /// The first tick at which another snapshot may be made.
     next: u64,
     /// The pause after each member's last transfer. It also follows a complete transfer, because the member may still
     /// refuse the snapshot, for example if its WAL is full.
-    pub members: BTreeMap<MemberId, SnapshotPause>,
+    pub members: BTreeMap<MemberId, SnapshotBackoff>,
 }
 
 /// A pause that applies until the member makes progress.
-pub(super) struct SnapshotPause {
+pub(super) struct SnapshotBackoff {
     ticks: Range<u64>,
     /// The last entry that the member had accepted when the transfer ended.
     matched: u64,
@@ -115,12 +115,12 @@ impl Node {
     /// Applies a committed membership change, unless the rules refuse it. They depend only on the log, so all members
     /// decide the same. Returns whether the membership has changed.
     pub(super) fn change_members(&mut self, at: LogPosition, data: &Bytes) -> Result<bool, Error> {
-        let wrong = |detail: String| Error::Change { index: at.index.0, detail };
-        let batch = command::decode(at.index.0, data).map_err(|error| wrong(error.to_string()))?;
+        let invalid = |detail: String| Error::Change { index: at.index.0, detail };
+        let batch = command::decode(at.index.0, data).map_err(|error| invalid(error.to_string()))?;
         let Some(Kind::MemberChange(change)) =
             batch.commands.into_iter().next().and_then(|command| command.kind)
         else {
-            return Err(wrong("its command has a different type".to_owned()));
+            return Err(invalid("its command has a different type".to_owned()));
         };
         let for_raft = self.to_raft(&change);
         if let Err(rejection) = self.members.apply(&change) {
@@ -196,9 +196,13 @@ impl Node {
     pub(crate) fn lags(&self) -> Vec<(MemberId, u64)> {
         let raft = &self.raw.raft;
         // An election resets `matched` to 0, so a member's lag is unknown until it accepts an append from this leader.
-        let others =
-            raft.prs().iter().filter(|(id, of)| self.is_leader() && **id != raft.id && of.matched > 0);
-        others.map(|(id, of)| (MemberId(*id), raft.raft_log.committed.saturating_sub(of.matched))).collect()
+        let peers = raft
+            .prs()
+            .iter()
+            .filter(|(id, progress)| self.is_leader() && **id != raft.id && progress.matched > 0);
+        peers
+            .map(|(id, progress)| (MemberId(*id), raft.raft_log.committed.saturating_sub(progress.matched)))
+            .collect()
     }
 
     /// A member that needs a snapshot, because the log no longer has its next entry. One snapshot is made at a time.
@@ -206,19 +210,19 @@ impl Node {
         // All requests are taken, so that a member in its pause hides no other. Raft repeats those that remain open.
         let requests: Vec<u64> =
             std::iter::from_fn(|| self.raw.mut_store().take_snapshot_request()).collect();
-        let is_due = |id: &u64| !self.snapshot_pause(MemberId(*id)).contains(&self.ticks);
+        let is_due = |id: &u64| !self.snapshot_backoff(MemberId(*id)).contains(&self.ticks);
         let wanted = requests.into_iter().filter(is_due).max()?;
-        if self.ticks < self.snapshot_pauses.next || !self.is_leader() {
+        if self.ticks < self.snapshot_backoffs.next || !self.is_leader() {
             return None;
         }
-        self.snapshot_pauses.next = self.ticks + SNAPSHOT_TIMEOUT_TICKS;
+        self.snapshot_backoffs.next = self.ticks + SNAPSHOT_TIMEOUT_TICKS;
         self.catching_up.remove(&MemberId(wanted));
         Some(MemberId(wanted))
     }
 
     /// A snapshot of `position` is ready. Raft sends its message now, or when it next has something for the member.
     pub fn offer_snapshot(&mut self, to: MemberId, position: LogPosition, members: &Membership) {
-        self.catching_up.entry(to).or_insert(CatchUp { through: position.index, since: self.ticks });
+        self.catching_up.entry(to).or_insert(CatchUp { through: position.index, last_progress: self.ticks });
         self.raw.mut_store().offer(to.0, position, members);
         if self.is_leader() && self.raw.raft.prs().get(to.0).is_some() {
             self.raw.raft.send_append(to.0);
@@ -228,13 +232,13 @@ impl Node {
     /// The transfer of a snapshot has ended. `arrived` tells whether it succeeded.
     pub fn snapshot_sent(&mut self, to: MemberId, arrived: bool) {
         self.raw.mut_store().withdraw();
-        let (previous, matched) = (self.snapshot_pause(to), self.matched(to));
+        let (previous, matched) = (self.snapshot_backoff(to), self.matched(to));
         let length =
             (2 * (previous.end - previous.start)).clamp(SNAPSHOT_RETRY_TICKS, MAX_SNAPSHOT_RETRY_TICKS);
-        let pauses = &mut self.snapshot_pauses;
-        pauses.next = self.ticks;
-        pauses.members.insert(to, SnapshotPause { ticks: self.ticks..self.ticks + length, matched });
-        pauses.members.retain(|member, _| self.members.contains(*member));
+        let backoffs = &mut self.snapshot_backoffs;
+        backoffs.next = self.ticks;
+        backoffs.members.insert(to, SnapshotBackoff { ticks: self.ticks..self.ticks + length, matched });
+        backoffs.members.retain(|member, _| self.members.contains(*member));
         if !arrived {
             self.catching_up.remove(&to);
         }
@@ -243,9 +247,11 @@ impl Node {
     }
 
     /// The ticks of the pause after a member's last snapshot. It is empty if the member has made progress since.
-    fn snapshot_pause(&self, member: MemberId) -> Range<u64> {
-        let pause = self.snapshot_pauses.members.get(&member);
-        pause.filter(|pause| pause.matched == self.matched(member)).map_or(0..0, |pause| pause.ticks.clone())
+    fn snapshot_backoff(&self, member: MemberId) -> Range<u64> {
+        let backoff = self.snapshot_backoffs.members.get(&member);
+        backoff
+            .filter(|backoff| backoff.matched == self.matched(member))
+            .map_or(0..0, |backoff| backoff.ticks.clone())
     }
 
     /// The last entry that a member has accepted from this leader, or 0.
@@ -262,9 +268,9 @@ impl Node {
             let Some(progress) = progress.get(member.0).filter(|_| is_leader) else { return false };
             let matched = LogIndex(progress.matched);
             if progress.state == ProgressState::Snapshot || matched > catching_up.through {
-                (catching_up.through, catching_up.since) = (catching_up.through.max(matched), now);
+                (catching_up.through, catching_up.last_progress) = (catching_up.through.max(matched), now);
             }
-            let is_active = now < catching_up.since + CATCH_UP_TIMEOUT_TICKS;
+            let is_active = now < catching_up.last_progress + CATCH_UP_TIMEOUT_TICKS;
             is_active && catching_up.through >= available && matched < catching_up.through.max(cut)
         });
     }
@@ -274,16 +280,16 @@ impl Node {
         if self.is_standby_ahead_of(received.position.index.0) {
             return tracing::info!(index = received.position.index.0, "this standby needs no snapshot");
         }
-        let is_ours = self.has_valid_addresses(&received.message)
+        let is_for_this_member = self.has_valid_addresses(&received.message)
             && !self.is_disputed(&received.message)
             && received.members.contains(self.id);
         // Reserved before raft accepts the snapshot. The log needs space for the record of its new beginning.
-        let has_room = self.raw.mut_store().reserve_with_spares(0).is_ok();
-        if !is_ours || !has_room {
+        let has_space = self.raw.mut_store().reserve_with_spares(0).is_ok();
+        if !is_for_this_member || !has_space {
             tracing::warn!(
                 from = received.message.from,
-                is_ours,
-                has_room,
+                is_ours = is_for_this_member,
+                has_room = has_space,
                 "cannot accept a received snapshot"
             );
             return;
@@ -291,12 +297,12 @@ impl Node {
         let mut message = received.message.clone();
         message.set_msg_type(MessageType::MsgSnapshot);
         message.set_snapshot(snapshot_of(received.position, &received.members));
-        self.received = Some(received);
+        self.received_snapshot = Some(received);
         if let Err(error) = self.raw.step(message) {
             tracing::debug!(%error, "raft refused a snapshot");
         }
         if self.raw.snap().is_none()
-            && let Some(received) = self.received.take()
+            && let Some(received) = self.received_snapshot.take()
         {
             tracing::info!(index = received.position.index.0, "this member needs no snapshot");
         }
@@ -305,7 +311,8 @@ impl Node {
 
     /// Replaces the log with the received snapshot.
     pub(super) fn install_snapshot(&mut self, position: LogPosition) -> Result<Install, Error> {
-        let Some(received) = self.received.take().filter(|received| received.position == position) else {
+        let Some(received) = self.received_snapshot.take().filter(|received| received.position == position)
+        else {
             let detail = "raft installs a snapshot that was not received".to_owned();
             return Err(Error::Change { index: position.index.0, detail });
         };

@@ -12,8 +12,8 @@ impl Node {
     /// Whether a message is for this member and its sender is not removed. A removed member may not know of its
     /// removal.
     pub(super) fn has_valid_addresses(&self, message: &Message) -> bool {
-        let is_others = message.from != self.id.0 && message.from != INVALID_ID;
-        message.to == self.id.0 && is_others && !self.members.is_removed(MemberId(message.from))
+        let is_from_peer = message.from != self.id.0 && message.from != INVALID_ID;
+        message.to == self.id.0 && is_from_peer && !self.members.is_removed(MemberId(message.from))
     }
 
     /// Whether raft may get the message. It must be consistent with the log.
@@ -35,7 +35,7 @@ impl Node {
             // Raft ignores the appends of an older leader.
             MessageType::MsgAppend if is_current => match self.first_contradiction(message) {
                 Some(index) => {
-                    self.begin_dispute(message, index);
+                    self.start_dispute(message, index);
                     Ok(false)
                 }
                 None => Ok(!self.is_standby_ahead_of_append(message)),
@@ -63,22 +63,24 @@ impl Node {
             && self
                 .log()
                 .checksum_before(checksum.index)
-                .is_some_and(|own| own.index == checksum.index && own != checksum)
+                .is_some_and(|local| local.index == checksum.index && local != checksum)
         {
             return Some(checksum.index.0);
         }
         // Last, the entries of the append that overlap this member's log.
-        let announced = message.entries.iter().take_while(|entry| entry.index <= last);
+        let overlapping = message.entries.iter().take_while(|entry| entry.index <= last);
         let differs = |entry: &&raft::eraftpb::Entry| match self.log().entry(LogIndex(entry.index)) {
-            Some(own) if own.term == entry.term => (&own.data, &own.context) != (&entry.data, &entry.context),
+            Some(local) if local.term == entry.term => {
+                (&local.data, &local.context) != (&entry.data, &entry.context)
+            }
             _ => is_committed(entry.index) && has_other_term(entry.index, entry.term),
         };
-        announced.into_iter().find(differs).map(|entry| entry.index)
+        overlapping.into_iter().find(differs).map(|entry| entry.index)
     }
 
     /// Adds the checksum of an entry to each probe. A probe goes to a member whose log the leader does not know yet.
     /// The member compares the checksum with that of its own entry. Heartbeats get the oldest entry to keep.
-    pub(super) fn with_additions(&self, mut messages: Vec<Message>) -> Vec<Message> {
+    pub(super) fn with_extensions(&self, mut messages: Vec<Message>) -> Vec<Message> {
         let is_probe = |message: &Message| {
             let progress = self.raw.raft.prs().get(message.to);
             message.get_msg_type() == MessageType::MsgAppend
@@ -86,7 +88,7 @@ impl Node {
         };
         for message in &mut messages {
             if message.get_msg_type() == MessageType::MsgHeartbeat {
-                self.announce_needed(message);
+                self.add_retention_hint(message);
             } else if is_probe(message)
                 && let Some(checksum) = self.log().checksum_before(LogIndex(message.index))
             {

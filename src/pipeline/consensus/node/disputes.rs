@@ -23,7 +23,7 @@ pub(super) struct Dispute {
 
 impl Node {
     /// Begins to ignore the sender of an append, whose entry `index` differs.
-    pub(super) fn begin_dispute(&mut self, append: &Message, index: u64) {
+    pub(super) fn start_dispute(&mut self, append: &Message, index: u64) {
         let (leader, term) = (append.from, append.term);
         tracing::error!(
             leader = %format!("{leader:x}"),
@@ -45,21 +45,23 @@ impl Node {
     pub(super) fn is_disputed(&self, message: &Message) -> bool {
         let campaigns =
             matches!(message.get_msg_type(), MessageType::MsgRequestVote | MessageType::MsgRequestPreVote);
-        let is_of_leader =
+        let is_from_leader =
             |dispute: Dispute| dispute.leader == message.from && (campaigns || message.term <= dispute.term);
-        self.dispute.is_some_and(is_of_leader) || self.standby_conflict().is_some()
+        self.dispute.is_some_and(is_from_leader) || self.standby_conflict().is_some()
     }
 
     /// # Errors
     /// `OtherHistory` if no other leader was elected in time.
     pub(super) fn check_dispute(&mut self) -> Result<(), Error> {
-        let Some(Dispute { leader, index, .. }) = self.dispute.filter(|it| self.ticks >= it.deadline) else {
+        let Some(Dispute { leader, index, .. }) =
+            self.dispute.filter(|dispute| self.ticks >= dispute.deadline)
+        else {
             return Ok(());
         };
         if !self.is_standby() {
             return Err(Error::OtherHistory { index, leader });
         }
-        self.give_up_on_voters(&format!("entry {index} differs from that of the leader, member {leader:x}"));
+        self.record_divergence(&format!("entry {index} differs from that of the leader, member {leader:x}"));
         Ok(())
     }
 

@@ -33,7 +33,7 @@ impl Node {
     }
 
     /// Whether this member follows a leader, and has heard it since the last tick.
-    pub(crate) fn has_just_heard_leader(&self) -> bool {
+    pub(crate) fn has_fresh_leader_contact(&self) -> bool {
         let raft = &self.raw.raft;
         raft.state == StateRole::Follower
             && raft.leader_id != INVALID_ID
@@ -49,7 +49,11 @@ impl Node {
     /// gets a whole election timeout to find its leader.
     pub(super) fn campaign_early(&mut self) {
         let raft = &self.raw.raft;
-        let due = if raft.leader_id == INVALID_ID { self.campaign_at } else { self.turn_after_lost_leader() };
+        let due = if raft.leader_id == INVALID_ID {
+            self.campaign_at
+        } else {
+            self.campaign_tick_after_lost_leader()
+        };
         let is_electing =
             self.election_since.is_some_and(|since| self.ticks < since + self.election_ticks as u64);
         let is_idle = matches!(raft.state, StateRole::Follower | StateRole::PreCandidate);
@@ -69,9 +73,9 @@ impl Node {
         if message.get_msg_type() == MessageType::MsgRequestPreVote
             && message.term > raft.term
             && raft.pre_vote
-            && let Some(turn) = self.turn_after_lost_leader()
+            && let Some(tick) = self.campaign_tick_after_lost_leader()
         {
-            self.campaign_at = Some(turn);
+            self.campaign_at = Some(tick);
             self.raw.raft.leader_id = INVALID_ID;
         }
     }
@@ -86,7 +90,7 @@ impl Node {
     }
 
     /// The tick at which this voter campaigns, if the link to its leader has broken.
-    fn turn_after_lost_leader(&self) -> Option<u64> {
+    fn campaign_tick_after_lost_leader(&self) -> Option<u64> {
         Some(self.leader_lost_since? + LOST_LEADER_TICKS + self.campaign_delay(self.leader())?)
     }
 
@@ -101,7 +105,7 @@ impl Node {
     pub fn reachable(&mut self, peer: MemberId) {
         // A snapshot for this peer may have failed for lack of space. It may have restarted with more, so its pause
         // ends.
-        self.snapshot_pauses.members.remove(&peer);
+        self.snapshot_backoffs.members.remove(&peer);
         if self.members.voters().contains(&peer.0)
             && let Some(delay) = self.campaign_delay(MemberId(INVALID_ID))
         {
@@ -116,7 +120,7 @@ impl Node {
         }
     }
 
-    pub(crate) fn is_handing_over(&self) -> bool {
+    pub(crate) fn is_transferring(&self) -> bool {
         self.is_leader() && self.raw.raft.lead_transferee.is_some()
     }
 

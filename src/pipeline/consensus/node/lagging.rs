@@ -7,7 +7,7 @@
 use raft::ProgressState;
 use raft::eraftpb::Message;
 
-use super::super::additions::NeededLog;
+use super::super::extensions::RetentionHint;
 use super::super::log::{FinishedLogRead, LogRead};
 use super::{Error, Node};
 use crate::base::ids::{LogIndex, MemberId};
@@ -18,7 +18,7 @@ use crate::storage::wal::Retention;
 const SNAPSHOT_FACTOR: u64 = 4;
 /// Loaded segments are freed this often, so that a member that has gone away holds no memory.
 const UNLOAD_TICKS: u64 = 600;
-const NOTHING: LogIndex = LogIndex(u64::MAX);
+const NOTHING_NEEDED: LogIndex = LogIndex(u64::MAX);
 
 /// How much of the log a member keeps on disk for lagging members.
 #[derive(Clone, Copy, Debug)]
@@ -48,47 +48,50 @@ pub(super) struct KeptLog {
     /// 0 after a start, which keeps everything until a leader knows better.
     needed: LogIndex,
     /// The members that need a snapshot anyway, from the same source.
-    given_up: Vec<MemberId>,
+    needs_snapshot: Vec<MemberId>,
     is_reading: bool,
 }
 
 impl Node {
     /// Lets lagging members catch up from the disk. From now on, the caller must run the reads of `take_log_read`.
     pub fn keep_log(&mut self, limit: KeptLogLimit) {
-        self.kept.limit = Some(limit);
+        self.retention.limit = Some(limit);
     }
 
     /// The read that a lagging member waits for. One runs at a time, and ends with `finish_log_read`.
     pub fn take_log_read(&mut self) -> Option<LogRead> {
-        if self.kept.is_reading || !self.raw.mut_store().take_miss() {
+        if self.retention.is_reading || !self.raw.mut_store().take_miss() {
             return None;
         }
         self.unload_sent_segments();
         // The member that lags least goes first, because it is the first to count for a quorum again.
-        let mut waiting: Vec<LogIndex> = self.fed_from_disk().into_iter().map(|(_, next)| next).collect();
+        let mut waiting: Vec<LogIndex> =
+            self.members_served_from_disk().into_iter().map(|(_, next)| next).collect();
         waiting.sort_unstable();
         let read = waiting.into_iter().rev().find_map(|next| self.log().read_for(next));
-        self.kept.is_reading = read.is_some();
+        self.retention.is_reading = read.is_some();
         read
     }
 
     /// Sends the entries that were read to the members that wait for them.
     pub fn finish_log_read(&mut self, finished: Option<FinishedLogRead>) {
-        self.kept.is_reading = false;
+        self.retention.is_reading = false;
         if let Some(finished) = finished {
             self.raw.mut_store().finish_read(finished);
-            for (member, _) in self.fed_from_disk() {
+            for (member, _) in self.members_served_from_disk() {
                 self.raw.raft.send_append(member.0);
             }
         }
     }
 
     /// The members that respond and whose next entry is not in memory, with that entry.
-    fn fed_from_disk(&self) -> Vec<(MemberId, LogIndex)> {
-        let lags = |of: &raft::Progress| {
-            of.recent_active && of.state != ProgressState::Snapshot && of.next_idx <= self.log().base().0
+    fn members_served_from_disk(&self) -> Vec<(MemberId, LogIndex)> {
+        let lags = |peer: &raft::Progress| {
+            peer.recent_active
+                && peer.state != ProgressState::Snapshot
+                && peer.next_idx <= self.log().base().0
         };
-        let lagging = self.others().filter(|(_, progress)| lags(progress));
+        let lagging = self.followers().filter(|(_, progress)| lags(progress));
         let mut lagging: Vec<_> = lagging.map(|(id, progress)| (id, LogIndex(progress.next_idx))).collect();
         // Raft's map has no order, and simulations must be repeatable.
         lagging.sort_unstable();
@@ -96,16 +99,16 @@ impl Node {
     }
 
     /// The other members, while this one leads.
-    fn others(&self) -> impl Iterator<Item = (MemberId, &raft::Progress)> {
-        let others = self.raw.raft.prs().iter().filter(|(id, _)| self.is_leader() && **id != self.id.0);
-        others.map(|(id, progress)| (MemberId(*id), progress))
+    fn followers(&self) -> impl Iterator<Item = (MemberId, &raft::Progress)> {
+        let followers = self.raw.raft.prs().iter().filter(|(id, _)| self.is_leader() && **id != self.id.0);
+        followers.map(|(id, progress)| (MemberId(*id), progress))
     }
 
     /// A segment stays loaded until the members have acknowledged it, because lost appends are sent again.
     fn unload_sent_segments(&mut self) {
-        let under_way: Vec<_> = self.others().map(|(_, of)| (of.matched, of.next_idx)).collect();
+        let in_flight: Vec<_> = self.followers().map(|(_, peer)| (peer.matched, peer.next_idx)).collect();
         let is_needed =
-            |first, last| under_way.iter().any(|(matched, next)| *matched <= last && first <= *next);
+            |first, last| in_flight.iter().any(|(matched, next)| *matched <= last && first <= *next);
         self.raw.mut_store().unload(is_needed);
     }
 
@@ -124,21 +127,21 @@ impl Node {
 
     /// Cuts the log in memory at `through`, and on disk as far as the other members allow.
     fn cut_keeping(&mut self, through: LogIndex) -> Result<(), Error> {
-        let Some(limit) = self.kept.limit else {
+        let Some(limit) = self.retention.limit else {
             return Ok(self.raw.mut_store().cut(through)?);
         };
         let available = self.log().oldest_available();
         self.forget_caught_up(through, available);
         if self.is_leader() {
-            self.kept.given_up = self.given_up(available);
-            self.kept.needed = self.oldest_needed(limit);
+            self.retention.needs_snapshot = self.members_needing_snapshot(available);
+            self.retention.needed = self.oldest_needed(limit);
         }
         let factor = if self.catching_up.is_empty() { 1 } else { SNAPSHOT_FACTOR };
         let retention =
-            Retention { from: self.kept.needed, max_bytes: limit.max_bytes.saturating_mul(factor) };
+            Retention { from: self.retention.needed, max_bytes: limit.max_bytes.saturating_mul(factor) };
         self.raw.mut_store().cut_keeping(through, Some(retention))?;
         if limit.serves_absent_members {
-            self.report_given_up(available);
+            self.warn_about_new_snapshot_needs(available);
         }
         if self.ticks.is_multiple_of(UNLOAD_TICKS) {
             self.raw.mut_store().unload(|_, _| false);
@@ -149,12 +152,12 @@ impl Node {
 
     /// The members that need a snapshot, because they lack entries before `available`. A new leader knows nothing of a
     /// member that has not answered it yet (`matched` is 0), so it keeps the previous leader's verdict.
-    fn given_up(&self, available: LogIndex) -> Vec<MemberId> {
-        let given_up = self.others().filter(|(id, progress)| match progress.matched {
-            0 => self.kept.given_up.contains(id),
+    fn members_needing_snapshot(&self, available: LogIndex) -> Vec<MemberId> {
+        let members_needing_snapshot = self.followers().filter(|(id, progress)| match progress.matched {
+            0 => self.retention.needs_snapshot.contains(id),
             matched => matched < available.0,
         });
-        given_up.map(|(id, _)| id).collect()
+        members_needing_snapshot.map(|(id, _)| id).collect()
     }
 
     /// The members with their bits in a heartbeat. During a membership change, leader and follower may number them
@@ -162,24 +165,25 @@ impl Node {
     fn member_bits(&self) -> impl Iterator<Item = (MemberId, u64)> + use<> {
         let mut ids: Vec<_> = self.raw.raft.prs().iter().map(|(id, _)| MemberId(*id)).collect();
         ids.sort_unstable();
-        ids.into_iter().zip((0..63).map(|place| 1 << place))
+        ids.into_iter().zip((0..63).map(|bit| 1 << bit))
     }
 
     fn oldest_needed(&self, limit: KeptLogLimit) -> LogIndex {
-        let needs = self.others().filter_map(|(id, progress)| match self.catching_up.get(&id) {
+        let needs = self.followers().filter_map(|(id, progress)| match self.catching_up.get(&id) {
             Some(catching_up) => Some(catching_up.through),
-            None if !limit.serves_absent_members || self.kept.given_up.contains(&id) => None,
+            None if !limit.serves_absent_members || self.retention.needs_snapshot.contains(&id) => None,
             // The member has not answered this leader. It has at least what the previous leader knew of.
-            None if progress.matched == 0 => Some(self.kept.needed.min(self.log().base())),
+            None if progress.matched == 0 => Some(self.retention.needed.min(self.log().base())),
             None => Some(LogIndex(progress.matched)),
         });
-        needs.min().unwrap_or(NOTHING)
+        needs.min().unwrap_or(NOTHING_NEEDED)
     }
 
     /// Warns of each member whose next entry was available before the cut, and is gone now.
-    fn report_given_up(&self, available_before: LogIndex) {
+    fn warn_about_new_snapshot_needs(&self, available_before: LogIndex) {
         let removed = available_before.0..self.log().oldest_available().0;
-        for (member, progress) in self.others().filter(|(_, progress)| removed.contains(&progress.matched)) {
+        for (member, progress) in self.followers().filter(|(_, progress)| removed.contains(&progress.matched))
+        {
             let member = format!("{:x}", member.0);
             if progress.state == ProgressState::Replicate {
                 tracing::warn!(
@@ -197,20 +201,21 @@ impl Node {
     }
 
     /// Tells a follower which entries it should keep.
-    pub(super) fn announce_needed(&self, heartbeat: &mut Message) {
-        let oldest = Some(self.kept.needed).filter(|needed| self.kept.limit.is_some() && *needed != NOTHING);
-        let mut given_up = 0;
-        if !self.kept.given_up.is_empty() {
-            let members = self.member_bits().filter(|(id, _)| self.kept.given_up.contains(id));
-            given_up = members.map(|(_, bit)| bit).sum();
+    pub(super) fn add_retention_hint(&self, heartbeat: &mut Message) {
+        let oldest = Some(self.retention.needed)
+            .filter(|needed| self.retention.limit.is_some() && *needed != NOTHING_NEEDED);
+        let mut needs_snapshot = 0;
+        if !self.retention.needs_snapshot.is_empty() {
+            let members = self.member_bits().filter(|(id, _)| self.retention.needs_snapshot.contains(id));
+            needs_snapshot = members.map(|(_, bit)| bit).sum();
         }
-        NeededLog { oldest, given_up }.add_to(heartbeat);
+        RetentionHint { oldest, needs_snapshot }.add_to(heartbeat);
     }
 
     /// Called for each heartbeat of the present leader.
-    pub(super) fn learn_needed(&mut self, needed: NeededLog) {
-        self.kept.needed = needed.oldest.unwrap_or(NOTHING);
-        self.kept.given_up = match needed.given_up {
+    pub(super) fn apply_retention_hint(&mut self, hint: RetentionHint) {
+        self.retention.needed = hint.oldest.unwrap_or(NOTHING_NEEDED);
+        self.retention.needs_snapshot = match hint.needs_snapshot {
             0 => Vec::new(),
             bits => self.member_bits().filter(|(_, bit)| bits & bit != 0).map(|(id, _)| id).collect(),
         };

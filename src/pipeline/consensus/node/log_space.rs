@@ -4,7 +4,7 @@
 use raft::StateRole;
 use raft::eraftpb::{Entry, Message, MessageType};
 
-use super::super::health::Fitness;
+use super::super::health::DiskHealth;
 use super::super::proposal::ProposalBatch;
 use super::{Error, Node};
 use crate::base::ids::{LogIndex, MemberId};
@@ -65,8 +65,8 @@ impl Node {
         if is_refused {
             return &[];
         }
-        let is_here = |entry: &Entry| log.match_term(entry.index, entry.term);
-        let first = message.entries.iter().position(|entry| !is_here(entry));
+        let is_known = |entry: &Entry| log.match_term(entry.index, entry.term);
+        let first = message.entries.iter().position(|entry| !is_known(entry));
         first.and_then(|first| message.entries.get(first..)).unwrap_or_default()
     }
 
@@ -103,7 +103,8 @@ impl Node {
 
     fn has_full_voter(&self) -> bool {
         let is_voter = |id| self.members.get(id).is_some_and(|member| !member.is_learner);
-        self.reported_fitness().any(|(id, fitness)| fitness == Fitness::UnfitAndFull && is_voter(id))
+        self.reported_disk_health()
+            .any(|(id, disk_health)| disk_health == DiskHealth::DegradedAndFull && is_voter(id))
     }
 
     /// The commit index that the voters with space would reach on their own. `None` if they are not a majority.
@@ -112,7 +113,7 @@ impl Node {
         // for one election timeout it assumes that such a member has space.
         let is_new = self.ticks <= self.followed_until + self.election_ticks as u64;
         let has_space = |id: &&u64| match self.reports.get(&MemberId(**id)) {
-            Some((report, _)) => report.fitness != Fitness::UnfitAndFull,
+            Some((report, _)) => report.disk_health != DiskHealth::DegradedAndFull,
             None => **id == self.id.0 || is_new,
         };
         let voters = self.members.voters();

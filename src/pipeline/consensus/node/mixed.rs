@@ -18,7 +18,7 @@ impl Node {
     /// The data of an entry in the form of this cluster, and the replies to its callers. etcd has no command that ends
     /// a mixed cluster, so that one keeps Decklog's form.
     pub(super) fn entry_of(&self, batch: ProposalBatch, sequence: u64) -> (Bytes, Replies) {
-        let as_etcd = self.only_command(&batch).and_then(|command| etcd::entry_of(command, sequence));
+        let as_etcd = self.only_command(&batch).and_then(|command| etcd::encode_entry(command, sequence));
         let (native, replies) = batch.finish(self.id, sequence);
         (as_etcd.unwrap_or(native), replies)
     }

@@ -14,7 +14,7 @@ const MAX_QUEUED_BYTES: usize = 64 << 20;
 impl Node {
     /// Whether a proposal would reach a leader now.
     pub(super) fn can_propose(&self) -> bool {
-        self.raw.raft.leader_id != INVALID_ID && self.leader_lost_since.is_none() && !self.is_handing_over()
+        self.raw.raft.leader_id != INVALID_ID && self.leader_lost_since.is_none() && !self.is_transferring()
     }
 
     /// Puts proposals into log entries, here or through the leader. Without a leader they wait. A proposal that raft
@@ -25,8 +25,9 @@ impl Node {
             for proposal in proposals {
                 bytes += proposal.command.len();
                 // A single larger proposal may wait alone.
-                let has_room = self.queued.len() < MAX_QUEUED && bytes <= memory::part(16, MAX_QUEUED_BYTES);
-                if has_room || self.queued.is_empty() {
+                let has_capacity =
+                    self.queued.len() < MAX_QUEUED && bytes <= memory::part(16, MAX_QUEUED_BYTES);
+                if has_capacity || self.queued.is_empty() {
                     self.queued.push_back(proposal);
                 } else {
                     bytes -= proposal.command.len();

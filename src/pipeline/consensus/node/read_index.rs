@@ -5,7 +5,7 @@ use raft::INVALID_ID;
 use raft::eraftpb::{Entry, Message, MessageType};
 
 use super::super::ConsensusError;
-use super::super::additions::ReaderTerm;
+use super::super::extensions::ReaderTerm;
 use super::super::read_index::{GrantedReads, ReadReply, ReadRequest, RoundContext};
 use super::{MAX_QUEUED, Node};
 use crate::base::ids::{LogIndex, MemberId};
@@ -37,8 +37,8 @@ impl Node {
         };
         let request = ReadRequest { member: MemberId(message.from), context };
         if self.is_quorum_with_sender(message) {
-            let answer = self.read_response_to(request, self.raw.raft.raft_log.committed);
-            self.responses.push(answer);
+            let response = self.read_response_to(request, self.raw.raft.raft_log.committed);
+            self.responses.push(response);
         } else if self.reads.len() < MAX_QUEUED {
             self.reads.add_request(request);
         }
@@ -57,33 +57,33 @@ impl Node {
     }
 
     /// Starts a round for the waiting readers, if there is a leader that can answer it.
-    pub(super) fn begin_round(&mut self) {
+    pub(super) fn start_round(&mut self) {
         let raft = &self.raw.raft;
         // Until a new leader has committed an entry of its term, its commit index may be below its predecessor's (raft
         // thesis, 6.4). Raft would drop the request, and the readers would wait for the retry.
-        let can_ask = self.leader_lost_since.is_none()
+        let can_request = self.leader_lost_since.is_none()
             && raft.leader_id != INVALID_ID
             && (!self.is_leader() || raft.commit_to_current_term());
-        if can_ask && self.reads.need_round(self.ticks, READ_RETRY_TICKS) {
-            let context = self.reads.begin_round(self.ticks);
-            self.note_round(context);
+        if can_request && self.reads.need_round(self.ticks, READ_RETRY_TICKS) {
+            let context = self.reads.start_round(self.ticks);
+            self.record_standby_round(context);
             self.raw.read_index(context.to_vec());
             if self.is_leader() {
-                self.ask_quorum(&context);
+                self.limit_round_to_quorum(&context);
             }
             // The leader needs this member's term for `is_quorum_with_sender`.
             let term = ReaderTerm(self.term());
-            if let Some(asked) = self.raw.raft.msgs.last_mut()
-                && asked.get_msg_type() == MessageType::MsgReadIndex
+            if let Some(request) = self.raw.raft.msgs.last_mut()
+                && request.get_msg_type() == MessageType::MsgReadIndex
             {
-                term.add_to(asked);
+                term.add_to(request);
             }
             // A single voter has confirmed the round already.
-            self.end_rounds();
+            self.complete_rounds();
         }
     }
 
-    pub(super) fn note_voter(&mut self, member: u64) {
+    pub(super) fn record_voter_activity(&mut self, member: u64) {
         if self.recent_voters.last() != Some(&member) {
             let voters = self.raw.raft.prs().conf().voters();
             self.recent_voters.retain(|known| *known != member && voters.contains(*known));
@@ -94,18 +94,18 @@ impl Node {
     /// Keeps only as many of the round's heartbeats as the leader needs for a quorum. They go to the voters with the
     /// most recent messages. These respond soonest, and other messages for them leave in the same batch. The loop calls
     /// `ask_all` when this takes too long.
-    fn ask_quorum(&mut self, context: &RoundContext) {
+    fn limit_round_to_quorum(&mut self, context: &RoundContext) {
         let raft = &mut self.raw.raft;
-        let mut asked = std::collections::HashSet::default();
-        asked.insert(self.id.0);
+        let mut contacted = std::collections::HashSet::default();
+        contacted.insert(self.id.0);
         let mut recent_voters = self.recent_voters.iter().rev();
-        while !raft.prs().has_quorum(&asked) {
+        while !raft.prs().has_quorum(&contacted) {
             // If too few voters have been heard yet, all heartbeats stay.
             let Some(member) = recent_voters.next() else { return };
-            asked.insert(*member);
+            contacted.insert(*member);
         }
         let before = raft.msgs.len();
-        raft.msgs.retain(|message| message.context != context[..] || asked.contains(&message.to));
+        raft.msgs.retain(|message| message.context != context[..] || contacted.contains(&message.to));
         if raft.msgs.len() < before {
             self.reads.set_partial();
         }
@@ -136,31 +136,32 @@ impl Node {
 
     /// Completes the rounds that raft has confirmed. Their readers are granted, and other members that waited for them
     /// get a response.
-    pub(super) fn end_rounds(&mut self) {
+    pub(super) fn complete_rounds(&mut self) {
         for state in std::mem::take(&mut self.raw.raft.read_states) {
             if !self.accepts_read_index(&state) {
                 continue;
             }
-            let Some((granted, members)) = self.reads.answered(&state.request_ctx, LogIndex(state.index))
+            let Some((granted, members)) =
+                self.reads.complete_round(&state.request_ctx, LogIndex(state.index))
             else {
                 continue;
             };
             self.granted.push(granted);
             for request in members {
-                let answer = self.read_response_to(request, state.index);
-                self.responses.push(answer);
+                let response = self.read_response_to(request, state.index);
+                self.responses.push(response);
             }
         }
     }
 
     fn read_response_to(&self, request: ReadRequest, index: u64) -> Message {
-        let mut answer = Message::default();
-        answer.set_msg_type(MessageType::MsgReadIndexResp);
-        (answer.from, answer.to) = (self.id.0, request.member.0);
-        (answer.term, answer.index) = (self.raw.raft.term, index);
-        answer.set_entries(
+        let mut response = Message::default();
+        response.set_msg_type(MessageType::MsgReadIndexResp);
+        (response.from, response.to) = (self.id.0, request.member.0);
+        (response.term, response.index) = (self.raw.raft.term, index);
+        response.set_entries(
             vec![Entry { data: Bytes::copy_from_slice(&request.context), ..Entry::default() }].into(),
         );
-        answer
+        response
     }
 }

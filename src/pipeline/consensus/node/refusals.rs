@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use raft::eraftpb::{Message, MessageType};
 
 use super::super::ConsensusError;
-use super::super::additions::{Refusal, RefusalCause};
-use super::super::health::Fitness;
+use super::super::extensions::{Refusal, RefusalCause};
+use super::super::health::DiskHealth;
 use super::super::pending::sequence_of;
 use super::Node;
 use crate::base::ids::MemberId;
@@ -34,9 +34,9 @@ impl ProposalOrigin {
 /// Counts the refusals that are sent, and logs them now and then.
 #[derive(Default)]
 pub(crate) struct RefusalLog {
-    for_now: u64,
-    for_space: u64,
-    next_line: Option<Instant>,
+    try_again: u64,
+    no_space: u64,
+    next_warning: Option<Instant>,
 }
 
 impl RefusalLog {
@@ -44,26 +44,31 @@ impl RefusalLog {
     pub fn count(&mut self, message: &Message) -> bool {
         let Some(refusal) = Refusal::of(message) else { return false };
         match refusal.cause {
-            RefusalCause::NoSpace => self.for_space += 1,
-            RefusalCause::TryAgain => self.for_now += 1,
+            RefusalCause::NoSpace => self.no_space += 1,
+            RefusalCause::TryAgain => self.try_again += 1,
         }
         true
     }
 
     pub fn tick(&mut self, now: Instant) {
-        let Self { for_now, for_space, next_line } = *self;
-        if for_now + for_space > 0 && next_line <= Some(now) {
+        let Self { try_again, no_space, next_warning } = *self;
+        if try_again + no_space > 0 && next_warning <= Some(now) {
             let hint =
                 "members that run etcd or Decklog up to 0.3.0 cannot be notified, so their clients time out";
-            tracing::warn!(for_now, for_space, hint, "refused proposals from other members");
-            *self = Self { next_line: Some(now + LOG_INTERVAL), ..Self::default() };
+            tracing::warn!(
+                for_now = try_again,
+                for_space = no_space,
+                hint,
+                "refused proposals from other members"
+            );
+            *self = Self { next_warning: Some(now + LOG_INTERVAL), ..Self::default() };
         }
     }
 }
 
 impl Node {
     /// Refuses a proposal that this member or the next leader may take soon.
-    pub(crate) fn refuse_for_now(&mut self, proposal: &Message) {
+    pub(crate) fn refuse_temporarily(&mut self, proposal: &Message) {
         self.ask_to_try_again(ProposalOrigin::of(proposal));
     }
 
@@ -71,7 +76,7 @@ impl Node {
     /// space. So the callers get `TooManyRequests`, which `Handle` retries, unless no other leader would help.
     pub(crate) fn error_for_space(&self) -> ConsensusError {
         let is_final = self.is_leader()
-            && (self.needs_full_follower() || self.ready_successors(Fitness::Unknown).is_empty());
+            && (self.needs_full_follower() || self.ready_successors(DiskHealth::Unknown).is_empty());
         if is_final { ConsensusError::NoSpace } else { ConsensusError::TooManyRequests }
     }
 

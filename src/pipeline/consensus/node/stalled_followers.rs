@@ -33,7 +33,7 @@ impl Node {
         for message in messages {
             let to = MemberId(message.to);
             let has_entries = message.get_msg_type() == MessageType::MsgAppend && !message.entries.is_empty();
-            if has_entries && self.reports_unfit(to) && !self.begin_attempt(to) {
+            if has_entries && self.reports_degraded(to) && !self.try_start_attempt(to) {
                 message.entries.clear();
             }
         }
@@ -42,16 +42,16 @@ impl Node {
     /// Called at each tick. Forgets the followers that no longer report a fault.
     pub(super) fn forget_ended_stalls(&mut self) {
         let mut stalls = std::mem::take(&mut self.stalls);
-        stalls.retain(|id, _| self.reports_unfit(*id));
+        stalls.retain(|id, _| self.reports_degraded(*id));
         self.stalls = stalls;
     }
 
-    fn reports_unfit(&self, follower: MemberId) -> bool {
-        self.reports.get(&follower).is_some_and(|(report, _)| report.fitness.is_unfit())
+    fn reports_degraded(&self, follower: MemberId) -> bool {
+        self.reports.get(&follower).is_some_and(|(report, _)| report.disk_health.is_degraded())
     }
 
     /// Records an attempt to send entries to an unfit follower. Returns `false` instead during a pause.
-    fn begin_attempt(&mut self, follower: MemberId) -> bool {
+    fn try_start_attempt(&mut self, follower: MemberId) -> bool {
         let (matched, now) = (self.matched(follower), self.ticks);
         let stall = match self.stalls.get(&follower) {
             Some(stall) if stall.matched == matched => *stall,
@@ -70,7 +70,7 @@ impl Node {
 
     fn max_pause(&self, follower: MemberId) -> u64 {
         let is_voter = self.raw.raft.prs().conf().voters().contains(follower.0);
-        if is_voter && !self.dispensable().contains(&follower) {
+        if is_voter && !self.dispensable_followers().contains(&follower) {
             MAX_QUORUM_PAUSE_TICKS
         } else {
             MAX_PAUSE_TICKS

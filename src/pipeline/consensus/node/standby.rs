@@ -50,7 +50,7 @@ impl Node {
         self.standby.is_enabled && !self.raw.raft.prs().conf().voters().contains(self.id.0)
     }
 
-    pub(super) fn give_up_on_voters(&mut self, evidence: &str) {
+    pub(super) fn record_divergence(&mut self, evidence: &str) {
         self.standby.conflict.get_or_insert_with(|| {
             format!(
                 "{evidence}, so the voters were probably started from an old copy of their data. This standby and \
@@ -72,7 +72,7 @@ impl Node {
         self.is_standby_ahead_of(last.max(append.commit))
     }
 
-    pub(super) fn note_round(&mut self, context: RoundContext) {
+    pub(super) fn record_standby_round(&mut self, context: RoundContext) {
         if self.is_standby() {
             self.standby.rounds.truncate(MAX_ROUNDS - 1);
             self.standby.rounds.push_front((context, self.raw.raft.raft_log.committed));
@@ -95,7 +95,7 @@ impl Node {
         }
         let since = *self.standby.too_low_since.get_or_insert(self.ticks);
         if self.ticks >= since + (DISPUTE_TIMEOUTS * self.election_ticks) as u64 {
-            self.give_up_on_voters(&format!(
+            self.record_divergence(&format!(
                 "this standby has committed entry {committed}, but the leader, member {:x}, only entry {}",
                 self.raw.raft.leader_id, read.index
             ));

@@ -13,7 +13,7 @@ impl Node {
     pub fn has_ready(&self) -> bool {
         self.raw.has_ready()
             || !self.responses.is_empty()
-            || self.withheld.front().is_some_and(|entry| self.may_hand_out(entry))
+            || self.withheld.front().is_some_and(|entry| self.may_deliver(entry))
     }
 
     /// The lease changes among the entries that a leader's next step writes. No other member has heard of them yet.
@@ -85,7 +85,7 @@ impl Node {
         network.send_buffered();
         committed.append(&mut light.take_committed_entries());
         // After `advance_append`: that panics if the leader that flushed entries is no longer a member.
-        self.take_committed(committed, &mut step)?;
+        self.deliver_committed(committed, &mut step)?;
         self.step_down_if_removed();
         self.after_raft_call();
         Ok(step)
@@ -95,7 +95,7 @@ impl Node {
     fn outgoing(&mut self, messages: Vec<Message>) -> Vec<Message> {
         let mut messages = join_appends(messages);
         self.pace_stalled_followers(&mut messages);
-        self.with_additions(messages)
+        self.with_extensions(messages)
     }
 
     /// Raft counts the `data` of uncommitted entries, and subtracts it when they are committed. The log drops the `data`
@@ -107,13 +107,13 @@ impl Node {
         }
     }
 
-    fn take_committed(&mut self, entries: Vec<Entry>, step: &mut Step) -> Result<(), Error> {
+    fn deliver_committed(&mut self, entries: Vec<Entry>, step: &mut Step) -> Result<(), Error> {
         if step.install.is_some() {
             self.withheld.clear();
         }
         self.withheld.extend(entries);
         while let Some(mut entry) = self.withheld.pop_front() {
-            if !self.may_hand_out(&entry) {
+            if !self.may_deliver(&entry) {
                 self.withheld.push_front(entry);
                 break;
             }
@@ -140,17 +140,18 @@ impl Node {
     /// A follower waits until a leader announces the commit. A leader waits until a majority of the remaining voters
     /// know it. If only the leader knows it and is lost, the others may still need the vote of the removed member. They
     /// continue when the leader is back.
-    fn may_hand_out(&self, entry: &Entry) -> bool {
-        let knows = |id: &u64| {
+    fn may_deliver(&self, entry: &Entry) -> bool {
+        let knows_commit = |id: &u64| {
             // etcd does not report its commit index. It has been sent to each member that has the entry.
-            let known = |of: &raft::Progress| if self.is_mixed() { of.matched } else { of.committed_index };
+            let known =
+                |peer: &raft::Progress| if self.is_mixed() { peer.matched } else { peer.committed_index };
             self.raw.raft.prs().get(*id).is_some_and(|progress| known(progress) >= entry.index)
         };
         if !is_change(entry) || self.leader_commit >= entry.index || !self.removes_self(&entry.context) {
             return true;
         }
-        let mut stay = self.members.voters();
-        stay.retain(|id| *id != self.id.0);
-        self.is_leader() && stay.iter().filter(|id| knows(id)).count() > stay.len() / 2
+        let mut remaining = self.members.voters();
+        remaining.retain(|id| *id != self.id.0);
+        self.is_leader() && remaining.iter().filter(|id| knows_commit(id)).count() > remaining.len() / 2
     }
 }

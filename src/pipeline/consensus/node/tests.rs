@@ -125,7 +125,7 @@ fn run_on(disk: &MemoryDisk, node: &mut Node) -> Vec<(Message, HardState)> {
     recorder.sent
 }
 
-fn lead(node: &mut Node) {
+fn become_leader(node: &mut Node) {
     for _ in 0..3 * ELECTION_TICKS {
         node.tick();
     }
@@ -172,7 +172,7 @@ fn a_membership_change_is_durable_before_it_is_announced() {
 
     let (disk, change) = (MemoryDisk::default(), BEFORE + 3);
     let mut leader = node_of(&disk, Membership::new(voters(3)), WalOptions::default());
-    lead(&mut leader);
+    become_leader(&mut leader);
     leader.propose((0..BEFORE).map(|_| proposal(vec![b'c'; VALUE_BYTES])));
     leader.propose_change(proposal(Command::from(Kind::MemberChange(removal(3))).encode_to_vec()));
     leader.start_queued();
@@ -208,10 +208,10 @@ fn a_vote_is_durable_before_it_is_sent() {
     (request.index, request.log_term) = (BEGINNING.index.0, BEGINNING.term.0);
     node.receive(request).expect("accepted");
     let sent = run_on(&disk, &mut node);
-    let [(answer, durable)] = sent.as_slice() else {
+    let [(response, durable)] = sent.as_slice() else {
         panic!("not one response: {sent:?}");
     };
-    assert_eq!((answer.get_msg_type(), answer.reject), (MessageType::MsgRequestVoteResponse, false));
+    assert_eq!((response.get_msg_type(), response.reject), (MessageType::MsgRequestVoteResponse, false));
     assert_eq!((durable.term, durable.vote), (2, 2));
 }
 
@@ -252,8 +252,8 @@ fn entries_that_raft_does_not_append_need_no_space() {
     assert!(disk.failed_call().is_some());
     disk.restart();
     let sent = run(&mut node);
-    let answers: Vec<_> = sent.iter().map(|message| (message.index, message.reject)).collect();
-    assert!(answers.contains(&(5, false)), "{answers:?}");
+    let responses: Vec<_> = sent.iter().map(|message| (message.index, message.reject)).collect();
+    assert!(responses.contains(&(5, false)), "{responses:?}");
     assert_eq!(node.log().last_index().expect("known"), 5);
 }
 
@@ -285,9 +285,10 @@ fn leader_of(disk: &MemoryDisk, count: u64) -> Node {
     ] {
         run(&mut node);
         for from in 2..=count {
-            let mut answer = message(kind);
-            (answer.from, answer.index) = (from, if kind == MessageType::MsgAppendResponse { 2 } else { 0 });
-            node.receive(answer).expect("accepted");
+            let mut response = message(kind);
+            (response.from, response.index) =
+                (from, if kind == MessageType::MsgAppendResponse { 2 } else { 0 });
+            node.receive(response).expect("accepted");
         }
     }
     run(&mut node);
@@ -301,9 +302,9 @@ fn leader_with_a_snapshot_request(disk: &MemoryDisk) -> Node {
     leader.keep_log(KeptLogLimit::for_snapshots(KEPT_BYTES));
     (3..9).for_each(|index| commit_another(&mut leader, index));
     leader.cut_log(LogIndex(8), LogIndex(8), 0).expect("cut");
-    let mut answer = message(MessageType::MsgAppendResponse);
-    (answer.from, answer.index, answer.reject, answer.reject_hint) = (3, 8, true, 1);
-    leader.receive(answer).expect("accepted");
+    let mut response = message(MessageType::MsgAppendResponse);
+    (response.from, response.index, response.reject, response.reject_hint) = (3, 8, true, 1);
+    leader.receive(response).expect("accepted");
     run(&mut leader);
     assert_eq!(leader.take_snapshot_request(), Some(MemberId(3)));
     leader
@@ -329,9 +330,9 @@ fn commit_another(leader: &mut Node, index: u64) {
 
 /// A member responds that it has the log through `index`.
 fn acknowledge(leader: &mut Node, member: u64, index: u64) {
-    let mut answer = message(MessageType::MsgAppendResponse);
-    (answer.from, answer.index) = (member, index);
-    leader.receive(answer).expect("accepted");
+    let mut response = message(MessageType::MsgAppendResponse);
+    (response.from, response.index) = (member, index);
+    leader.receive(response).expect("accepted");
     run(leader);
 }
 
@@ -408,13 +409,13 @@ fn entries_kept_for_a_member_are_bounded() {
     let disk = MemoryDisk::default();
     let mut leader = leader_with_a_snapshot(&disk);
     run(&mut leader);
-    let mut most = 0;
+    let mut peak = 0;
     for last in 9..1000 {
         commit_another(&mut leader, last);
         leader.cut_log(LogIndex(last), LogIndex(last), 0).expect("cut");
-        most = most.max(leader.log().kept_bytes());
+        peak = peak.max(leader.log().kept_bytes());
     }
-    assert_eq!(most, 4 * KEPT_BYTES);
+    assert_eq!(peak, 4 * KEPT_BYTES);
     assert_eq!((leader.log().bytes(), leader.log().kept_bytes(), leader.catching_up.len()), (0, 0, 0));
 }
 

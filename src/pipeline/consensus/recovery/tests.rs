@@ -148,7 +148,7 @@ fn only_a_member_can_force_a_new_cluster() {
 }
 
 #[test]
-fn a_survivor_outlives_its_uncommitted_removal() {
+fn continue_alone_ignores_an_uncommitted_removal_of_the_survivor() {
     let (disk, mut wal, mut content) = log(None);
     let data =
         batch_of(MemberId(2), MemberChange { kind: Some(Change::Remove(1)), ..MemberChange::default() });

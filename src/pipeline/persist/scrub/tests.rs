@@ -8,10 +8,10 @@ use crate::storage::disk::{Disk, RealDisk};
 use crate::storage::wal::{Owner, Wal, WalEntry, WalOptions};
 use crate::storage::{DiskStore, DiskStoreOptions, MemoryStore, StoreBatch};
 
-fn open(folder: &Path) -> Wal {
+fn open(dir: &Path) -> Wal {
     let owner = Owner { member: MemberId(1), cluster: ClusterId(2) };
     let options = WalOptions { segment_bytes: 64 << 10 };
-    Wal::open(Arc::new(RealDisk::existing(folder)), owner, options).expect("opened").0
+    Wal::open(Arc::new(RealDisk::existing(dir)), owner, options).expect("opened").0
 }
 
 /// Six such entries fill a segment.
@@ -21,17 +21,17 @@ fn append(wal: &mut Wal, index: u64) {
 }
 
 #[test]
-fn only_lasting_damage_is_an_error() {
+fn only_persistent_wal_corruption_is_an_error() {
     for (segment, is_dropped) in [(1, false), (2, false), (1, true)] {
-        let folder = tempfile::tempdir().expect("a folder");
-        let (mut wal, store) = (open(folder.path()), MemoryStore::new());
+        let dir = tempfile::tempdir().expect("a folder");
+        let (mut wal, store) = (open(dir.path()), MemoryStore::new());
         (1..=9).for_each(|index| append(&mut wal, index));
         let name = format!("{segment:016x}.wal");
-        RealDisk::existing(folder.path()).write(&name, 5000, &[6]).expect("damaged");
+        RealDisk::existing(dir.path()).write(&name, 5000, &[6]).expect("damaged");
         let mut scrub =
-            Scrub { rows_due: Instant::now(), log: Some(folder.path().to_owned()), ..Scrub::new() };
+            Scrub { rows_due: Instant::now(), wal_dir: Some(dir.path().to_owned()), ..Scrub::new() };
         (0..segment).try_for_each(|_| scrub.step(&store, &|| ())).expect("the damage is new");
-        assert!(scrub.log_damage.as_ref().is_some_and(|place| place.contains(&name)));
+        assert!(scrub.wal_damage.as_ref().is_some_and(|location| location.contains(&name)));
         if is_dropped {
             wal.cut(LogIndex(9)).expect("cut");
         }
@@ -40,9 +40,9 @@ fn only_lasting_damage_is_an_error() {
 }
 
 #[test]
-fn writes_and_reused_segments_are_no_damage() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let mut wal = open(folder.path());
+fn concurrent_writes_and_reused_segments_are_not_corruption() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let mut wal = open(dir.path());
     let writer = std::thread::spawn(move || {
         for index in 1..300 {
             append(&mut wal, index);
@@ -50,7 +50,7 @@ fn writes_and_reused_segments_are_no_damage() {
         }
     });
     while !writer.is_finished() {
-        scrub_segment(folder.path(), 0).expect("nothing is damaged");
+        scrub_segment(dir.path(), 0).expect("nothing is damaged");
     }
     writer.join().expect("the writer succeeds");
 }
@@ -58,8 +58,8 @@ fn writes_and_reused_segments_are_no_damage() {
 #[test]
 fn batches_continue_while_the_rows_are_verified() {
     for is_damaged in [false, true] {
-        let folder = tempfile::tempdir().expect("a folder");
-        let store = DiskStore::open(folder.path(), &DiskStoreOptions::default()).expect("opened");
+        let dir = tempfile::tempdir().expect("a folder");
+        let store = DiskStore::open(dir.path(), &DiskStoreOptions::default()).expect("opened");
         let write_next = || {
             let applied = LogPosition { index: LogIndex(store.applied().index.0 + 1), term: Term(1) };
             store.write(&StoreBatch { applied, ..StoreBatch::default() }).expect("written");
@@ -69,7 +69,7 @@ fn batches_continue_while_the_rows_are_verified() {
         write_next();
         assert!(check().expect("a later batch is no damage"));
 
-        let database = folder.path().join("db-1");
+        let database = dir.path().join("db-1");
         if is_damaged {
             RealDisk::existing(&database).write("db", 0, &[6; 64]).expect("damaged");
         }

@@ -40,11 +40,11 @@ impl Hub {
                 self.cancel_compacted(stream);
                 return Ok(());
             }
-            Err(fault) => return Err(fault),
+            Err(error) => return Err(error),
         };
         // A slice that reaches the present also brings watchers of future revisions in sync.
         let last = if through < self.revision { through } else { Revision(i64::MAX) };
-        let (group, mut index) = (self.group(stream, from..=last), WatcherIndex::default());
+        let (group, mut index) = (self.ready_watchers(stream, from..=last), WatcherIndex::default());
         let cohorts = self.cohorts(&group);
         for cohort in &cohorts {
             index.insert(&self.watcher_mut(cohort[0]).range, cohort[0]);
@@ -56,11 +56,11 @@ impl Hub {
         }
         // The round may have filled up before the end of the slice. The rest is read again later.
         let end = rest.first().map_or(Revision(through.0 + 1), |next| next.at.main);
-        let mut refused = self.send_round(round, grouping, stream);
-        refused.sort_unstable();
+        let mut unsent = self.send_round(round, grouping, stream);
+        unsent.sort_unstable();
         for (next, id) in group {
             // A watcher whose events were not sent continues with the first of them.
-            let undelivered = refused.binary_search(&id).is_ok().then(|| self.watcher_mut(id).first);
+            let undelivered = unsent.binary_search(&id).is_ok().then(|| self.watcher_mut(id).first_unsent);
             self.advance(id, next, undelivered.unwrap_or(end));
         }
         Ok(())
@@ -68,11 +68,14 @@ impl Hub {
 
     /// The first revision of the next slice, and the stream for which it is read.
     fn next_slice(&mut self) -> Option<(Revision, StreamId)> {
-        let (was_newest, last) = self.last_slices;
-        let in_turn = self.lagging.range((Excluded(last), Unbounded)).chain(self.lagging.range(..=last));
+        let (use_round_robin, last) = self.last_slices;
+        let round_robin = self
+            .lagging_streams
+            .range((Excluded(last), Unbounded))
+            .chain(self.lagging_streams.range(..=last));
         let mut ready =
-            in_turn.map(|id| (*id, &self.streams[id])).filter(|(_, stream)| stream.can_catch_up());
-        let (from, stream) = match was_newest {
+            round_robin.map(|id| (*id, &self.streams[id])).filter(|(_, stream)| stream.can_catch_up());
+        let (from, stream) = match use_round_robin {
             true => ready.find_map(|(id, stream)| Some((stream.behind.first()?.0, id)))?,
             false => {
                 ready
@@ -81,16 +84,20 @@ impl Hub {
                     .1
             }
         };
-        self.last_slices = (!was_newest, if was_newest { stream } else { last });
+        self.last_slices = (!use_round_robin, if use_round_robin { stream } else { last });
         Some((from, stream))
     }
 
     /// Watchers with room whose next revision is in a range, beginning with those of one stream.
-    fn group(&self, first: StreamId, revisions: RangeInclusive<Revision>) -> Vec<(Revision, WatcherId)> {
-        let streams = self.lagging.range(first..).chain(self.lagging.range(..first));
-        let places = (*revisions.start(), WatcherId(0))..=(*revisions.end(), WatcherId(usize::MAX));
-        let with_room = streams.map(|id| &self.streams[id]).filter(|stream| stream.can_catch_up());
-        let watchers = with_room.flat_map(|stream| stream.behind.range(places.clone()));
+    fn ready_watchers(
+        &self,
+        first: StreamId,
+        revisions: RangeInclusive<Revision>,
+    ) -> Vec<(Revision, WatcherId)> {
+        let streams = self.lagging_streams.range(first..).chain(self.lagging_streams.range(..first));
+        let bounds = (*revisions.start(), WatcherId(0))..=(*revisions.end(), WatcherId(usize::MAX));
+        let ready = streams.map(|id| &self.streams[id]).filter(|stream| stream.can_catch_up());
+        let watchers = ready.flat_map(|stream| stream.behind.range(bounds.clone()));
         watchers.take(self.options.limits.watchers_per_slice).copied().collect()
     }
 
@@ -98,7 +105,9 @@ impl Hub {
     fn cohorts(&self, group: &[(Revision, WatcherId)]) -> Vec<Vec<WatcherId>> {
         let mut cohorts: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (_, id) in group {
-            let Some(Watcher { range, wants, next, .. }) = self.watchers[id.0].as_deref() else { continue };
+            let Some(Watcher { range, options: wants, next, .. }) = self.watchers[id.0].as_deref() else {
+                continue;
+            };
             let range = match range {
                 KeyRange::One(key) => (key, None),
                 KeyRange::Span(from, to) => (from, Some(to)),
@@ -131,15 +140,15 @@ impl Hub {
     /// Ends watchers whose next revision was compacted, beginning with those of one stream.
     fn cancel_compacted(&mut self, first: StreamId) {
         let compacted = self.reader.compacted();
-        for (_, slot) in self.group(first, Revision(0)..=Revision(compacted.0 - 1)) {
+        for (_, slot) in self.ready_watchers(first, Revision(0)..=Revision(compacted.0 - 1)) {
             // The watcher is gone if an earlier response has found its client disconnected.
             let Some(Some(watcher)) = self.watchers.get(slot.0) else {
                 continue;
             };
             let (stream, id) = (watcher.stream, watcher.id);
             self.remove(stream, id);
-            if let Some(owner) = self.streams.get_mut(&stream) {
-                owner.ended(id);
+            if let Some(stream_state) = self.streams.get_mut(&stream) {
+                stream_state.record_compacted(id);
             }
             self.push(stream, QueuedResponse::new(HubResponse::Compacted { id, compacted }, None));
         }

@@ -18,19 +18,19 @@ use crate::state::mvcc::{self, Change};
 
 /// The events after which a round ends with its revision: one for each `MEMORY_PER_EVENT` of the memory limit. Larger
 /// rounds put more revisions into each response of a lagging watcher, which saves CPU.
-const EVENTS: RangeInclusive<usize> = 32 << 10..=256 << 10;
+const EVENTS_PER_ROUND: RangeInclusive<usize> = 32 << 10..=256 << 10;
 const MEMORY_PER_EVENT: usize = 16 << 10;
 /// A revision is never split, so a huge one can exceed the limit of a round. At this multiple of the limit, only
 /// `UNLIMITED_WATCHERS` keep collecting, so that each round still makes progress. Any other watcher that wants a
 /// further event drops its events, and catches up later.
-const REVISION_FACTOR: usize = 4;
+const HARD_LIMIT_FACTOR: usize = 4;
 const UNLIMITED_WATCHERS: usize = 4;
 
 /// The events that are collected and not sent.
 #[derive(Default)]
 pub(super) struct Round {
     /// The watchers that got events.
-    fed: Vec<WatcherId>,
+    recipients: Vec<WatcherId>,
     /// Those of them that had to drop their events, because the round grew too large.
     deferred: Vec<WatcherId>,
     /// Those that keep collecting, however large the round grows.
@@ -45,15 +45,15 @@ pub(super) struct Round {
 
 impl Round {
     pub fn watchers(&self) -> usize {
-        self.fed.len()
+        self.recipients.len()
     }
 
     /// Whether a watcher gets one more event. Otherwise it is deferred.
     fn admits(&mut self, id: WatcherId, watcher: &mut Watcher, change: &Change) -> bool {
         if watcher.events.is_empty() {
-            watcher.first = change.at.main;
-            self.fed.push(id);
-        } else if self.events >= REVISION_FACTOR * self.max_events && !self.unlimited.contains(&id) {
+            watcher.first_unsent = change.at.main;
+            self.recipients.push(id);
+        } else if self.events >= HARD_LIMIT_FACTOR * self.max_events && !self.unlimited.contains(&id) {
             if self.unlimited.len() == UNLIMITED_WATCHERS {
                 watcher.events = CollectedEvents::default();
                 self.deferred.push(id);
@@ -75,17 +75,17 @@ impl Hub {
         changes: &mut &[Change],
     ) -> Result<Round, mvcc::Error> {
         let snapshot = self.reader.snapshot();
-        let max_events =
-            (memory::limit().unwrap_or(0) / MEMORY_PER_EVENT).clamp(*EVENTS.start(), *EVENTS.end());
+        let max_events = (memory::limit().unwrap_or(0) / MEMORY_PER_EVENT)
+            .clamp(*EVENTS_PER_ROUND.start(), *EVENTS_PER_ROUND.end());
         let (mut round, mut failed) = (Round { max_events, ..Round::default() }, None);
         while let Some(change) = changes.split_off_first() {
             let (mut lazy_event, deferred) = (LazyEvent::new(change), round.deferred.len());
             index.matching(&change.key, |id| {
                 let watcher = self.watchers[id.0].as_mut().expect("the index has only live watchers");
                 if watcher.wants(change.kind, change.at.main) && round.admits(id, watcher, change) {
-                    match lazy_event.event(watcher.wants.previous, &snapshot) {
+                    match lazy_event.event(watcher.options.previous, &snapshot) {
                         Ok(event) => watcher.events.push(change.at.main, event),
-                        Err(fault) => failed = Some(fault),
+                        Err(error) => failed = Some(error),
                     }
                 }
             });
@@ -107,62 +107,69 @@ impl Hub {
         &mut self,
         round: &mut Round,
         grouping: Grouping,
-        first: WatcherId,
+        collector: WatcherId,
         others: &[WatcherId],
     ) {
-        let (watcher, mut responses) = (self.watcher_mut(first), Vec::new());
-        let from = watcher.first;
+        let (watcher, mut responses) = (self.watcher_mut(collector), Vec::new());
+        let from = watcher.first_unsent;
         if watcher.events.is_empty() {
             // Either nothing has matched, or `first` has dropped its events. Then the others must read them again, too.
-            if round.deferred.contains(&first) {
+            if round.deferred.contains(&collector) {
                 round.deferred.extend(others);
             }
         } else {
             watcher.events.take(grouping, |revision, events| {
                 responses.push((revision, Arc::new(SharedEvents::new(events))))
             });
-            round.fed.extend(others);
-            round.shared.extend(others.iter().chain([&first]).map(|id| (*id, responses.clone())));
+            round.recipients.extend(others);
+            round.shared.extend(others.iter().chain([&collector]).map(|id| (*id, responses.clone())));
         }
-        others.iter().for_each(|id| self.watcher_mut(*id).first = from);
+        others.iter().for_each(|id| self.watcher_mut(*id).first_unsent = from);
     }
 
     /// Sends the collected events, with one send per stream. `first` is the first stream that gets memory. Returns the
     /// watchers that did not get their events.
-    pub(super) fn send_round(&mut self, round: Round, grouping: Grouping, first: StreamId) -> Vec<WatcherId> {
-        let Round { mut fed, deferred: mut refused, shared, bytes, .. } = round;
-        if !refused.is_empty() {
-            fed.retain(|id| shared.contains_key(id) || !self.watcher_mut(*id).events.is_empty());
+    pub(super) fn send_round(
+        &mut self,
+        round: Round,
+        grouping: Grouping,
+        first_stream: StreamId,
+    ) -> Vec<WatcherId> {
+        let Round { mut recipients, deferred: mut unsent, shared, bytes, .. } = round;
+        if !unsent.is_empty() {
+            recipients.retain(|id| shared.contains_key(id) || !self.watcher_mut(*id).events.is_empty());
         }
-        let stream_of =
-            |hub: &Self, id: WatcherId| hub.watchers[id.0].as_ref().map_or(first, |watcher| watcher.stream);
+        let stream_of = |hub: &Self, id: WatcherId| {
+            hub.watchers[id.0].as_ref().map_or(first_stream, |watcher| watcher.stream)
+        };
         // Groups the watchers by stream. The wrapping difference puts `first` at the front.
-        if fed.len() > 1 {
-            fed.sort_by_key(|id| stream_of(self, *id).0.wrapping_sub(first.0));
+        if recipients.len() > 1 {
+            recipients.sort_by_key(|id| stream_of(self, *id).0.wrapping_sub(first_stream.0));
         }
-        let mut rest = fed.as_slice();
+        let mut rest = recipients.as_slice();
         while let Some(next) = rest.first() {
             let stream = stream_of(self, *next);
             let (group, others) = rest.split_at(rest.partition_point(|id| stream_of(self, *id) == stream));
             rest = others;
-            let mut answers = Vec::with_capacity(group.len());
+            let mut responses = Vec::with_capacity(group.len());
             for id in group {
                 let watcher = self.watcher_mut(*id);
                 match shared.get(id) {
-                    Some(shared) => {
-                        answers.extend(shared.iter().map(|(at, events)| watcher.share(*at, events)))
-                    }
-                    None => watcher.take_events(grouping, &mut answers),
+                    Some(shared) => responses
+                        .extend(shared.iter().map(|(at, events)| watcher.shared_response(*at, events))),
+                    None => watcher.take_events(grouping, &mut responses),
                 }
-                watcher.fed = true;
+                watcher.got_events = true;
             }
-            let owner = self.streams.get_mut(&stream);
-            if let Some(Ok(events)) = owner.map(|owner| owner.try_send(answers, bytes, &mut self.outbox)) {
+            let stream_state = self.streams.get_mut(&stream);
+            if let Some(Ok(events)) =
+                stream_state.map(|stream_state| stream_state.try_send(responses, bytes, &mut self.outbox))
+            {
                 self.stats.events_sent.fetch_add(events as u64, Ordering::Relaxed);
             } else {
-                refused.extend_from_slice(group);
+                unsent.extend_from_slice(group);
             }
         }
-        refused
+        unsent
     }
 }

@@ -17,7 +17,7 @@ const OPTIONS: HubOptions =
     HubOptions { progress_interval: Duration::from_secs(600), limits: HubLimits::DEFAULT };
 
 fn request(hub: &mut Hub, command: StreamCommand) {
-    hub.request(Request { stream: StreamId(1), command, slot: None, _inbox_permit: None });
+    hub.request(Request { stream: StreamId(1), command, stream_permit: None, _inbox_permit: None });
 }
 
 fn put(keyspace: &mut Keyspace) -> Publication {
@@ -30,10 +30,10 @@ fn batch(publication: Publication) -> WatchBatch {
     WatchBatch { after: Revision(revision.0 - 1), revision, changes }
 }
 
-fn revisions(hub: &mut Hub, answers: &mut mpsc::Receiver<Delivery>) -> Vec<i64> {
+fn revisions(hub: &mut Hub, responses: &mut mpsc::Receiver<Delivery>) -> Vec<i64> {
     hub.send();
     let mut revisions = Vec::new();
-    while let Ok(queued) = answers.try_recv() {
+    while let Ok(queued) = responses.try_recv() {
         for queued in queued.responses {
             if let HubResponse::Events { events, .. } = queued.unshare().answer {
                 let pairs = events.iter().map(|event| event.decode().expect("an event").kv);
@@ -46,10 +46,10 @@ fn revisions(hub: &mut Hub, answers: &mut mpsc::Receiver<Delivery>) -> Vec<i64> 
 }
 
 /// A hub with one watcher of all keys, which starts at the next change.
-fn watched() -> (Keyspace, Hub, mpsc::Receiver<Delivery>) {
+fn hub_with_watcher() -> (Keyspace, Hub, mpsc::Receiver<Delivery>) {
     let keyspace = Keyspace::recover(Arc::new(MemoryStore::new())).expect("recovered").keyspace;
     let mut hub = Hub::new(keyspace.reader(), OPTIONS, Stats::default(), Instant::now());
-    let (sender, answers) = mpsc::channel(8);
+    let (sender, responses) = mpsc::channel(8);
     let (unread, reply_queue) = (Arc::default(), ReplyQueue::current());
     request(
         &mut hub,
@@ -69,24 +69,24 @@ fn watched() -> (Keyspace, Hub, mpsc::Receiver<Delivery>) {
         wants: WatchOptions::default(),
     };
     request(&mut hub, StreamCommand::Create(create));
-    (keyspace, hub, answers)
+    (keyspace, hub, responses)
 }
 
 #[test]
 fn a_lost_batch_is_read_from_the_store() {
-    let (mut keyspace, mut hub, mut answers) = watched();
+    let (mut keyspace, mut hub, mut responses) = hub_with_watcher();
     hub.batch(&batch(put(&mut keyspace))).expect("delivered");
     drop(put(&mut keyspace));
     hub.batch(&batch(put(&mut keyspace))).expect("handled");
     while hub.can_catch_up() {
         hub.catch_up().expect("read");
     }
-    assert_eq!(revisions(&mut hub, &mut answers), [2, 3, 4]);
+    assert_eq!(revisions(&mut hub, &mut responses), [2, 3, 4]);
 }
 
 #[test]
 fn no_batch_is_delivered_twice() {
-    let (mut keyspace, mut hub, mut answers) = watched();
+    let (mut keyspace, mut hub, mut responses) = hub_with_watcher();
     let late = batch(put(&mut keyspace));
     hub.handle_missed_changes();
     while hub.can_catch_up() {
@@ -94,13 +94,13 @@ fn no_batch_is_delivered_twice() {
     }
     hub.batch(&late).expect("handled");
     hub.batch(&batch(put(&mut keyspace))).expect("delivered");
-    assert_eq!(revisions(&mut hub, &mut answers), [2, 3]);
+    assert_eq!(revisions(&mut hub, &mut responses), [2, 3]);
 }
 
 /// This is etcd's behavior.
 #[test]
 fn a_compacted_watcher_keeps_its_id() {
-    let (mut keyspace, mut hub, mut answers) = watched();
+    let (mut keyspace, mut hub, mut responses) = hub_with_watcher();
     (0..4).for_each(|_| drop(put(&mut keyspace)));
     keyspace.compact(4).expect("compacted");
     keyspace.publish();
@@ -125,7 +125,7 @@ fn a_compacted_watcher_keeps_its_id() {
     }
     hub.send();
     let mut kinds = Vec::new();
-    while let Ok(queued) = answers.try_recv() {
+    while let Ok(queued) = responses.try_recv() {
         kinds.extend(queued.responses.iter().filter_map(|queued| match &queued.answer {
             HubResponse::Created { id: 5, .. } => Some("created"),
             HubResponse::Compacted { id: 5, .. } => Some("compacted"),
@@ -139,15 +139,15 @@ fn a_compacted_watcher_keeps_its_id() {
 
 /// Opens a stream with watchers of all keys.
 fn open(hub: &mut Hub, stream: u64, watchers: usize, start_revision: i64) -> mpsc::Receiver<Delivery> {
-    let (sender, answers) = mpsc::channel(1 << 16);
+    let (sender, responses) = mpsc::channel(1 << 16);
     let state = StreamState::new(sender, Arc::default(), ReplyQueue::current(), Account::internal().clone());
     let (key, range_end) = (Bytes::from_static(&[0]), Bytes::from_static(&[0]));
     let create = WatchCreate { key, range_end, start_revision, id: 0, wants: WatchOptions::default() };
     let creates = std::iter::repeat_n(create, watchers).map(StreamCommand::Create);
     for command in std::iter::once(StreamCommand::Open(Box::new(state))).chain(creates) {
-        hub.request(Request { stream: StreamId(stream), command, slot: None, _inbox_permit: None });
+        hub.request(Request { stream: StreamId(stream), command, stream_permit: None, _inbox_permit: None });
     }
-    answers
+    responses
 }
 
 #[test]
@@ -167,16 +167,16 @@ fn a_huge_revision_reaches_all_watchers_in_rounds() {
     const WATCHERS: usize = 400;
     let mut keyspace = Keyspace::recover(Arc::new(MemoryStore::new())).expect("recovered").keyspace;
     let mut hub = Hub::new(keyspace.reader(), OPTIONS, Stats::default(), Instant::now());
-    let mut answers = open(&mut hub, 1, WATCHERS, 0);
+    let mut responses = open(&mut hub, 1, WATCHERS, 0);
     let mut write = keyspace.write();
     (0..KEYS).for_each(|key| write.put(key.to_string().into(), Bytes::new(), LeaseId(0)));
     drop(write);
     hub.batch(&batch(keyspace.publish())).expect("delivered");
-    let mut events = revisions(&mut hub, &mut answers).len();
+    let mut events = revisions(&mut hub, &mut responses).len();
     assert!(events < KEYS * WATCHERS / 2, "{events} events at once");
     while hub.can_catch_up() {
         hub.catch_up().expect("read");
-        let more = revisions(&mut hub, &mut answers).len();
+        let more = revisions(&mut hub, &mut responses).len();
         assert!(more.is_multiple_of(KEYS), "a revision was split");
         events += more;
     }
@@ -185,7 +185,7 @@ fn a_huge_revision_reaches_all_watchers_in_rounds() {
 
 #[test]
 fn a_large_stream_closes_over_several_ticks() {
-    let (mut keyspace, mut hub, mut answers) = watched();
+    let (mut keyspace, mut hub, mut responses) = hub_with_watcher();
     let _closed = open(&mut hub, 2, 5000, 0);
     hub.close(StreamId(2));
     hub.tick(Instant::now());
@@ -197,15 +197,15 @@ fn a_large_stream_closes_over_several_ticks() {
         hub.tick(Instant::now());
         hub.catch_up().expect("read");
     }
-    assert_eq!(revisions(&mut hub, &mut answers), [2, 3]);
+    assert_eq!(revisions(&mut hub, &mut responses), [2, 3]);
     let counts = [&hub.stats.watchers, &hub.stats.slow_watchers].map(|count| count.load(Ordering::Relaxed));
     assert_eq!(counts, [1, 0]);
 }
 
 /// A client resumes after the revision of a notification, and would get events from before its watch.
 #[test]
-fn progress_is_never_below_the_revision_of_created() {
-    let (mut keyspace, mut hub, mut answers) = watched();
+fn progress_is_never_below_the_creation_revision() {
+    let (mut keyspace, mut hub, mut responses) = hub_with_watcher();
     let first = batch(put(&mut keyspace));
     request(&mut hub, StreamCommand::Progress);
     let second = batch(put(&mut keyspace));
@@ -220,20 +220,20 @@ fn progress_is_never_below_the_revision_of_created() {
         hub.tick(now);
     }
     hub.send();
-    let responses = std::iter::from_fn(|| answers.try_recv().ok()).flat_map(|sent| sent.responses);
-    let told = responses.filter_map(|queued| match queued.answer {
+    let queued_responses = std::iter::from_fn(|| responses.try_recv().ok()).flat_map(|sent| sent.responses);
+    let received = queued_responses.filter_map(|queued| match queued.answer {
         HubResponse::Created { id: 5, revision } => Some(("created", revision.0)),
         HubResponse::Progress { id: 5, revision } => Some(("periodic", revision.0)),
         HubResponse::Progress { revision, .. } => Some(("requested", revision.0)),
         _ => None,
     });
-    assert_eq!(told.collect::<Vec<_>>(), [("created", 3), ("requested", 3), ("periodic", 3)]);
+    assert_eq!(received.collect::<Vec<_>>(), [("created", 3), ("requested", 3), ("periodic", 3)]);
 }
 
 /// The first watcher stays, so the tables are never freed as a whole.
 #[test]
 fn a_burst_of_watchers_leaves_only_small_slots() {
-    let (_keyspace, mut hub, _answers) = watched();
+    let (_keyspace, mut hub, _responses) = hub_with_watcher();
     let ids = 1..=10_000_i64;
     for id in ids.clone() {
         let key = Bytes::copy_from_slice(&id.to_be_bytes());

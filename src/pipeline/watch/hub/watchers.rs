@@ -11,7 +11,7 @@ use crate::base::ids::Revision;
 
 /// The memory of a watcher without its keys.
 const WATCHER_BYTES: usize = 400;
-const TOO_MANY: &str = "decklog: open calls and watchers fill their part of the memory";
+const OUT_OF_MEMORY_TEXT: &str = "decklog: open calls and watchers fill their part of the memory";
 /// Removing this many watchers takes about half a millisecond.
 const REMOVED_PER_TICK: usize = 1024;
 
@@ -25,28 +25,31 @@ impl Hub {
         let Some(range) = create.range() else {
             return refuse(WatchRefusal::EmptyRange);
         };
-        let Some(owner) = self.streams.get_mut(&stream) else {
+        let Some(stream_state) = self.streams.get_mut(&stream) else {
             return refuse(WatchRefusal::EmptyRange);
         };
         let id = if create.id == 0 {
-            while owner.is_taken(owner.next_id) {
-                owner.next_id += 1;
+            while stream_state.is_id_in_use(stream_state.next_id) {
+                stream_state.next_id += 1;
             }
-            owner.next_id += 1;
-            owner.next_id - 1
-        } else if owner.is_taken(create.id) {
+            stream_state.next_id += 1;
+            stream_state.next_id - 1
+        } else if stream_state.is_id_in_use(create.id) {
             return refuse(WatchRefusal::DuplicateId);
         } else {
             create.id
         };
         let bytes = WATCHER_BYTES + create.key.len() + create.range_end.len();
-        let Ok(permit) = owner.account.take_now(Lane::Watchers, bytes) else {
-            return refuse(WatchRefusal::NotAllowed { code: tonic::Code::ResourceExhausted, text: TOO_MANY });
+        let Ok(permit) = stream_state.account.take_now(Lane::Watchers, bytes) else {
+            return refuse(WatchRefusal::NotAllowed {
+                code: tonic::Code::ResourceExhausted,
+                text: OUT_OF_MEMORY_TEXT,
+            });
         };
-        owner.latest_start = owner.latest_start.max(Revision(create.start_revision));
+        stream_state.latest_start = stream_state.latest_start.max(Revision(create.start_revision));
         // "From now on" counts from the store's revision. The hub may still have older batches to deliver.
         let (start, next) = if create.start_revision == 0 {
-            owner.latest_created = revision;
+            stream_state.latest_created = revision;
             (revision, revision.0 + 1)
         } else {
             (Revision(create.start_revision), create.start_revision)
@@ -55,31 +58,31 @@ impl Hub {
             stream,
             id,
             range,
-            wants: create.wants,
+            options: create.wants,
             start,
             next: Revision(next),
             in_sync: next > self.revision.0,
-            fed: false,
+            got_events: false,
             events: CollectedEvents::default(),
-            first: Revision(0),
+            first_unsent: Revision(0),
             _permit: permit,
         };
         let slot = self.add(watcher);
-        if let Some(owner) = self.streams.get_mut(&stream) {
-            owner.watchers.insert(id, slot);
+        if let Some(stream_state) = self.streams.get_mut(&stream) {
+            stream_state.watchers.insert(id, slot);
         }
         HubResponse::Created { id, revision }
     }
 
     fn add(&mut self, watcher: Watcher) -> WatcherId {
-        let slot = self.free.pop().unwrap_or(WatcherId(self.watchers.len()));
+        let slot = self.free_slots.pop().unwrap_or(WatcherId(self.watchers.len()));
         if watcher.in_sync {
             self.index.insert(&watcher.range, slot);
         } else {
             self.set_behind(watcher.stream, (watcher.next, slot), true);
             self.stats.slow_watchers.fetch_add(1, Ordering::Relaxed);
         }
-        if watcher.wants.progress {
+        if watcher.options.progress {
             self.restarts_progress |= self.wants_progress.is_empty();
             self.wants_progress.insert(slot);
         }
@@ -94,7 +97,7 @@ impl Hub {
 
     /// Removes a watcher. Returns `false` if the stream has none with this id.
     pub(super) fn remove(&mut self, stream: StreamId, id: i64) -> bool {
-        let slot = self.streams.get_mut(&stream).and_then(|owner| owner.watchers.remove(&id));
+        let slot = self.streams.get_mut(&stream).and_then(|stream_state| stream_state.watchers.remove(&id));
         slot.map(|slot| self.free_slot(slot)).is_some()
     }
 
@@ -107,24 +110,24 @@ impl Hub {
             self.stats.slow_watchers.fetch_sub(1, Ordering::Relaxed);
         }
         self.wants_progress.remove(&slot);
-        self.free.push(slot);
+        self.free_slots.push(slot);
         self.stats.watchers.fetch_sub(1, Ordering::Relaxed);
-        if self.free.len() == self.watchers.len() {
+        if self.free_slots.len() == self.watchers.len() {
             // The tables keep the capacity of their largest size, and no permit covers it any more. So the last watcher
             // frees them.
-            (self.watchers, self.free, self.index) = Default::default();
+            (self.watchers, self.free_slots, self.index) = Default::default();
         }
     }
 
     pub(super) fn close(&mut self, stream: StreamId) {
-        let Some(owner) = self.streams.remove(&stream) else {
+        let Some(stream_state) = self.streams.remove(&stream) else {
             return;
         };
-        self.lagging.remove(&stream);
-        self.waiting.remove(&stream);
+        self.lagging_streams.remove(&stream);
+        self.blocked_streams.remove(&stream);
         self.stats.streams.fetch_sub(1, Ordering::Relaxed);
-        let is_small = owner.watchers.len() <= FEW_WATCHERS;
-        for slot in owner.watchers.into_values() {
+        let is_small = stream_state.watchers.len() <= FEW_WATCHERS;
+        for slot in stream_state.watchers.into_values() {
             if is_small {
                 self.free_slot(slot);
             } else {
@@ -148,7 +151,7 @@ impl Hub {
     pub(super) fn fall_behind(&mut self, id: WatcherId) {
         let watcher = self.watchers[id.0].as_mut().expect("the watcher is live");
         watcher.in_sync = false;
-        watcher.next = watcher.first;
+        watcher.next = watcher.first_unsent;
         self.index.remove(&watcher.range, id);
         let (stream, next) = (watcher.stream, watcher.next);
         self.set_behind(stream, (next, id), true);
@@ -156,13 +159,13 @@ impl Hub {
     }
 
     /// Adds a watcher to those of its stream that are behind, or removes it.
-    pub(super) fn set_behind(&mut self, stream: StreamId, place: (Revision, WatcherId), is_behind: bool) {
-        let Some(owner) = self.streams.get_mut(&stream) else { return };
+    pub(super) fn set_behind(&mut self, stream: StreamId, entry: (Revision, WatcherId), is_behind: bool) {
+        let Some(stream_state) = self.streams.get_mut(&stream) else { return };
         if is_behind {
-            owner.behind.insert(place);
-            self.lagging.insert(stream);
-        } else if owner.behind.remove(&place) && owner.behind.is_empty() {
-            self.lagging.remove(&stream);
+            stream_state.behind.insert(entry);
+            self.lagging_streams.insert(stream);
+        } else if stream_state.behind.remove(&entry) && stream_state.behind.is_empty() {
+            self.lagging_streams.remove(&stream);
         }
     }
 }

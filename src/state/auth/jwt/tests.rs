@@ -6,9 +6,9 @@ use std::process::Command;
 use super::*;
 use crate::config::{SIGNING_METHODS, Setting};
 
-fn openssl(folder: &std::path::Path, args: &str) {
+fn openssl(dir: &std::path::Path, args: &str) {
     let output =
-        Command::new("openssl").args(args.split(' ')).current_dir(folder).output().expect("openssl runs");
+        Command::new("openssl").args(args.split(' ')).current_dir(dir).output().expect("openssl runs");
     assert!(output.status.success(), "openssl {args}: {output:?}");
 }
 
@@ -26,7 +26,7 @@ fn has_openssl() -> bool {
 }
 
 /// Creates the key files of a method: `private` and `public`.
-fn make_keys(folder: &std::path::Path, method: &str) {
+fn make_keys(dir: &std::path::Path, method: &str) {
     let new = match method {
         "ES256" => "genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -out private",
         // The format of older tools.
@@ -35,17 +35,17 @@ fn make_keys(folder: &std::path::Path, method: &str) {
         "EdDSA" => "genpkey -algorithm ED25519 -out private",
         "RS384" => "genrsa -traditional -out private 2048",
         method if method.starts_with("HS") => {
-            std::fs::write(folder.join("private"), rand::random::<[u8; 32]>()).expect("written");
+            std::fs::write(dir.join("private"), rand::random::<[u8; 32]>()).expect("written");
             return;
         }
         _ => "genrsa -out private 2048",
     };
-    openssl(folder, new);
-    openssl(folder, "pkey -in private -pubout -out public");
+    openssl(dir, new);
+    openssl(dir, "pkey -in private -pubout -out public");
 }
 
-fn config(folder: &std::path::Path, method: SigningMethod, (private, public): (bool, bool)) -> JwtConfig {
-    let file = |name: &str| NamedFile { path: folder.join(name), setting: Setting::flag("auth-token") };
+fn config(dir: &std::path::Path, method: SigningMethod, (private, public): (bool, bool)) -> JwtConfig {
+    let file = |name: &str| NamedFile { path: dir.join(name), setting: Setting::flag("auth-token") };
     JwtConfig {
         method,
         private: private.then(|| file("private")),
@@ -70,28 +70,28 @@ fn tokens_of_every_signing_method_are_verified() {
         return;
     }
     for method in SIGNING_METHODS {
-        let folder = tempfile::tempdir().expect("a folder");
-        make_keys(folder.path(), method.name);
-        let has_public = folder.path().join("public").exists();
-        let signs = Jwt::load(config(folder.path(), method, (true, has_public))).expect("the keys are good");
-        let token = signs.sign(&identity()).expect("signed");
-        assert_eq!(signs.check(&token), Some(identity()), "{method:?}");
-        assert_eq!(signs.check(&token), Some(identity()), "{method:?}, cached");
+        let dir = tempfile::tempdir().expect("a folder");
+        make_keys(dir.path(), method.name);
+        let has_public = dir.path().join("public").exists();
+        let signing = Jwt::load(config(dir.path(), method, (true, has_public))).expect("the keys are good");
+        let token = signing.sign(&identity()).expect("signed");
+        assert_eq!(signing.check(&token), Some(identity()), "{method:?}");
+        assert_eq!(signing.check(&token), Some(identity()), "{method:?}, cached");
         let (text, signed) = token.rsplit_once('.').expect("three parts");
         let other = BASE64.encode(json!({ "username": "root", "revision": 7 }).to_string());
         let header = text.split_once('.').expect("two parts").0;
         for forged in
             [format!("{header}.{other}.{signed}"), format!("{text}."), text.to_owned(), String::new()]
         {
-            assert_eq!(signs.check(&forged), None, "{method:?}: {forged}");
+            assert_eq!(signing.check(&forged), None, "{method:?}: {forged}");
         }
         if has_public {
-            let checks = Jwt::load(config(folder.path(), method, (false, true))).expect("the key is good");
-            assert_eq!(checks.check(&token), Some(identity()), "{method:?}");
-            assert_eq!(checks.sign(&identity()), None);
-            make_keys(folder.path(), method.name);
-            std::fs::copy(folder.path().join("private"), folder.path().join("other")).expect("copied");
-            let signer = Jwt::load(config(folder.path(), method, (true, false))).expect("the key is good");
+            let verifying = Jwt::load(config(dir.path(), method, (false, true))).expect("the key is good");
+            assert_eq!(verifying.check(&token), Some(identity()), "{method:?}");
+            assert_eq!(verifying.sign(&identity()), None);
+            make_keys(dir.path(), method.name);
+            std::fs::copy(dir.path().join("private"), dir.path().join("other")).expect("copied");
+            let signer = Jwt::load(config(dir.path(), method, (true, false))).expect("the key is good");
             assert_eq!(signer.check(&token), None, "{method:?}: of other keys");
         }
     }
@@ -105,14 +105,14 @@ fn the_label_of_a_key_does_not_matter() {
     // PKCS#8, PKCS#1, SEC1, and PKCS#8 of the other algorithms.
     let names = ["RS256", "RS384", "ES384", "ES256", "EdDSA"];
     for method in SIGNING_METHODS.into_iter().filter(|method| names.contains(&method.name)) {
-        let folder = tempfile::tempdir().expect("a folder");
-        make_keys(folder.path(), method.name);
-        let pem = std::fs::read_to_string(folder.path().join("private")).expect("read");
+        let dir = tempfile::tempdir().expect("a folder");
+        make_keys(dir.path(), method.name);
+        let pem = std::fs::read_to_string(dir.path().join("private")).expect("read");
         let body: String = pem.split_inclusive('\n').filter(|line| !line.starts_with("-----")).collect();
         for kind in ["", "RSA ", "EC ", "ECDSA ", "ED25519 "] {
             let pem = format!("-----BEGIN {kind}PRIVATE KEY-----\n{body}-----END {kind}PRIVATE KEY-----\n");
-            std::fs::write(folder.path().join("private"), pem).expect("written");
-            let jwt = Jwt::load(config(folder.path(), method, (true, true)));
+            std::fs::write(dir.path().join("private"), pem).expect("written");
+            let jwt = Jwt::load(config(dir.path(), method, (true, true)));
             let jwt = jwt.unwrap_or_else(|error| panic!("{method:?} as {kind}PRIVATE KEY: {error}"));
             assert_eq!(jwt.check(&jwt.sign(&identity()).expect("signed")), Some(identity()));
         }
@@ -125,23 +125,23 @@ fn previous_keys_stay_valid_after_a_reload() {
     if !has_openssl() {
         return;
     }
-    let folder = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a folder");
     let method = SIGNING_METHODS.into_iter().find(|method| method.name == "ES256").expect("a known method");
-    make_keys(folder.path(), method.name);
-    let jwt = Jwt::load(config(folder.path(), method, (true, true))).expect("the keys are good");
+    make_keys(dir.path(), method.name);
+    let jwt = Jwt::load(config(dir.path(), method, (true, true))).expect("the keys are good");
     assert!(!jwt.reload().expect("nothing is new"));
     let before = jwt.sign(&identity()).expect("signed");
-    let private = std::fs::read(folder.path().join("private")).expect("read");
-    make_keys(folder.path(), method.name);
-    let public = std::fs::read(folder.path().join("public")).expect("read");
+    let private = std::fs::read(dir.path().join("private")).expect("read");
+    make_keys(dir.path(), method.name);
+    let public = std::fs::read(dir.path().join("public")).expect("read");
     // For a moment the two files do not match.
-    std::fs::write(folder.path().join("private"), &private).expect("written");
+    std::fs::write(dir.path().join("private"), &private).expect("written");
     assert!(matches!(reload_twice(&jwt), Err(Error::Mismatch)));
     assert_eq!(jwt.check(&before), Some(identity()));
-    std::fs::write(folder.path().join("private"), b"no key").expect("written");
+    std::fs::write(dir.path().join("private"), b"no key").expect("written");
     reload_twice(&jwt).expect_err("it is no key");
-    make_keys(folder.path(), method.name);
-    assert_ne!(std::fs::read(folder.path().join("public")).expect("read"), public);
+    make_keys(dir.path(), method.name);
+    assert_ne!(std::fs::read(dir.path().join("public")).expect("read"), public);
     assert!(reload_twice(&jwt).expect("they are good"));
     let after = jwt.sign(&identity()).expect("signed");
     assert_eq!((jwt.check(&before), jwt.check(&after)), (Some(identity()), Some(identity())));
@@ -153,9 +153,9 @@ fn previous_keys_stay_valid_after_a_reload() {
 /// A slow writer first empties the file, and then writes it in pieces.
 #[test]
 fn empty_and_unfinished_secrets_are_never_used() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let write = |secret: &[u8]| std::fs::write(folder.path().join("private"), secret).expect("written");
-    let load = || Jwt::load(config(folder.path(), SIGNING_METHODS[0], (true, false)));
+    let dir = tempfile::tempdir().expect("a folder");
+    let write = |secret: &[u8]| std::fs::write(dir.path().join("private"), secret).expect("written");
+    let load = || Jwt::load(config(dir.path(), SIGNING_METHODS[0], (true, false)));
     write(b"the old secret");
     let jwt = load().expect("the key is good");
     let accepts = |secret: &[u8]| {
@@ -182,15 +182,15 @@ fn empty_and_unfinished_secrets_are_never_used() {
 
 #[test]
 fn expired_and_incomplete_tokens_are_refused() {
-    let folder = tempfile::tempdir().expect("a folder");
-    make_keys(folder.path(), "HS256");
-    let jwt = Jwt::load(config(folder.path(), SIGNING_METHODS[0], (true, false))).expect("the key is good");
+    let dir = tempfile::tempdir().expect("a folder");
+    make_keys(dir.path(), "HS256");
+    let jwt = Jwt::load(config(dir.path(), SIGNING_METHODS[0], (true, false))).expect("the key is good");
     let token = |claims: Value| {
         let text = format!("{}.{}", BASE64.encode(r#"{"alg":"HS256"}"#), BASE64.encode(claims.to_string()));
         let signed = jwt.keys.load().sign(text.as_bytes()).expect("signed");
         format!("{text}.{}", BASE64.encode(signed))
     };
-    let now = seconds();
+    let now = unix_seconds();
     for (claims, is_good) in [
         (json!({ "username": "a", "revision": 1 }), true),
         (json!({ "username": "a", "revision": 1, "exp": now + 100 }), true),

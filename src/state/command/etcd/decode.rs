@@ -33,7 +33,7 @@ const TXN_FIELD: u32 = 6;
 pub(in crate::state::command) fn commands(kind: EtcdEntryKind, data: Bytes) -> Result<Vec<Command>, String> {
     let command = match kind {
         EtcdEntryKind::Normal if data.is_empty() => None,
-        EtcdEntryKind::Normal => normal(data)?,
+        EtcdEntryKind::Normal => decode_normal(data)?,
         EtcdEntryKind::ConfChange => Some(Kind::MemberChange(member_change(data)?).into()),
     };
     Ok(command.into_iter().collect())
@@ -42,12 +42,12 @@ pub(in crate::state::command) fn commands(kind: EtcdEntryKind, data: Bytes) -> R
 /// The request of an entry that may change the keys or users of etcd's v2 API.
 pub(crate) fn v2_write(entry: &Bytes) -> Option<LoggedV2Request> {
     let (EtcdEntryKind::Normal, data) = unwrap(entry)? else { return None };
-    let LoggedRequest::V2(request) = request_of(data).ok()?.request? else { return None };
+    let LoggedRequest::V2(request) = decode_request(data).ok()?.request? else { return None };
     (request.method != "QGET" && !request.path.starts_with(b"/0/")).then_some(request)
 }
 
-fn normal(data: Bytes) -> Result<Option<Command>, String> {
-    let InternalRaftRequest { header, request, login } = request_of(data.clone())?;
+fn decode_normal(data: Bytes) -> Result<Option<Command>, String> {
+    let InternalRaftRequest { header, request, login } = decode_request(data.clone())?;
     let RequestHeader { username, auth_revision, has_outer_txn, .. } = header.unwrap_or_default();
     let kind = match (login, request) {
         (Some(login), _) => Some(auth(Auth::Login(login))),
@@ -69,7 +69,7 @@ fn normal(data: Bytes) -> Result<Option<Command>, String> {
     Ok(kind.map(|kind| Command { requester, ..kind.into() }))
 }
 
-fn request_of(data: Bytes) -> Result<InternalRaftRequest, String> {
+fn decode_request(data: Bytes) -> Result<InternalRaftRequest, String> {
     if let Ok(request) = InternalRaftRequest::decode(data.clone()) {
         return Ok(request);
     }
@@ -80,10 +80,10 @@ fn request_of(data: Bytes) -> Result<InternalRaftRequest, String> {
         return Ok(InternalRaftRequest { request: Some(LoggedRequest::V2(request)), ..Default::default() });
     }
     // Unlike prost, etcd accepts names that are not UTF-8, and any depth.
-    let (rest, txn) = fields::take(names::in_entry(data, names::escape)?, TXN_FIELD)?;
-    let mut request = InternalRaftRequest::decode(rest).map_err(fields::text)?;
+    let (rest, txn) = fields::take_field(names::translate_entry(data, names::escape)?, TXN_FIELD)?;
+    let mut request = InternalRaftRequest::decode(rest).map_err(fields::error_text)?;
     if let Some(txn) = txn {
-        request.request = Some(LoggedRequest::Txn(fields::deep_txn(txn, 0)?));
+        request.request = Some(LoggedRequest::Txn(fields::decode_deep_txn(txn, 0)?));
     }
     Ok(request)
 }
@@ -91,7 +91,7 @@ fn request_of(data: Bytes) -> Result<InternalRaftRequest, String> {
 fn kind(request: LoggedRequest, entry: &[u8]) -> Result<Option<Kind>, String> {
     use LoggedRequest as Logged;
     Ok(Some(match request {
-        Logged::V2(request) => return v2(request),
+        Logged::V2(request) => return translate_v2(request),
         Logged::Range(_)
         | Logged::Authenticate(_)
         | Logged::AuthStatus(_)
@@ -116,16 +116,16 @@ fn kind(request: LoggedRequest, entry: &[u8]) -> Result<Option<Kind>, String> {
         Logged::AuthDisable(request) => auth(Auth::Disable(request)),
         Logged::UserAdd(mut request) => {
             let password = std::mem::take(&mut request.password);
-            let hash = match request.options.is_some_and(|options| options.no_password) {
+            let password_hash = match request.options.is_some_and(|options| options.no_password) {
                 true => Some(String::new()),
-                false => hash(password, &request.hashed_password, entry),
+                false => password_hash(password, &request.hashed_password, entry),
             };
-            let Some(hashed_password) = hash else { return Ok(None) };
+            let Some(hashed_password) = password_hash else { return Ok(None) };
             auth(Auth::UserAdd(pb::AuthUserAddRequest { hashed_password, ..request }))
         }
         Logged::ChangePassword(mut request) => {
             let password = std::mem::take(&mut request.password);
-            let Some(hashed_password) = hash(password, &request.hashed_password, entry) else {
+            let Some(hashed_password) = password_hash(password, &request.hashed_password, entry) else {
                 return Ok(None);
             };
             auth(Auth::ChangePassword(pb::AuthUserChangePasswordRequest { hashed_password, ..request }))
@@ -147,23 +147,29 @@ fn auth(change: Auth) -> Kind {
 /// The bcrypt text of a password. etcd 3.5 logs it in base64, and 3.4 logs the password itself. Then the salt comes from
 /// the entry, so that all members store the same. A text that is no hash matches no password. `None` if etcd refuses
 /// the request.
-fn hash(password: String, base64: &str, entry: &[u8]) -> Option<String> {
+fn password_hash(password: String, base64: &str, entry: &[u8]) -> Option<String> {
     if password.is_empty() {
         return Some(String::from_utf8_lossy(&BASE64_STANDARD.decode(base64).ok()?).into_owned());
     }
     let (password, digest) = (names::unescape(password.into()), digest::digest(&SHA256, entry));
-    let salt = std::array::from_fn(|place| digest.as_ref()[place]);
-    let hash = bcrypt::hash_with_salt(password, BCRYPT_COST, salt);
-    Some(hash.map(|hash| hash.format_for_version(bcrypt::Version::TwoA)).unwrap_or_default())
+    let salt = std::array::from_fn(|index| digest.as_ref()[index]);
+    let password_hash = bcrypt::hash_with_salt(password, BCRYPT_COST, salt);
+    Some(
+        password_hash
+            .map(|password_hash| password_hash.format_for_version(bcrypt::Version::TwoA))
+            .unwrap_or_default(),
+    )
 }
 
 /// Clients' keys in the v2 store are separate from all other data, so their writes have no command.
-fn v2(LoggedV2Request { method, path, value, .. }: LoggedV2Request) -> Result<Option<Kind>, String> {
+fn translate_v2(
+    LoggedV2Request { method, path, value, .. }: LoggedV2Request,
+) -> Result<Option<Kind>, String> {
     let path = String::from_utf8_lossy(&path);
     let member = path.strip_prefix("/0/members/").and_then(|rest| rest.strip_suffix("/attributes"));
     match (method.as_str(), member.and_then(|id| u64::from_str_radix(id, 16).ok())) {
         ("PUT", Some(member_id)) => {
-            let EtcdMember { name, client_urls, .. } = member_of(&value)?;
+            let EtcdMember { name, client_urls, .. } = decode_member(&value)?;
             let member_attributes = Some(Attributes { name, client_urls });
             Ok(Some(Kind::MemberAttributes(ClusterMemberAttrSetRequest { member_id, member_attributes })))
         }
@@ -180,8 +186,8 @@ fn member_change(data: Bytes) -> Result<MemberChange, String> {
         ConfChange::decode(data).map_err(|error| error.to_string())?;
     let kind = match kind {
         REMOVE => Change::Remove(id),
-        UPDATE => Change::Update(pb::Member { id, ..member_of(&context)?.into() }),
-        ADD_VOTER | ADD_LEARNER => match member_of(&context)? {
+        UPDATE => Change::Update(pb::Member { id, ..decode_member(&context)?.into() }),
+        ADD_VOTER | ADD_LEARNER => match decode_member(&context)? {
             member if member.is_promotion => Change::Promote(id),
             member => Change::Add(pb::Member { id, is_learner: kind == ADD_LEARNER, ..member.into() }),
         },
@@ -190,6 +196,6 @@ fn member_change(data: Bytes) -> Result<MemberChange, String> {
     Ok(MemberChange { kind: Some(kind), max_learners: Some(MAX_LEARNERS) })
 }
 
-fn member_of(json: &[u8]) -> Result<EtcdMember, String> {
+fn decode_member(json: &[u8]) -> Result<EtcdMember, String> {
     serde_json::from_slice(json).map_err(|error| format!("its member is invalid: {error}"))
 }

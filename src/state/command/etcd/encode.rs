@@ -6,7 +6,8 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::{
-    ADD_LEARNER, ADD_VOTER, EtcdEntryKind, EtcdMember, REMOVE, UPDATE, has_outer_put, names, operations, wrap,
+    ADD_LEARNER, ADD_VOTER, EtcdEntryKind, EtcdMember, REMOVE, UPDATE, has_top_level_put, names, operations,
+    wrap,
 };
 use crate::state::command::{Command, Kind};
 use crate::wire::etcd_raft::{ConfChange, InternalRaftRequest, LoggedRequest, RequestHeader};
@@ -18,7 +19,7 @@ use crate::wire::log::member_change::Kind as Change;
 
 /// The wrapped entry for a command, with this request id. `None` if etcd has no such command.
 /// etcd's entries are valid in any term. So only the leader of `only_in_term` may append such a command.
-pub(crate) fn entry_of(command: Command, id: u64) -> Option<Bytes> {
+pub(crate) fn encode_entry(command: Command, id: u64) -> Option<Bytes> {
     let Command { kind, only_in_term, requester } = command;
     let (mut login, mut has_outer_txn) = (None, false);
     let has_names = requester.is_some() || matches!(kind, Some(Kind::Auth(_)));
@@ -31,7 +32,7 @@ pub(crate) fn entry_of(command: Command, id: u64) -> Option<Bytes> {
         }
         Kind::Put(request) => LoggedRequest::Put(request),
         Kind::DeleteRange(request) => LoggedRequest::DeleteRange(request),
-        Kind::Txn(request) => match key_of_put(&request).filter(|_| !has_outer_put(&request)) {
+        Kind::Txn(request) => match first_put_key(&request).filter(|_| !has_top_level_put(&request)) {
             Some(key) => {
                 has_outer_txn = true;
                 LoggedRequest::Txn(outer_txn(request, key))
@@ -53,8 +54,8 @@ pub(crate) fn entry_of(command: Command, id: u64) -> Option<Bytes> {
         Kind::Downgrade(request) => LoggedRequest::Downgrade(request),
         Kind::Auth(change) => {
             let change = change.kind?;
-            if let Auth::Login(own) = &change {
-                login = Some(own.clone());
+            if let Auth::Login(request_login) = &change {
+                login = Some(request_login.clone());
             }
             auth(change)
         }
@@ -68,15 +69,15 @@ pub(crate) fn entry_of(command: Command, id: u64) -> Option<Bytes> {
     let request = InternalRaftRequest { header: Some(header), request: Some(request), login };
     let mut entry = Bytes::from(request.encode_to_vec());
     if has_names {
-        entry = names::in_entry(entry, names::unescape).expect("the entry was just encoded");
+        entry = names::translate_entry(entry, names::unescape).expect("the entry was just encoded");
     }
     Some(wrap(EtcdEntryKind::Normal, entry))
 }
 
-fn key_of_put(txn: &pb::TxnRequest) -> Option<Bytes> {
+fn first_put_key(txn: &pb::TxnRequest) -> Option<Bytes> {
     operations(txn).find_map(|operation| match operation {
         Request::RequestPut(put) => Some(put.key.clone()),
-        Request::RequestTxn(nested) => key_of_put(nested),
+        Request::RequestTxn(nested) => first_put_key(nested),
         _ => None,
     })
 }

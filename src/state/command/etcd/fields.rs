@@ -24,20 +24,20 @@ const NESTED_TXN: u32 = 4;
 /// Why the message is invalid, and the errors of `change`.
 pub(super) fn rewrite(
     mut message: Bytes,
-    change: &mut dyn FnMut(u32, Bytes) -> Result<Bytes, String>,
+    transform: &mut dyn FnMut(u32, Bytes) -> Result<Bytes, String>,
 ) -> Result<Bytes, String> {
     let mut out = Vec::new();
     while message.has_remaining() {
         let field = message.clone();
-        let (number, kind) = decode_key(&mut message).map_err(text)?;
+        let (number, kind) = decode_key(&mut message).map_err(error_text)?;
         let mut content = message.clone();
-        skip_field(kind, number, &mut message, DecodeContext::default()).map_err(text)?;
+        skip_field(kind, number, &mut message, DecodeContext::default()).map_err(error_text)?;
         if kind != WireType::LengthDelimited {
             out.put_slice(&field[..field.len() - message.len()]);
             continue;
         }
-        decode_varint(&mut content).map_err(text)?;
-        let content = change(number, content.slice(..content.len() - message.len()))?;
+        decode_varint(&mut content).map_err(error_text)?;
+        let content = transform(number, content.slice(..content.len() - message.len()))?;
         encode_key(number, kind, &mut out);
         encode_varint(content.len() as u64, &mut out);
         out.put(content);
@@ -49,14 +49,14 @@ pub(super) fn rewrite(
 ///
 /// # Errors
 /// Why the message is invalid.
-pub(super) fn deep_txn(message: Bytes, depth: usize) -> Result<pb::TxnRequest, String> {
+pub(super) fn decode_deep_txn(message: Bytes, depth: usize) -> Result<pb::TxnRequest, String> {
     if depth > MAX_NESTED_TXNS {
         return Err(format!("it nests more than {MAX_NESTED_TXNS} transactions"));
     }
     let mut txn = pb::TxnRequest::default();
     rewrite(message, &mut |number, content| {
         match number {
-            COMPARE => txn.compare.push(pb::Compare::decode(content).map_err(text)?),
+            COMPARE => txn.compare.push(pb::Compare::decode(content).map_err(error_text)?),
             SUCCESS => txn.success.push(operation(content, depth)?),
             FAILURE => txn.failure.push(operation(content, depth)?),
             _ => {}
@@ -67,12 +67,12 @@ pub(super) fn deep_txn(message: Bytes, depth: usize) -> Result<pb::TxnRequest, S
 }
 
 fn operation(message: Bytes, depth: usize) -> Result<pb::RequestOp, String> {
-    let (rest, nested) = take(message, NESTED_TXN)?;
+    let (rest, nested) = take_field(message, NESTED_TXN)?;
     match nested {
         Some(nested) => {
-            Ok(pb::RequestOp { request: Some(Request::RequestTxn(deep_txn(nested, depth + 1)?)) })
+            Ok(pb::RequestOp { request: Some(Request::RequestTxn(decode_deep_txn(nested, depth + 1)?)) })
         }
-        None => pb::RequestOp::decode(rest).map_err(text),
+        None => pb::RequestOp::decode(rest).map_err(error_text),
     }
 }
 
@@ -80,7 +80,7 @@ fn operation(message: Bytes, depth: usize) -> Result<pb::RequestOp, String> {
 ///
 /// # Errors
 /// Why the message is invalid.
-pub(super) fn take(message: Bytes, field: u32) -> Result<(Bytes, Option<Bytes>), String> {
+pub(super) fn take_field(message: Bytes, field: u32) -> Result<(Bytes, Option<Bytes>), String> {
     let mut taken = None;
     let rest = rewrite(message, &mut |number, content| {
         if number != field {
@@ -92,6 +92,6 @@ pub(super) fn take(message: Bytes, field: u32) -> Result<(Bytes, Option<Bytes>),
     Ok((rest, taken))
 }
 
-pub(super) fn text(error: DecodeError) -> String {
+pub(super) fn error_text(error: DecodeError) -> String {
     error.to_string()
 }

@@ -39,7 +39,7 @@ pub(crate) fn unescape(name: Bytes) -> Bytes {
 ///
 /// # Errors
 /// Why the message is invalid.
-pub(crate) fn in_message(
+pub(crate) fn translate_fields(
     message: Bytes,
     fields: &[u32],
     translate: NameTranslation,
@@ -51,9 +51,9 @@ pub(crate) fn in_message(
 ///
 /// # Errors
 /// Why the message is invalid.
-pub(super) fn in_entry(entry: Bytes, translate: NameTranslation) -> Result<Bytes, String> {
+pub(super) fn translate_entry(entry: Bytes, translate: NameTranslation) -> Result<Bytes, String> {
     rewrite(entry, &mut |number, request| {
-        let texts: &[u32] = match number {
+        let string_fields: &[u32] = match number {
             // The header.
             100 => &[2],
             // Additions of users, and changes of passwords.
@@ -65,6 +65,6 @@ pub(super) fn in_entry(entry: Bytes, translate: NameTranslation) -> Result<Bytes
             1101 | 1200 | 1201 | 1203 | 1204 => &[1],
             _ => return Ok(request),
         };
-        in_message(request, texts, translate)
+        translate_fields(request, string_fields, translate)
     })
 }

@@ -24,27 +24,27 @@ impl EtcdPatch {
 
     /// A permission for an empty range is refused.
     pub fn refuses_empty_permissions(self) -> bool {
-        self.has([25, 8, 0, 0])
+        self.is_at_least([25, 8, 0, 0])
     }
 
     /// An administrator may revoke any lease, also with an old token.
-    pub fn trusts_revoking_administrators(self) -> bool {
-        self.has([27, 10, 0, 0])
+    pub fn lets_admins_revoke_any_lease(self) -> bool {
+        self.is_at_least([27, 10, 0, 0])
     }
 
     /// The operations in a nested transaction need permissions.
     pub fn checks_nested_permissions(self) -> bool {
-        self.has([42, 28, 9, 0])
+        self.is_at_least([42, 28, 9, 0])
     }
 
     /// In a transaction, a put needs permissions for its previous pair and for its lease.
-    pub fn checks_whole_puts_in_txns(self) -> bool {
-        self.has([44, 30, 11, 0])
+    pub fn fully_checks_txn_puts(self) -> bool {
+        self.is_at_least([44, 30, 11, 0])
     }
 
     /// NOSPACE also refuses a put in a nested transaction.
     pub fn counts_nested_puts(self) -> bool {
-        self.has([u32::MAX, 33, 14, 1]) && self.minor > OLDEST_MINOR
+        self.is_at_least([u32::MAX, 33, 14, 1]) && self.minor > OLDEST_MINOR
     }
 
     /// The newest alarm replaces all other checks, even those of permissions. The end of an alarm restores only the
@@ -59,7 +59,9 @@ impl EtcdPatch {
     }
 
     /// `first` has the first patch with a rule, for each minor version.
-    fn has(self, first: [u32; 4]) -> bool {
-        first.get(self.minor.saturating_sub(OLDEST_MINOR) as usize).is_none_or(|first| self.patch >= *first)
+    fn is_at_least(self, first_patches: [u32; 4]) -> bool {
+        first_patches
+            .get(self.minor.saturating_sub(OLDEST_MINOR) as usize)
+            .is_none_or(|first_patches| self.patch >= *first_patches)
     }
 }

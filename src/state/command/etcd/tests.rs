@@ -23,7 +23,7 @@ fn nested_put(depth: usize) -> TxnRequest {
 }
 
 #[test]
-fn unmarked_entries_are_told_apart_by_their_ids() {
+fn request_id_identifies_the_proposer_of_unmarked_entries() {
     let unmarked = |id| {
         let header = Some(RequestHeader { id, ..Default::default() });
         wrap(
@@ -33,10 +33,10 @@ fn unmarked_entries_are_told_apart_by_their_ids() {
     };
     // The id of a member of etcd that started in December 2026.
     let id = 0xabcd << 48 | (1_798_000_000_000 % (1 << 40)) << 8;
-    let own = entry_of(Kind::Txn(nested_put(0)).into(), id).expect("etcd has this command");
+    let marked = encode_entry(Kind::Txn(nested_put(0)).into(), id).expect("etcd has this command");
     assert_eq!(proposer(&unmarked(id)), Some(Proposer::Etcd));
     assert_eq!(
-        [proposer(&unmarked(0xabcd << 48 | u64::MAX >> 17)), proposer(&own)],
+        [proposer(&unmarked(0xabcd << 48 | u64::MAX >> 17)), proposer(&marked)],
         [Some(Proposer::Decklog); 2]
     );
 }
@@ -47,12 +47,12 @@ fn a_nested_put_gets_an_outer_transaction() {
     let txn =
         b"\x32\x16\x12\x0d\x22\x0b\x12\x09\x22\x07\x12\x05\x12\x03\x0a\x01\x6b\x1a\x05\x12\x03\x0a\x01\x6b";
     let header = b"\xa2\x06\x0a\x08\x01\x80\xe2\x09\x01\x88\xe2\x09\x01";
-    let entry = entry_of(Kind::Txn(nested_put(1)).into(), 1).expect("etcd has this command");
+    let entry = encode_entry(Kind::Txn(nested_put(1)).into(), 1).expect("etcd has this command");
     assert_eq!(unwrap(&entry).expect("it has etcd's form").1, [&txn[..], &header[..]].concat());
 }
 
 #[test]
-fn commands_survive_etcds_form() {
+fn commands_round_trip_through_etcd_format() {
     let auth = |kind| Kind::Auth(AuthChange { kind: Some(kind) });
     let change = |kind| Kind::MemberChange(MemberChange { kind: Some(kind), max_learners: Some(1) }).into();
     let member =
@@ -74,7 +74,7 @@ fn commands_survive_etcds_form() {
         change(Change::Remove(3)),
     ];
     for command in commands {
-        let entry = entry_of(command.clone(), 99).expect("etcd has this command");
+        let entry = encode_entry(command.clone(), 99).expect("etcd has this command");
         assert_eq!(request_id(&entry), Some(99));
         assert_eq!(command::decode(1, &entry).expect("the entry is valid").commands, [command]);
     }

@@ -80,7 +80,7 @@ impl File {
         let file = fs::File::open(path).map_err(io_error)?;
         let bytes = file.metadata().map_err(io_error)?.len();
         let Some(meta) = newest_meta(&file).map_err(io_error)? else {
-            return Err(damaged(&why_no_header(&file).map_err(io_error)?));
+            return Err(damaged(&explain_missing_header(&file).map_err(io_error)?));
         };
         if meta.pages.checked_mul(meta.page_bytes).is_none_or(|all| all > bytes) {
             return Err(damaged("the file is truncated"));
@@ -122,9 +122,9 @@ impl File {
     pub fn visit(
         &self,
         bucket: &BucketRoot,
-        take: &mut dyn FnMut(Bytes, Bytes) -> Result<(), Error>,
+        visitor: &mut dyn FnMut(Bytes, Bytes) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        self.walk(bucket, &mut |key, value, _| take(key, value))
+        self.walk(bucket, &mut |key, value, _| visitor(key, value))
     }
 
     /// The last key of a bucket.
@@ -132,7 +132,7 @@ impl File {
     /// # Errors
     /// `Io`, `Damaged`.
     pub fn last_key(&self, bucket: &BucketRoot) -> Result<Option<Bytes>, Error> {
-        let mut page = self.root_of(bucket)?;
+        let mut page = self.root_page(bucket)?;
         for _ in 0..MAX_DEPTH {
             let Some(last) = page.elements.checked_sub(1) else { return Ok(None) };
             match page.element(last).ok_or_else(|| self.damaged("a page is too short for its elements"))? {
@@ -146,9 +146,9 @@ impl File {
     fn walk(
         &self,
         tree: &BucketRoot,
-        take: &mut dyn FnMut(Bytes, Bytes, bool) -> Result<(), Error>,
+        visitor: &mut dyn FnMut(Bytes, Bytes, bool) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let mut levels = vec![self.root_of(tree)?];
+        let mut levels = vec![self.root_page(tree)?];
         // A valid tree has each page only once, so its pages are not larger than the file.
         let mut bytes_left = self.bytes();
         let mut last: Option<Bytes> = None;
@@ -173,14 +173,14 @@ impl File {
                         return Err(self.damaged("its keys are not sorted"));
                     }
                     last = Some(key.clone());
-                    take(key, value, is_bucket)?;
+                    visitor(key, value, is_bucket)?;
                 }
             }
         }
         Ok(())
     }
 
-    fn root_of(&self, tree: &BucketRoot) -> Result<Page, Error> {
+    fn root_page(&self, tree: &BucketRoot) -> Result<Page, Error> {
         match tree {
             BucketRoot::Page(number) => self.page(*number),
             BucketRoot::Inline(bytes) => self.parse_page(bytes.clone()),
@@ -199,11 +199,11 @@ impl File {
         }
         let first = read(1)?;
         let mut header = &first[..HEADER_BYTES];
-        let (id, more) = (header.get_u64_le(), u64::from((&first[12..]).get_u32_le()));
-        if id != number || more >= pages - number {
+        let (id, overflow) = (header.get_u64_le(), u64::from((&first[12..]).get_u32_le()));
+        if id != number || overflow >= pages - number {
             return Err(self.damaged(format!("page {number} has an invalid header")));
         }
-        self.parse_page(if more == 0 { first } else { read(1 + more)? }.into())
+        self.parse_page(if overflow == 0 { first } else { read(1 + overflow)? }.into())
     }
 
     fn parse_page(&self, bytes: Bytes) -> Result<Page, Error> {
@@ -239,11 +239,11 @@ impl Page {
 
 /// The size of the database whose file begins with these bytes. `None` for a file of another kind.
 pub(crate) fn database_bytes(start: &[u8]) -> Option<u64> {
-    let meta = meta_of(start.get(HEADER_BYTES..)?.first_chunk()?)?;
+    let meta = parse_meta(start.get(HEADER_BYTES..)?.first_chunk()?)?;
     meta.pages.checked_mul(meta.page_bytes)
 }
 
-fn why_no_header(file: &fs::File) -> io::Result<String> {
+fn explain_missing_header(file: &fs::File) -> io::Result<String> {
     let mut start = Vec::new();
     file.take(512).read_to_end(&mut start)?;
     let has =
@@ -274,20 +274,20 @@ fn meta_at(file: &fs::File, offset: u64) -> io::Result<Option<Meta>> {
     let mut bytes = [0; META_BYTES + 8];
     match file.read_exact_at(&mut bytes, offset + HEADER_BYTES as u64) {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),
-        read => read.map(|()| meta_of(&bytes)),
+        read => read.map(|()| parse_meta(&bytes)),
     }
 }
 
-fn meta_of(bytes: &[u8; META_BYTES + 8]) -> Option<Meta> {
+fn parse_meta(bytes: &[u8; META_BYTES + 8]) -> Option<Meta> {
     let mut meta = &bytes[..];
     let (magic, version, page_bytes) = (meta.get_u32_le(), meta.get_u32_le(), meta.get_u32_le());
     meta.advance(4);
     let root = meta.get_u64_le();
     // The sequence of the root bucket, and the page of the freelist.
     meta.advance(16);
-    let (pages, transaction, sum) = (meta.get_u64_le(), meta.get_u64_le(), meta.get_u64_le());
+    let (pages, transaction, stored_checksum) = (meta.get_u64_le(), meta.get_u64_le(), meta.get_u64_le());
     let is_valid = (magic, version) == (MAGIC, VERSION)
-        && sum == checksum(&bytes[..META_BYTES])
+        && stored_checksum == checksum(&bytes[..META_BYTES])
         && page_bytes.is_power_of_two()
         && (512..=65536).contains(&page_bytes);
     is_valid.then_some(Meta { page_bytes: page_bytes.into(), root, pages, transaction })

@@ -8,7 +8,7 @@ use super::*;
 type Pairs = Vec<(Bytes, Bytes)>;
 
 /// A file with two buckets: one has these pairs, the other is empty.
-fn file_of(pairs: &Pairs) -> Vec<u8> {
+fn build_file(pairs: &Pairs) -> Vec<u8> {
     let mut pages = Vec::new();
     let mut take = |number: u64, page: &Page| {
         let bytes = page.encode(number);
@@ -30,8 +30,8 @@ fn file_of(pairs: &Pairs) -> Vec<u8> {
 }
 
 fn read(bytes: &[u8]) -> Result<(Pairs, Option<Bytes>), crate::state::etcd_files::Error> {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("db");
+    let dir = tempfile::tempdir().expect("a folder");
+    let path = dir.path().join("db");
     std::fs::write(&path, bytes).expect("written");
     let file = File::open(&path)?;
     let buckets = file.buckets()?;
@@ -55,20 +55,20 @@ fn pairs_are_read_as_they_were_written() {
     // Up to three levels of branches.
     for count in [0, 1, 2, 100, 5000, 300_000] {
         let pairs = numbered(count, b"value");
-        let (found, last) = read(&file_of(&pairs)).expect("the file is valid");
+        let (found, last) = read(&build_file(&pairs)).expect("the file is valid");
         assert!(found == pairs, "{count} pairs");
         assert_eq!(last, pairs.last().map(|(key, _)| key.clone()));
     }
     // A large value continues in the next pages.
     let pairs = numbered(5, &[7; 100_000]);
-    assert!(read(&file_of(&pairs)).expect("the file is valid").0 == pairs);
+    assert!(read(&build_file(&pairs)).expect("the file is valid").0 == pairs);
 }
 
 #[test]
 fn files_have_little_unused_space() {
     for bytes in [100, 1400, 2100, 4200, 9000, 70_000] {
         let pairs = numbered(2_000_000 / bytes, &vec![7; bytes as usize]);
-        let (file, needed) = (file_of(&pairs), pairs.len() * (bytes as usize + 4 + ELEMENT_BYTES));
+        let (file, needed) = (build_file(&pairs), pairs.len() * (bytes as usize + 4 + ELEMENT_BYTES));
         assert!(file.len() < needed + needed / 11, "values of {bytes} bytes: {} for {needed}", file.len());
         assert!(read(&file).expect("the file is valid").0 == pairs);
     }
@@ -79,7 +79,7 @@ fn files_have_little_unused_space() {
 fn branches_have_two_children() {
     let value = [0; 4000];
     for leaves in 2..700 {
-        let file = file_of(&numbered(leaves, &value));
+        let file = build_file(&numbered(leaves, &value));
         for page in file.chunks(4096).skip(2).filter(|page| page[8..10] == BRANCH.to_le_bytes()) {
             let children = u16::from_le_bytes([page[10], page[11]]);
             assert!(children >= 2, "{leaves} leaves: a branch with {children}");
@@ -89,8 +89,8 @@ fn branches_have_two_children() {
 
 /// All elements of a branch lead to the same page, and the leaf is empty. So no key can be out of order.
 #[test]
-fn repeated_pages_are_damage() {
-    let mut file = file_of(&numbered(300_000, &[]));
+fn repeated_pages_are_reported_as_corruption() {
+    let mut file = build_file(&numbered(300_000, &[]));
     let numbers_of = |kind: u16| {
         let pages = file.chunks(4096).enumerate().skip(2);
         pages.filter(move |(_, page)| page[8..10] == kind.to_le_bytes()).map(|(number, _)| number)
@@ -99,8 +99,8 @@ fn repeated_pages_are_damage() {
     let branches: Vec<usize> = numbers_of(BRANCH).collect();
     assert!(branches.len() > 5, "{branches:?}");
     file[leaf * 4096 + 10..][..2].fill(0);
-    for (place, number) in branches.iter().enumerate() {
-        let below = if place == 0 { leaf } else { branches[place - 1] } as u64;
+    for (index, number) in branches.iter().enumerate() {
+        let below = if index == 0 { leaf } else { branches[index - 1] } as u64;
         let page = &mut file[number * 4096..][..4096];
         let elements = usize::from(u16::from_le_bytes([page[10], page[11]]));
         for element in page[HEADER_BYTES..].chunks_mut(ELEMENT_BYTES).take(elements) {
@@ -116,11 +116,11 @@ proptest! {
 
     /// Damage causes an error, or changes only keys and values. The reader never panics.
     #[test]
-    fn any_bytes_are_pairs_or_an_error(flips in proptest::collection::vec((0.0..1.0, any::<u8>()), 1..8), length in 0.0..1.2) {
-        let whole = file_of(&numbered(600, &[1; 20]));
+    fn corrupt_files_never_cause_a_panic(flips in proptest::collection::vec((0.0..1.0, any::<u8>()), 1..8), length in 0.0..1.2) {
+        let whole = build_file(&numbered(600, &[1; 20]));
         let mut damaged = whole.clone();
-        for (place, byte) in flips {
-            damaged[(whole.len() as f64 * place) as usize] = byte;
+        for (fraction, byte) in flips {
+            damaged[(whole.len() as f64 * fraction) as usize] = byte;
         }
         damaged.truncate((whole.len() as f64 * length) as usize);
         if let Err(error) = read(&damaged) {

@@ -7,7 +7,7 @@ use super::{BRANCH, BUCKET, ELEMENT_BYTES, HEADER_BYTES, LEAF, MAGIC, META, VERS
 /// The page size of etcd on most machines.
 const PAGE_BYTES: usize = 4096;
 /// A leaf may leave this part of its size unused.
-const UNUSED_PART: usize = 16;
+const MAX_UNUSED_DIVISOR: usize = 16;
 /// A file begins with two meta pages.
 const META_PAGES: u64 = 2;
 /// The value for a file without a freelist. There are no free pages.
@@ -46,8 +46,8 @@ impl Layout {
             out.put_u64_le(self.pages);
             // The number of the transaction. bbolt uses the meta page with the higher one.
             out.put_u64_le(META_PAGES - number);
-            let sum = checksum(&out[begin..]);
-            out.put_u64_le(sum);
+            let meta_checksum = checksum(&out[begin..]);
+            out.put_u64_le(meta_checksum);
             out.resize(out.len().next_multiple_of(PAGE_BYTES), 0);
         }
         out
@@ -97,13 +97,13 @@ impl Page {
         Self { kind, elements: Vec::new(), bytes: HEADER_BYTES }
     }
 
-    fn has_room_for(&self, element: &Element) -> bool {
+    fn can_hold(&self, element: &Element) -> bool {
         let unused = self.bytes.next_multiple_of(PAGE_BYTES) - self.bytes;
         element.bytes() <= unused
             || match self.kind {
                 // etcd counts the file against its quota. So a leaf takes overflow pages until the last one is nearly
                 // full. bbolt splits it at the next change.
-                LEAF => unused > self.bytes / UNUSED_PART,
+                LEAF => unused > self.bytes / MAX_UNUSED_DIVISOR,
                 // A full branch gives its last child to the next page, and both need two.
                 _ => self.elements.len() < 3,
             }
@@ -170,19 +170,19 @@ impl Page {
 /// Assigns numbers to the pages after the meta pages.
 pub struct PageWriter<'a, E> {
     next: u64,
-    take: &'a mut dyn FnMut(u64, &Page) -> Result<(), E>,
+    emit: &'a mut dyn FnMut(u64, &Page) -> Result<(), E>,
 }
 
 impl<'a, E> PageWriter<'a, E> {
     /// `take` gets each page with its number, in the order of the file.
-    pub fn new(take: &'a mut dyn FnMut(u64, &Page) -> Result<(), E>) -> Self {
-        Self { next: META_PAGES, take }
+    pub fn new(emit: &'a mut dyn FnMut(u64, &Page) -> Result<(), E>) -> Self {
+        Self { next: META_PAGES, emit }
     }
 
     fn write(&mut self, page: &Page) -> Result<u64, E> {
         let number = self.next;
         self.next += page.pages();
-        (self.take)(number, page)?;
+        (self.emit)(number, page)?;
         Ok(number)
     }
 
@@ -225,16 +225,16 @@ impl BucketWriter {
         if level == self.levels.len() {
             self.levels.push(Page::new(BRANCH));
         }
-        if !self.levels[level].has_room_for(&element) {
+        if !self.levels[level].can_hold(&element) {
             let next = self.levels[level].split();
-            self.close(level, next, writer)?;
+            self.finish_page(level, next, writer)?;
         }
         self.levels[level].push(element);
         Ok(())
     }
 
     /// Writes the page of a level, and adds it to the level above. `next` takes its place.
-    fn close<E>(&mut self, level: usize, next: Page, writer: &mut PageWriter<'_, E>) -> Result<(), E> {
+    fn finish_page<E>(&mut self, level: usize, next: Page, writer: &mut PageWriter<'_, E>) -> Result<(), E> {
         let page = std::mem::replace(&mut self.levels[level], next);
         let number = writer.write(&page)?;
         let key = page.elements.into_iter().next().map(|first| first.key).unwrap_or_default();
@@ -253,7 +253,7 @@ impl BucketWriter {
                 return Ok(*root);
             }
             let next = Page::new(self.levels[level].kind);
-            self.close(level, next, writer)?;
+            self.finish_page(level, next, writer)?;
         }
         unreachable!("a level has fewer pages than the one below")
     }

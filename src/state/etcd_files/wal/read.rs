@@ -11,7 +11,7 @@ use prost::Message;
 use prost::encoding::decode_varint;
 
 use super::{CHECKSUM, ENTRY, HAS_PADDING, LENGTH_BYTES, METADATA, Metadata, Record, SIZE_BITS, SNAPSHOT};
-use super::{STATE, SnapshotMark, segment_name};
+use super::{STATE, SnapshotRecord, segment_name};
 use crate::base::ids::{ClusterId, LogIndex, LogPosition, MemberId, Term};
 use crate::state::etcd_files::{DirectoryError, Error};
 use crate::storage::wal::{HardState, Owner};
@@ -26,7 +26,7 @@ const MAX_HEADER_BYTES: u64 = 24;
 /// Leaves room for counting on.
 const MAX_NUMBER: u64 = i64::MAX as u64;
 
-pub(crate) struct EtcdLog {
+pub(crate) struct EtcdWal {
     pub owner: Owner,
     pub hard_state: HardState,
     /// The newest committed snapshot. The log has all entries after it.
@@ -44,12 +44,12 @@ pub(crate) struct EtcdLog {
 struct Entries {
     /// The index of the entry before the first one.
     after: u64,
-    places: Vec<Place>,
+    locations: Vec<RecordLocation>,
 }
 
 /// The record of an entry.
 #[derive(Clone, Copy)]
-struct Place {
+struct RecordLocation {
     term: u64,
     segment: usize,
     offset: u64,
@@ -68,14 +68,14 @@ struct Scan {
     is_torn: bool,
 }
 
-impl EtcdLog {
+impl EtcdWal {
     /// Reads all segments in a folder.
     ///
     /// # Errors
     /// `NoLog`, `Damaged`, `File`.
-    pub fn read(folder: &Path) -> Result<Self, DirectoryError> {
-        let damaged = |detail: String| DirectoryError::damaged(folder, detail);
-        let (paths, mut scan, mut segments) = (segments_in(folder)?, Scan::default(), Vec::new());
+    pub fn read(dir: &Path) -> Result<Self, DirectoryError> {
+        let damaged = |detail: String| DirectoryError::damaged(dir, detail);
+        let (paths, mut scan, mut segments) = (list_segments(dir)?, Scan::default(), Vec::new());
         for (number, path) in paths.iter().enumerate() {
             let file = File::open(path).map_err(|source| Error::io(path, source))?;
             scan.segment((number, path, &file), number + 1 == paths.len())?;
@@ -91,8 +91,8 @@ impl EtcdLog {
             return Err(damaged(format!("entry {} is missing", entries.after)));
         }
         // A snapshot from the leader replaces a log that does not lead up to it. Entries written later follow it.
-        if index > entries.after && entries.place(index).is_none_or(|place| place.term != term) {
-            entries.places.retain(|place| (place.segment, place.offset) > record);
+        if index > entries.after && entries.location(index).is_none_or(|location| location.term != term) {
+            entries.locations.retain(|location| (location.segment, location.offset) > record);
             entries.after = index;
         }
         if hard_state.commit > entries.last() {
@@ -114,14 +114,15 @@ impl EtcdLog {
 
     /// The position of an entry or of the snapshot.
     pub fn position(&self, index: u64) -> Option<LogPosition> {
-        let of_snapshot = Some(self.snapshot).filter(|snapshot| snapshot.index.0 == index);
-        let of_entry = |place: &Place| LogPosition { index: LogIndex(index), term: Term(place.term) };
-        self.entries.place(index).map(of_entry).or(of_snapshot)
+        let snapshot_position = Some(self.snapshot).filter(|snapshot| snapshot.index.0 == index);
+        let entry_position =
+            |location: &RecordLocation| LogPosition { index: LogIndex(index), term: Term(location.term) };
+        self.entries.location(index).map(entry_position).or(snapshot_position)
     }
 
     /// The approximate size of an entry. 0 if the log does not have it.
-    pub fn bytes_of(&self, index: u64) -> u64 {
-        self.entries.place(index).map_or(0, |place| place.bytes as u64)
+    pub fn entry_bytes(&self, index: u64) -> u64 {
+        self.entries.location(index).map_or(0, |location| location.bytes as u64)
     }
 
     /// Reads an entry.
@@ -132,9 +133,9 @@ impl EtcdLog {
     /// # Panics
     /// If the index is outside `first..=last`.
     pub fn entry(&self, index: u64) -> Result<EtcdEntry, DirectoryError> {
-        let place = self.entries.place(index).expect("the log has the entry");
-        let ((path, file), mut bytes) = (&self.segments[place.segment], vec![0; place.bytes]);
-        file.read_exact_at(&mut bytes, place.offset).map_err(|source| Error::io(path, source))?;
+        let location = self.entries.location(index).expect("the log has the entry");
+        let ((path, file), mut bytes) = (&self.segments[location.segment], vec![0; location.bytes]);
+        file.read_exact_at(&mut bytes, location.offset).map_err(|source| Error::io(path, source))?;
         let entry = Record::decode(Bytes::from(bytes)).and_then(|record| EtcdEntry::decode(record.data));
         entry.map_err(|error| DirectoryError::damaged(path, error.to_string()))
     }
@@ -142,21 +143,21 @@ impl EtcdLog {
 
 impl Entries {
     fn last(&self) -> u64 {
-        self.after + self.places.len() as u64
+        self.after + self.locations.len() as u64
     }
 
-    fn place(&self, index: u64) -> Option<&Place> {
-        self.places.get(usize::try_from(index.checked_sub(self.after + 1)?).ok()?)
+    fn location(&self, index: u64) -> Option<&RecordLocation> {
+        self.locations.get(usize::try_from(index.checked_sub(self.after + 1)?).ok()?)
     }
 
     /// An entry replaces the one with its index, and all later ones. A gap is normal before a received snapshot.
-    fn add(&mut self, index: u64, place: Place) {
+    fn add(&mut self, index: u64, location: RecordLocation) {
         if (self.after + 1..=self.last() + 1).contains(&index) {
-            self.places.truncate(usize::try_from(index - self.after - 1).expect("it is within the list"));
+            self.locations.truncate(usize::try_from(index - self.after - 1).expect("it is within the list"));
         } else {
-            *self = Self { after: index - 1, places: Vec::new() };
+            *self = Self { after: index - 1, locations: Vec::new() };
         }
-        self.places.push(place);
+        self.locations.push(location);
     }
 }
 
@@ -174,7 +175,7 @@ impl Scan {
                 |detail: &str| DirectoryError::damaged(path, format!("the record at byte {start} {detail}"));
             let mut field = [0; LENGTH_BYTES as usize];
             reader.read_exact(&mut field).map_err(io_error)?;
-            let Some((size, padding)) = sizes(u64::from_le_bytes(field)) else { break };
+            let Some((size, padding)) = parse_length_field(u64::from_le_bytes(field)) else { break };
             let offset = start + LENGTH_BYTES;
             let end = offset + size + padding;
             let check_length = || {
@@ -192,7 +193,7 @@ impl Scan {
             let (padded, bytes) = (Bytes::from(padded), usize::try_from(size).expect("it is within a file"));
             match Record::decode(padded.slice(..bytes)).ok().filter(|record| self.accept_checksum(record)) {
                 Some(record) => {
-                    self.record(record, Place { term: 0, segment, offset, bytes })
+                    self.record(record, RecordLocation { term: 0, segment, offset, bytes })
                         .map_err(|detail| damaged(&detail))?;
                 }
                 None if is_last && has_unwritten_sector(offset, &padded) => {
@@ -219,7 +220,7 @@ impl Scan {
         record.checksum == expected
     }
 
-    fn record(&mut self, Record { kind, data, .. }: Record, place: Place) -> Result<(), String> {
+    fn record(&mut self, Record { kind, data, .. }: Record, location: RecordLocation) -> Result<(), String> {
         let invalid = |error: prost::DecodeError| format!("is invalid: {error}");
         let in_range = |numbers: &[u64]| match numbers.iter().all(|number| *number <= MAX_NUMBER) {
             true => Ok(()),
@@ -236,7 +237,7 @@ impl Scan {
             ENTRY => {
                 let EtcdEntry { index, term, .. } = EtcdEntry::decode(data).map_err(invalid)?;
                 in_range(&[index.wrapping_sub(1), term])?;
-                self.entries.add(index, Place { term, ..place });
+                self.entries.add(index, RecordLocation { term, ..location });
             }
             STATE => {
                 let etcd_raft::EtcdHardState { term, vote, commit } =
@@ -245,10 +246,10 @@ impl Scan {
                 self.hard_state = HardState { term, vote, commit };
             }
             SNAPSHOT => {
-                let SnapshotMark { index, term, .. } = SnapshotMark::decode(data).map_err(invalid)?;
+                let SnapshotRecord { index, term, .. } = SnapshotRecord::decode(data).map_err(invalid)?;
                 in_range(&[index, term])?;
                 let position = LogPosition { index: LogIndex(index), term: Term(term) };
-                self.snapshots.push((position, (place.segment, place.offset)));
+                self.snapshots.push((position, (location.segment, location.offset)));
             }
             CHECKSUM => {}
             _ => return Err(format!("has the unknown type {kind}")),
@@ -258,7 +259,7 @@ impl Scan {
 }
 
 /// The size of a record and of its padding. `None` at the end of a segment.
-fn sizes(field: u64) -> Option<(u64, u64)> {
+fn parse_length_field(field: u64) -> Option<(u64, u64)> {
     let (size, high_bits) = (field & ((1 << SIZE_BITS) - 1), field >> SIZE_BITS);
     (field != 0).then_some((size, if high_bits & HAS_PADDING == 0 { 0 } else { high_bits & 7 }))
 }
@@ -285,19 +286,19 @@ fn has_unwritten_sector(offset: u64, record: &[u8]) -> bool {
 }
 
 /// The segments in order. Other files do not matter, as in etcd.
-fn segments_in(folder: &Path) -> Result<Vec<PathBuf>, DirectoryError> {
-    let listed = fs::read_dir(folder).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+fn list_segments(dir: &Path) -> Result<Vec<PathBuf>, DirectoryError> {
+    let listed = fs::read_dir(dir).and_then(Iterator::collect::<io::Result<Vec<_>>>);
     let listed = match listed {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-        listed => listed.map_err(|source| Error::io(folder, source))?,
+        listed => listed.map_err(|source| Error::io(dir, source))?,
     };
     let mut segments: Vec<_> = listed
         .iter()
-        .filter_map(|entry| Some((number_of(entry.file_name().to_str()?)?, entry.path())))
+        .filter_map(|entry| Some((segment_number(entry.file_name().to_str()?)?, entry.path())))
         .collect();
     segments.sort_unstable();
     if segments.is_empty() {
-        return Err(DirectoryError::NoLog(folder.to_owned()));
+        return Err(DirectoryError::NoWal(dir.to_owned()));
     }
     if let Some(pair) = segments.windows(2).find(|pair| pair[1].0 - pair[0].0 != 1) {
         return Err(DirectoryError::damaged(&pair[1].1, "the segment before it is missing"));
@@ -305,7 +306,7 @@ fn segments_in(folder: &Path) -> Result<Vec<PathBuf>, DirectoryError> {
     Ok(segments.into_iter().map(|(_, path)| path).collect())
 }
 
-fn number_of(name: &str) -> Option<u64> {
+fn segment_number(name: &str) -> Option<u64> {
     let (number, index) = name.strip_suffix(".wal")?.split_once('-')?;
     let (number, index) = (u64::from_str_radix(number, 16).ok()?, u64::from_str_radix(index, 16).ok()?);
     (segment_name(number, index) == name).then_some(number)

@@ -7,9 +7,9 @@ use std::path::Path;
 use prost::Message;
 
 use super::{CHECKSUM, ENTRY, HAS_PADDING, METADATA, Metadata, Record, SIZE_BITS, SNAPSHOT, STATE};
-use super::{SnapshotMark, segment_name};
+use super::{SnapshotRecord, segment_name};
 use crate::state::etcd_files::Error;
-use crate::storage::disk::{private_file, sync_name};
+use crate::storage::disk::{fsync_parent, private_file};
 use crate::storage::wal::{HardState, Owner};
 use crate::wire::etcd_raft::{self, EtcdEntry, SnapshotMetadata};
 
@@ -25,13 +25,13 @@ pub(super) struct Writer<'a> {
 ///
 /// # Errors
 /// `Io`.
-pub(crate) fn write_log(
-    folder: &Path,
+pub(crate) fn write_wal(
+    dir: &Path,
     (owner, HardState { term, vote, commit }): (Owner, HardState),
     snapshot: &SnapshotMetadata,
     entries: &[EtcdEntry],
 ) -> Result<(), Error> {
-    let path = folder.join(segment_name(0, 0));
+    let path = dir.join(segment_name(0, 0));
     let SnapshotMetadata { conf_state, index, term: snapshot_term } = snapshot.clone();
     let write = || {
         let file = private_file().create_new(true).open(&path)?;
@@ -40,12 +40,12 @@ pub(crate) fn write_log(
         writer.record(CHECKSUM, &())?;
         writer.record(METADATA, &Metadata { member: owner.member.0, cluster: owner.cluster.0 })?;
         writer
-            .record(SNAPSHOT, &SnapshotMark { index, term: snapshot_term, conf_state: Some(conf_state) })?;
+            .record(SNAPSHOT, &SnapshotRecord { index, term: snapshot_term, conf_state: Some(conf_state) })?;
         entries.iter().try_for_each(|entry| writer.record(ENTRY, entry))?;
         writer.record(STATE, &etcd_raft::EtcdHardState { term, vote, commit })?;
         writer.out.flush()?;
         file.sync_all()?;
-        sync_name(&path)
+        fsync_parent(&path)
     };
     write().map_err(|source| Error::io(&path, source))
 }

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use super::super::etcd_pair;
-use super::super::read::{Pairs, Reader};
+use super::super::read::{Backend, Reader};
 use super::{Digest, OpenDigest};
 use crate::base::ids::{FullRevision, Revision};
 use crate::storage::{self, Store, StoredChange};
@@ -14,21 +14,21 @@ use crate::storage::{self, Store, StoredChange};
 pub(in super::super) struct NewDigests {
     /// In any order.
     list: Vec<Digest>,
-    written: Sequence,
-    verified: Sequence,
+    written: DigestSequence,
+    verified: DigestSequence,
     /// Earlier changes were left to a compaction.
-    uncompacted: FullRevision,
+    first_uncompacted: FullRevision,
 }
 
 /// Changes in the order of the store, without a gap.
 #[derive(Default)]
-struct Sequence {
+struct DigestSequence {
     open: Option<OpenDigest>,
     /// Earlier changes are not wanted any more.
     next: FullRevision,
 }
 
-impl Sequence {
+impl DigestSequence {
     fn add(&mut self, change: &StoredChange, list: &mut Vec<Digest>) {
         if change.at < self.next {
             return;
@@ -58,7 +58,7 @@ impl NewDigests {
         // The compaction closes the newest block before it is full. Without a digest, a later one repacks that block.
         self.written.restart_after(through);
         self.verified.restart_after(through);
-        self.uncompacted = FullRevision::start_of(Revision(through.0 + 1));
+        self.first_uncompacted = FullRevision::start_of(Revision(through.0 + 1));
         self.list.sort_unstable_by_key(|digest| digest.revisions.start);
         let later =
             self.list.split_off(self.list.partition_point(|digest| digest.revisions.start.main <= through));
@@ -68,22 +68,22 @@ impl NewDigests {
 
 /// Makes the digests of one store. For the only thread that writes the store.
 pub(crate) struct StoreDigester {
-    pairs: Arc<Pairs>,
+    backend: Arc<Backend>,
     /// The next change to verify, and the end of those that the store had at the beginning.
     unverified: std::ops::Range<FullRevision>,
 }
 
 impl StoreDigester {
     /// `None` if the published view uses another store.
-    pub fn of(reader: &Reader, store: &Arc<dyn Store>) -> Option<Self> {
+    pub fn for_store(reader: &Reader, store: &Arc<dyn Store>) -> Option<Self> {
         let view = reader.snapshot().view;
         let unverified = FullRevision::default()..FullRevision::start_of(Revision(view.revision.0 + 1));
-        Arc::ptr_eq(&view.pairs.store, store).then(|| Self { pairs: view.pairs.clone(), unverified })
+        Arc::ptr_eq(&view.backend.store, store).then(|| Self { backend: view.backend.clone(), unverified })
     }
 
     /// Must get every batch that the store has flushed from now on, before a compaction removes any of its changes.
     pub fn add_written(&self, changes: &[StoredChange]) {
-        let NewDigests { list, written, .. } = &mut *self.pairs.new_digests.lock();
+        let NewDigests { list, written, .. } = &mut *self.backend.new_digests.lock();
         changes.iter().for_each(|change| written.add(change, list));
     }
 
@@ -93,11 +93,12 @@ impl StoreDigester {
     /// # Errors
     /// `Damaged`; I/O errors.
     pub fn verify_part(&mut self) -> Result<bool, storage::Error> {
-        let NewDigests { list, verified, uncompacted, .. } = &mut *self.pairs.new_digests.lock();
-        let range = self.unverified.start.max(*uncompacted)..self.unverified.end;
-        let next = storage::scan_part(&*self.pairs.store, range, &mut |change| verified.add(change, list))?;
+        let NewDigests { list, verified, first_uncompacted, .. } = &mut *self.backend.new_digests.lock();
+        let range = self.unverified.start.max(*first_uncompacted)..self.unverified.end;
+        let next =
+            storage::scan_chunk(&*self.backend.store, range, &mut |change| verified.add(change, list))?;
         self.unverified.start = next.unwrap_or(self.unverified.end);
-        self.pairs.store.note_verified(next);
+        self.backend.store.note_verified(next);
         Ok(next.is_some())
     }
 }

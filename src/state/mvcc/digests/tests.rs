@@ -13,14 +13,14 @@ use crate::state::mvcc::{Compaction, KeyRange, Keyspace};
 use crate::storage::{DiskStore, DiskStoreOptions, MemoryStore, Store, StoreBatch};
 
 /// A key space whose compactions remove changes, and one whose store keeps all. The second computes each hash by a scan.
-struct Twins {
+struct Fixture {
     store: Arc<dyn Store>,
     keyspaces: [Keyspace; 2],
     digester: Option<StoreDigester>,
     random: SmallRng,
 }
 
-impl Twins {
+impl Fixture {
     fn new(store: Arc<dyn Store>, seed: u64) -> Self {
         let stores = [store.clone(), Arc::new(MemoryStore::new())];
         let keyspaces = stores.map(|store| Keyspace::recover(store).expect("recovered").keyspace);
@@ -53,8 +53,8 @@ impl Twins {
     }
 
     fn publish(&mut self) {
-        let [real, twin] = &mut self.keyspaces;
-        twin.publish();
+        let [real, reference] = &mut self.keyspaces;
+        reference.publish();
         let published = real.publish();
         let last = published.stored.last().map(|last| last.at);
         let batch = StoreBatch {
@@ -88,7 +88,7 @@ impl Twins {
     fn run(&mut self) {
         (0..200).for_each(|_| self.write(300));
         self.publish();
-        let digester = StoreDigester::of(&self.keyspaces[0].reader(), &self.store);
+        let digester = StoreDigester::for_store(&self.keyspaces[0].reader(), &self.store);
         self.digester = digester.filter(|_| self.random.random_ratio(3, 4));
         let mut unchecked = Vec::new();
         for _ in 0..25 {
@@ -110,7 +110,7 @@ impl Twins {
             let mut compaction = Compaction::begin(&self.keyspaces[0].reader());
             compaction.plan(self.random.random_ratio(1, 3), None);
             if self.random.random_ratio(1, 3) {
-                compaction.take_two_passes();
+                compaction.use_two_passes();
             }
             let is_replaced = unchecked.len() < 5 && self.random.random_ratio(1, 3);
             let steps = if is_replaced { self.random.random_range(0..8) } else { usize::MAX };
@@ -123,7 +123,7 @@ impl Twins {
             }
             for revision in unchecked.drain(..) {
                 let hashes =
-                    self.keyspaces.each_ref().map(|of| of.reader().hash_kv(revision).expect("hashed"));
+                    self.keyspaces.each_ref().map(|each| each.reader().hash_kv(revision).expect("hashed"));
                 assert_eq!(hashes[0], hashes[1]);
             }
         }
@@ -131,23 +131,23 @@ impl Twins {
 }
 
 #[test]
-fn the_census_passes_keys_without_history() {
-    let mut twins = Twins::new(Arc::new(MemoryStore::new()), 0);
+fn census_skips_keys_without_history() {
+    let mut fixture = Fixture::new(Arc::new(MemoryStore::new()), 0);
     let mut steps_after = |puts: usize| {
-        let keyspace = &mut twins.keyspaces[0];
+        let keyspace = &mut fixture.keyspaces[0];
         for key in 0..puts {
             keyspace.write().put(format!("key-{key}").into(), vec![7; 100].into(), LeaseId(0));
         }
         keyspace.compact(keyspace.revision().0).expect("compacted");
         keyspace.prune(usize::MAX);
-        twins.publish();
-        let mut compaction = Compaction::begin(&twins.keyspaces[0].reader());
+        fixture.publish();
+        let mut compaction = Compaction::begin(&fixture.keyspaces[0].reader());
         let steps = (1..).find(|_| !compaction.step(usize::MAX).expect("stepped"));
         compaction.finished().expect("finished");
-        twins.assert_only_kept_changes();
+        fixture.assert_only_kept_changes();
         (steps, compaction.removed())
     };
-    assert_eq!(steps_after(10 * COUNTED_KEYS), (Some(1), 0));
+    assert_eq!(steps_after(10 * KEYS_PER_STEP), (Some(1), 0));
     assert_eq!(steps_after(3), (Some(1), 3));
 }
 
@@ -159,6 +159,6 @@ proptest! {
         let directory = tempfile::tempdir().expect("a directory");
         let on_disk = || DiskStore::open(directory.path(), &DiskStoreOptions::default()).expect("opened");
         let store: Arc<dyn Store> = if seed % 8 == 0 { Arc::new(on_disk()) } else { Arc::new(MemoryStore::new()) };
-        Twins::new(store, seed).run();
+        Fixture::new(store, seed).run();
     }
 }

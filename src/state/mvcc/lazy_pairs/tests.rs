@@ -34,8 +34,9 @@ fn key_space(keys: impl Iterator<Item = usize>) -> (Arc<MemoryStore>, Keyspace) 
 fn publish(store: &MemoryStore, keyspace: &mut Keyspace) {
     let batch = keyspace.publish();
     let last = batch.stored.last().map(|change| change.at);
-    let round = StoreBatch { applied: LogPosition::default(), changes: batch.stored, tables: batch.tables };
-    store.write(&round).expect("written");
+    let store_batch =
+        StoreBatch { applied: LogPosition::default(), changes: batch.stored, tables: batch.tables };
+    store.write(&store_batch).expect("written");
     last.into_iter().for_each(|last| keyspace.write_buffer().remove_written(last));
 }
 
@@ -78,7 +79,7 @@ async fn received<M: Message + Default>(output: RangeOutput) -> M {
     reply.into_message().await.expect("a whole message")
 }
 
-fn answer_txn(snapshot: &Snapshot, ranges: &[RangeRequest]) -> Result<RangeOutput, Error> {
+fn respond_to_txn(snapshot: &Snapshot, ranges: &[RangeRequest]) -> Result<RangeOutput, Error> {
     let operation = |range| RequestOp { request: Some(Request::RequestRange(range)) };
     let txn =
         TxnRequest { success: ranges.iter().cloned().map(operation).collect(), ..TxnRequest::default() };
@@ -86,7 +87,7 @@ fn answer_txn(snapshot: &Snapshot, ranges: &[RangeRequest]) -> Result<RangeOutpu
 }
 
 #[tokio::test]
-async fn a_lazy_answer_has_all_pairs() {
+async fn lazy_response_has_all_pairs() {
     let (store, mut keyspace) = key_space(0..KEYS);
     let before = keyspace.revision().0;
     keyspace.write().put("000007".into(), "short".into(), LeaseId(0));
@@ -105,25 +106,28 @@ async fn a_lazy_answer_has_all_pairs() {
     let Ok(RangeOutput::Complete(Reply::Whole(message))) = snapshot.answer(&few, &header) else {
         panic!("it is not encoded")
     };
-    let answer = RangeResponse::decode(&message[PREFIX_BYTES..]).expect("a range response");
+    let response = RangeResponse::decode(&message[PREFIX_BYTES..]).expect("a range response");
     let expected = snapshot.range(&few).expect("found");
-    assert_eq!((answer.kvs, answer.more, answer.count), (expected.pairs, expected.more, expected.count));
+    assert_eq!(
+        (response.kvs, response.more, response.count),
+        (expected.pairs, expected.more, expected.count)
+    );
     let header = ResponseHeader { revision: expected.revision.0, ..header };
-    assert_eq!(answer.header, Some(header));
+    assert_eq!(response.header, Some(header));
 }
 
 /// Between a message and a lazy answer: the pairs are read at once, and sent in pieces.
 #[tokio::test]
-async fn a_long_answer_has_all_pairs() {
+async fn chunked_response_has_all_pairs() {
     let (_store, keyspace) = key_space(0..200);
     let snapshot = keyspace.reader().snapshot();
     let keys_only = RangeRequest { keys_only: true, ..everything(0) };
     for request in [everything(0), RangeRequest { sort_order: 2, ..everything(0) }] {
         let output = snapshot.answer(&request, &ResponseHeader::default()).expect("found");
         assert!(matches!(output, RangeOutput::Complete(Reply::Streamed(_))));
-        let answer: RangeResponse = received(output).await;
+        let response: RangeResponse = received(output).await;
         let expected = snapshot.range(&request).expect("found");
-        assert_eq!((answer.kvs, answer.count), (expected.pairs, 200));
+        assert_eq!((response.kvs, response.count), (expected.pairs, 200));
     }
     let output = snapshot.answer(&keys_only, &ResponseHeader::default());
     assert!(matches!(output, Ok(RangeOutput::Complete(Reply::Whole(_)))));
@@ -143,7 +147,7 @@ async fn ranges_of_a_transaction_share_one_stream() {
         RangeRequest { count_only: true, ..everything(0) },
     ];
     for (ranges, is_lazy) in [(&ranges[..], true), (&ranges[1..], false)] {
-        let output = answer_txn(&snapshot, ranges).expect("found");
+        let output = respond_to_txn(&snapshot, ranges).expect("found");
         assert_eq!(matches!(output, RangeOutput::Lazy(..)), is_lazy);
         let expected = ranges.iter().map(|range| range_response(&snapshot, range).expect("found"));
         let found = received::<TxnResponse>(output).await.responses.into_iter().map(|found| found.response);
@@ -154,7 +158,8 @@ async fn ranges_of_a_transaction_share_one_stream() {
 #[test]
 fn repeated_ranges_are_read_in_parts() {
     let (_store, keyspace) = key_space(0..KEYS);
-    let Ok(RangeOutput::Lazy(_, lazy)) = answer_txn(&keyspace.reader().snapshot(), &vec![everything(0); 20])
+    let Ok(RangeOutput::Lazy(_, lazy)) =
+        respond_to_txn(&keyspace.reader().snapshot(), &vec![everything(0); 20])
     else {
         panic!("the answer is not read in parts");
     };
@@ -188,8 +193,10 @@ fn memory_decides_the_size_of_parts() {
     assert_eq!(part(&mut whole).len(), KEYS);
     for limit in [1, 2] {
         let page = RangeRequest { limit, ..everything(0) };
-        let answer = snapshot.answer_within(&page, &ResponseHeader::default(), &mut |_| false);
-        let Ok(RangeOutput::Lazy(_, mut lazy)) = answer else { panic!("the pairs were read without memory") };
+        let response = snapshot.respond_within(&page, &ResponseHeader::default(), &mut |_| false);
+        let Ok(RangeOutput::Lazy(_, mut lazy)) = response else {
+            panic!("the pairs were read without memory")
+        };
         assert_eq!(part(&mut lazy).len(), limit as usize);
     }
 }
@@ -213,7 +220,7 @@ fn a_compaction_waits_for_active_readers_only() {
     assert!(compaction.step(usize::MAX).expect("no storage error"), "the removal waits");
     let second = part(&mut reading).len();
     // Simulates a client that took too long.
-    reading.pin = Some(old.view.pairs.pins.pin(old.view.compacted, Instant::now()));
+    reading.pin = Some(old.view.backend.pins.pin(old.view.compacted, Instant::now()));
     while compaction.step(usize::MAX).expect("no storage error") {}
     assert!(compaction.removed() as usize >= KEYS);
     assert!(first + second < KEYS);

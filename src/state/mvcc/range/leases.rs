@@ -25,7 +25,8 @@ impl Snapshot {
 impl Source<'_> {
     fn add_leases(&self, pairs: &mut [EncodedKeyValue]) -> Result<(), Error> {
         let steps = self.options.steps();
-        let changes = pairs.iter().inspect(|_| steps.step()).map(|pair| self.change_of(&decoded(pair)));
+        let changes =
+            pairs.iter().inspect(|_| steps.step()).map(|pair| self.full_revision_of(&decoded(pair)));
         let mut changes: Vec<_> = changes.zip(0..).collect();
         // In the store's order, each block is loaded once.
         changes.sort_unstable_by(|left, right| {
@@ -38,19 +39,19 @@ impl Source<'_> {
             self.visit_ascending(&ascending, &mut |stored| {
                 found.push(stored.map(|stored| LeaseOnly::decode(stored.pair)));
             })?;
-            for (&(at, place), found) in batch.iter().zip(found) {
+            for (&(at, position), found) in batch.iter().zip(found) {
                 steps.step();
                 let found = found.ok_or_else(|| self.missing(at))?;
                 let LeaseOnly { lease } = found.map_err(|source| Error::DamagedPair { at, source })?;
                 if lease != 0 {
-                    pairs[place] = (&KeyValue { lease, ..decoded(&pairs[place]) }).into();
+                    pairs[position] = (&KeyValue { lease, ..decoded(&pairs[position]) }).into();
                 }
             }
         }
         Ok(())
     }
 
-    fn change_of(&self, pair: &KeyValue) -> FullRevision {
+    fn full_revision_of(&self, pair: &KeyValue) -> FullRevision {
         let version =
             self.view.tree.get(&pair.key).and_then(|history| history.at(Revision(pair.mod_revision)));
         version.expect("the pair comes from this index").modified()

@@ -33,7 +33,7 @@ fn everything() -> RangeRequest {
 
 /// The estimate must include deleted keys. They make a read long in spite of a small limit.
 #[test]
-fn reads_that_pass_deleted_keys_are_long() {
+fn estimate_includes_deleted_keys() {
     let (mut keyspace, before) = deleted_keys();
     let snapshot = keyspace.reader().snapshot();
     let is_long = |request: &RangeRequest| snapshot.estimate(request) >= u64::from(KEYS);
@@ -60,7 +60,7 @@ fn reads_that_pass_deleted_keys_are_long() {
 
 /// The estimate must include compares, also when the transaction has no operations.
 #[test]
-fn compares_over_many_keys_are_long() {
+fn estimate_includes_compares() {
     let snapshot = deleted_keys().0.reader().snapshot();
     let compare = Compare { key: vec![0].into(), range_end: vec![0].into(), ..Compare::default() };
     let one = TxnRequest { compare: vec![compare.clone()], ..TxnRequest::default() };

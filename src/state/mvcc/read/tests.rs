@@ -22,8 +22,8 @@ impl Store for CountingStore {
         self.store.applied()
     }
 
-    fn write(&self, round: &StoreBatch) -> Result<(), storage::Error> {
-        self.store.write(round)
+    fn write(&self, batch: &StoreBatch) -> Result<(), storage::Error> {
+        self.store.write(batch)
     }
 
     fn flush(&self) -> Result<LogPosition, storage::Error> {
@@ -131,8 +131,8 @@ fn a_range_over_unpublished_puts_batches_its_reads() {
     }
     let sorted = RangeRequest { sort_target: 4, sort_order: 1, ..all() };
     for request in [all(), sorted] {
-        let answer = keyspace.write().range(&request).expect("answered");
-        let pairs: Vec<_> = answer.pairs.iter().map(|pair| pair.decode().expect("a pair")).collect();
+        let result = keyspace.write().range(&request).expect("answered");
+        let pairs: Vec<_> = result.pairs.iter().map(|pair| pair.decode().expect("a pair")).collect();
         assert_eq!(pairs.len(), 1002);
         let newer: Vec<_> =
             pairs.iter().filter(|pair| pair.value == "newer").map(|pair| &pair.key[..]).collect();
@@ -150,10 +150,10 @@ fn the_write_buffer_is_read_in_parts() {
         keyspace.publish()
     });
     let (snapshot, write_buffer) = (keyspace.reader().snapshot(), keyspace.write_buffer());
-    let mut moving = batches.iter().zip([0, 700, 1300]).peekable();
+    let mut to_persist = batches.iter().zip([0, 700, 1300]).peekable();
     let mut seen = Vec::new();
     let mut visit = |change: Change| {
-        if let Some((batch, _)) = moving.next_if(|(_, place)| *place == seen.len()) {
+        if let Some((batch, _)) = to_persist.next_if(|(_, position)| *position == seen.len()) {
             persist(&*store, &write_buffer, batch);
         }
         seen.push(change.at);
@@ -196,7 +196,7 @@ fn written_changes_are_freed_without_the_lock() {
 
 /// A range that names no revision must not fail with `Compacted`.
 #[test]
-fn a_range_that_a_compaction_overtakes_is_answered() {
+fn range_is_retried_after_concurrent_compaction() {
     let (store, mut keyspace) = key_space();
     let reader = keyspace.reader();
     put(&mut keyspace, 10);
@@ -212,8 +212,8 @@ fn a_range_that_a_compaction_overtakes_is_answered() {
         let request = RangeRequest { revision, ..all() };
         reader.read(snapshot.clone(), |snapshot| snapshot.range(&request))
     };
-    let answer = range(0).expect("answered");
-    assert_eq!((answer.revision, answer.pairs.len()), (keyspace.revision(), 10));
+    let result = range(0).expect("answered");
+    assert_eq!((result.revision, result.pairs.len()), (keyspace.revision(), 10));
     assert!(matches!(range(before.0), Err(Error::Compacted)));
 }
 
@@ -241,7 +241,7 @@ fn changes_removed_by_a_compaction_are_not_visited() {
 
 /// `apply` takes `Compacted` for a refusal that all members share, and would skip a write that the others make.
 #[test]
-fn a_lost_pair_below_the_compaction_is_damage() {
+fn missing_pair_below_compacted_revision_is_corruption() {
     let (store, mut keyspace) = key_space();
     put(&mut keyspace, 3);
     keyspace.compact(4).expect("compacted");
@@ -256,7 +256,7 @@ fn a_lost_pair_below_the_compaction_is_damage() {
 
 /// The store may remove a version before the index is pruned.
 #[test]
-fn a_compacted_previous_pair_is_no_damage() {
+fn compacted_previous_pair_is_not_corruption() {
     let (store, mut keyspace) = key_space();
     (0..2).for_each(|_| put(&mut keyspace, 1));
     keyspace.compact(3).expect("compacted");

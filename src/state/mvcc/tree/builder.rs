@@ -56,10 +56,10 @@ impl TreeBuilder {
     }
 
     fn start_thread(&mut self) {
-        let (mut tree, (batches, waiting)) =
+        let (mut tree, (batches, receiver)) =
             (self.tree.clone(), sync_channel::<VersionBatch>(QUEUED_BATCHES));
         let insert = move || {
-            waiting.iter().for_each(|batch| batch.add_to(&mut tree));
+            receiver.iter().for_each(|batch| batch.add_to(&mut tree));
             tree
         };
         match std::thread::Builder::new().name("index".to_owned()).spawn(insert) {

@@ -13,13 +13,13 @@ enum Counted<'a> {
     /// A number of keys that exist.
     Live(u64),
     /// Keys to examine, because some may have been created or deleted later.
-    Others(&'a Leaf, Range<usize>),
+    ToExamine(&'a Leaf, Range<usize>),
 }
 
 impl Tree {
     /// The number of keys whose newest version is not a deletion.
     pub fn live(&self) -> u64 {
-        self.root.as_ref().map_or(0, |root| root.below().live)
+        self.root.as_ref().map_or(0, |root| root.stats().live)
     }
 
     /// The number of keys from `from` up to `to` whose newest version is not a deletion. Without `to`, the
@@ -31,7 +31,7 @@ impl Tree {
     /// The bytes of the newest pairs of the keys that `count_live` counts.
     pub(crate) fn live_bytes(&self, from: &[u8], to: Option<&[u8]>) -> u64 {
         let Some(root) = &self.root else { return 0 };
-        let before_end = to.map_or_else(|| root.below().live_bytes, |to| root.live_bytes_before(to));
+        let before_end = to.map_or_else(|| root.stats().live_bytes, |to| root.live_bytes_before(to));
         before_end.saturating_sub(root.live_bytes_before(from))
     }
 
@@ -42,7 +42,7 @@ impl Tree {
         self.visit_counted(from, to, at, &mut |counted| {
             live += match counted {
                 Counted::Live(live) => live,
-                Counted::Others(leaf, slots) => leaf.live_at(slots.inspect(|_| steps.step()), at),
+                Counted::ToExamine(leaf, slots) => leaf.live_at(slots.inspect(|_| steps.step()), at),
             };
             ControlFlow::Continue(())
         });
@@ -53,7 +53,7 @@ impl Tree {
     pub fn count_examined(&self, from: &[u8], to: Option<&[u8]>, at: Revision, at_most: usize) -> usize {
         let mut examined = 0;
         self.visit_counted(from, to, at, &mut |counted| {
-            if let Counted::Others(_, slots) = counted {
+            if let Counted::ToExamine(_, slots) = counted {
                 examined += slots.len();
             }
             if examined < at_most { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
@@ -82,7 +82,7 @@ impl Node {
             Self::Leaf(leaf) => leaf.live_bytes_before(leaf.keys.find(key).unwrap_or_else(|slot| slot)),
             Self::Inner(inner) => {
                 let child = inner.child_of(key);
-                let left: u64 = inner.below[..child].iter().map(|below| below.live_bytes).sum();
+                let left: u64 = inner.stats[..child].iter().map(|stats| stats.live_bytes).sum();
                 left + inner.children[child].live_bytes_before(key)
             }
         }
@@ -105,7 +105,7 @@ impl Node {
                 visit(if is_current {
                     Counted::Live(leaf.live_in(slots))
                 } else {
-                    Counted::Others(leaf, slots)
+                    Counted::ToExamine(leaf, slots)
                 })
             }
             Self::Inner(inner) => {
@@ -113,11 +113,12 @@ impl Node {
                 let last = to.map_or(inner.children.len() - 1, |to| inner.child_of(to));
                 let mut live = 0;
                 for child in first..=last {
-                    let below = inner.below[child];
-                    let is_current = below.since <= at;
-                    let is_cut = child == first && from.is_some() || child == last && to.is_some();
-                    if is_current && !is_cut {
-                        live += below.live;
+                    let stats = inner.stats[child];
+                    let is_current = stats.stable_since <= at;
+                    let is_partly_in_range =
+                        child == first && from.is_some() || child == last && to.is_some();
+                    if is_current && !is_partly_in_range {
+                        live += stats.live;
                     } else {
                         let ends = (from.filter(|_| child == first), to.filter(|_| child == last));
                         inner.children[child].visit_counted(ends, is_current, at, visit)?;

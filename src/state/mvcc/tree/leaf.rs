@@ -14,22 +14,22 @@ pub struct Leaf {
     pub newest: Vec<Version>,
     /// The slots whose newest version is a deletion. Counts of live keys read only these bits, and not the
     /// memory of the versions.
-    deleted: Slots,
-    numbers: Numbers,
+    deleted: SlotSet,
+    numbers: KeyNumbers,
     older: OlderVersions,
 }
 
 /// The key number of each slot, as `OlderVersions` uses it. The free numbers follow after the last slot.
 #[derive(Clone)]
-struct Numbers([KeyNumber; LEAF_KEYS + 1]);
+struct KeyNumbers([KeyNumber; LEAF_KEYS + 1]);
 
-impl Default for Numbers {
+impl Default for KeyNumbers {
     fn default() -> Self {
         Self(std::array::from_fn(slot_number))
     }
 }
 
-impl Numbers {
+impl KeyNumbers {
     /// The slot of each number.
     fn slots(&self) -> [usize; LEAF_KEYS + 1] {
         let mut slots = [0; LEAF_KEYS + 1];
@@ -44,37 +44,37 @@ fn slot_number(slot: usize) -> KeyNumber {
 
 /// A set of slots, with one bit for each.
 #[derive(Clone, Copy, Default)]
-struct Slots(u32);
+struct SlotSet(u32);
 
-impl Slots {
-    fn among(slots: Range<usize>) -> u32 {
+impl SlotSet {
+    fn mask(slots: Range<usize>) -> u32 {
         (1 << slots.end) - (1 << slots.start)
     }
 
-    fn count(self, among: Range<usize>) -> u32 {
-        (self.0 & Self::among(among)).count_ones()
+    fn count(self, slots: Range<usize>) -> u32 {
+        (self.0 & Self::mask(slots)).count_ones()
     }
 
-    fn set(&mut self, slot: usize, is_one: bool) {
-        self.0 = self.0 & !(1 << slot) | u32::from(is_one) << slot;
+    fn set(&mut self, slot: usize, is_set: bool) {
+        self.0 = self.0 & !(1 << slot) | u32::from(is_set) << slot;
     }
 
     /// Inserts a slot. The slots from this one on move up by one.
-    fn insert(&mut self, slot: usize, is_one: bool) {
-        let below = self.0 & Self::among(0..slot);
+    fn insert(&mut self, slot: usize, is_set: bool) {
+        let below = self.0 & Self::mask(0..slot);
         self.0 = (self.0 - below) << 1 | below;
-        self.set(slot, is_one);
+        self.set(slot, is_set);
     }
 
     /// Removes a slot. The slots after it move down by one.
     fn remove(&mut self, slot: usize) {
-        let below = self.0 & Self::among(0..slot);
+        let below = self.0 & Self::mask(0..slot);
         self.0 = (self.0 >> (slot + 1)) << slot | below;
     }
 
     fn split_off(&mut self, slot: usize) -> Self {
         let right = Self(self.0 >> slot);
-        self.0 &= Self::among(0..slot);
+        self.0 &= Self::mask(0..slot);
         right
     }
 }
@@ -148,11 +148,11 @@ impl Leaf {
     }
 
     pub fn append(&mut self, right: &Self) {
-        let (slots, moved) = (right.numbers.slots(), self.newest.len());
-        let number = |number: KeyNumber| self.numbers.0[moved + slots[usize::from(number)]];
+        let (slots, offset) = (right.numbers.slots(), self.newest.len());
+        let number = |number: KeyNumber| self.numbers.0[offset + slots[usize::from(number)]];
         self.older.append(right.older.renumbered(|old, _| Some(number(old))));
         self.keys.append(&right.keys);
-        self.deleted.0 |= right.deleted.0 << moved;
+        self.deleted.0 |= right.deleted.0 << offset;
         self.newest.extend_from_slice(&right.newest);
     }
 
@@ -170,9 +170,9 @@ impl Leaf {
     pub fn apply_compaction(&mut self, changes: &[(usize, Compacted)]) {
         // For each key number, the first version to keep; `None` for a removed key.
         let mut kept_from = [Some(FullRevision::new(0, 0)); LEAF_KEYS + 1];
-        for (slot, left) in changes {
+        for (slot, effect) in changes {
             let number = usize::from(self.numbers.0[*slot]);
-            match left {
+            match effect {
                 Compacted::From(oldest) => kept_from[number] = Some(*oldest),
                 Compacted::Gone => {
                     kept_from[number] = None;

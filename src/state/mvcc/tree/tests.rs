@@ -62,34 +62,39 @@ fn check_ranges(tree: &Tree, model: &Model, from: &[u8], to: &[u8]) {
         tree.live_bytes(from, Some(to)),
         expected.iter().map(|(_, versions)| live_bytes(versions)).sum::<u64>()
     );
-    let passed = |live, at_most| tree.range(from, Some(to)).passed(live, None, at_most);
-    assert_eq!(passed(usize::MAX, usize::MAX), expected.len());
+    let visited = |live, at_most| tree.range(from, Some(to)).count_visited(live, None, at_most);
+    assert_eq!(visited(usize::MAX, usize::MAX), expected.len());
     if live == expected.len() {
-        assert_eq!(passed(3, usize::MAX), live.min(3));
+        assert_eq!(visited(3, usize::MAX), live.min(3));
     }
     let through_first = expected.iter().position(|(_, versions)| !versions.last().unwrap().is_tombstone());
-    let through_first = through_first.map_or(expected.len(), |place| place + 1);
-    assert!((through_first..through_first + LEAF_KEYS).contains(&passed(1, usize::MAX)));
-    assert!(passed(usize::MAX, 1) <= LEAF_KEYS);
+    let through_first = through_first.map_or(expected.len(), |position| position + 1);
+    assert!((through_first..through_first + LEAF_KEYS).contains(&visited(1, usize::MAX)));
+    assert!(visited(usize::MAX, 1) <= LEAF_KEYS);
 }
 
 /// Compares counts at an older revision, after some keys were created or deleted.
 fn check_count(tree: &Tree, model: &Model, (from, to): (&[u8], &[u8]), at: i64) {
-    let among: Vec<_> = model.iter().filter(|(key, _)| from <= &key[..] && &key[..] < to).collect();
+    let in_range: Vec<_> = model.iter().filter(|(key, _)| from <= &key[..] && &key[..] < to).collect();
     let visible = |versions: &[Version]| {
         versions.iter().rfind(|version| version.modified().main.0 <= at).is_some_and(|it| !it.is_tombstone())
     };
-    let exist = among.iter().filter(|(_, versions)| visible(versions)).count();
+    let exist = in_range.iter().filter(|(_, versions)| visible(versions)).count();
     assert_eq!(tree.count(from, Some(to), Revision(at), &YieldCounter::new(false)), exist as u64, "at {at}");
-    let others = among.iter().filter(|(_, versions)| versions.last().unwrap().since().0 > at).count();
+    let changed_later =
+        in_range.iter().filter(|(_, versions)| versions.last().unwrap().since().0 > at).count();
     let examined = tree.count_examined(from, Some(to), Revision(at), usize::MAX);
     // Each such key is examined with its whole leaf. The leaves at both ends of the range are examined, too.
-    let leaves = others + 2;
-    assert!((others..=leaves * LEAF_KEYS).contains(&examined), "{examined} examined for {others} changes");
+    let leaves = changed_later + 2;
+    assert!(
+        (changed_later..=leaves * LEAF_KEYS).contains(&examined),
+        "{examined} examined for {changed_later} changes"
+    );
     assert!(tree.count_examined(from, Some(to), Revision(at), 1) <= LEAF_KEYS);
-    let first = among.iter().position(|(_, versions)| visible(versions)).map_or(among.len(), |it| it + 1);
-    let passed = tree.range(from, Some(to)).passed(1, Some(Revision(at)), usize::MAX);
-    assert!((first..first + LEAF_KEYS).contains(&passed), "{passed} passed to find {first}");
+    let first =
+        in_range.iter().position(|(_, versions)| visible(versions)).map_or(in_range.len(), |it| it + 1);
+    let visited = tree.range(from, Some(to)).count_visited(1, Some(Revision(at)), usize::MAX);
+    assert!((first..first + LEAF_KEYS).contains(&visited), "{visited} passed to find {first}");
 }
 
 #[derive(Clone, Debug)]

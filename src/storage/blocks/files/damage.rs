@@ -4,11 +4,11 @@
 use std::fs;
 
 use super::{BlockFiles, Error, Extent};
-use crate::storage::device::{ReadFrom, SourceFile, forget_cached};
+use crate::storage::device::{ReadFrom, SourceFile, drop_page_cache};
 use crate::storage::disk::private_file;
 
 /// The name of the mark, an empty file.
-pub(super) const SUSPECT: &str = "suspect";
+pub(super) const CORRUPTION_MARKER: &str = "suspect";
 
 impl BlockFiles {
     /// Like `read`, without the page cache.
@@ -24,23 +24,23 @@ impl BlockFiles {
 
     /// Makes later reads of a file, also those of the next start, find what the device has.
     pub fn drop_cache(&self, number: u32) {
-        forget_cached(&self.path(number));
+        drop_page_cache(&self.path(number));
     }
 
     /// If `fault` is damage, makes the next start read all values.
     #[cold]
-    pub fn note_damage(&self, fault: &Error) {
+    pub fn mark_if_corrupt(&self, fault: &Error) {
         if matches!(fault, Error::Damaged { .. })
-            && let Err(error) = private_file().open(self.directory.join(SUSPECT))
+            && let Err(error) = private_file().open(self.directory.join(CORRUPTION_MARKER))
         {
             tracing::warn!(%error, "cannot mark the store as damaged; the next start may miss the damage");
         }
     }
 
     /// Removes the mark of an earlier process, after all values have proved to be intact.
-    pub fn clear_suspicion(&self) {
-        if self.was_suspect
-            && let Err(error) = fs::remove_file(self.directory.join(SUSPECT))
+    pub fn clear_corruption_marker(&self) {
+        if self.has_corruption_marker
+            && let Err(error) = fs::remove_file(self.directory.join(CORRUPTION_MARKER))
         {
             tracing::warn!(%error, "the next start reads all values again");
         }

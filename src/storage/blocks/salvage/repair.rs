@@ -71,8 +71,8 @@ mod tests {
 
     #[test]
     fn only_the_original_value_repairs_a_pair() {
-        let with_own_sum = |text: &[u8]| [text, &checksum::of(&[text]).to_le_bytes()].concat();
-        let (original, colliding) = (with_own_sum(b"written"), with_own_sum(b"refused"));
+        let with_checksum = |text: &[u8]| [text, &checksum::of(&[text]).to_le_bytes()].concat();
+        let (original, colliding) = (with_checksum(b"written"), with_checksum(b"refused"));
         assert_eq!(sealed(&original)[..CHECKSUM_BYTES], sealed(&colliding)[..CHECKSUM_BYTES]);
         let (mut damaged, mut similar) = (sealed(&original), original.clone());
         let start =

@@ -10,9 +10,9 @@ use crate::storage::checksum::CHECKSUM_BYTES;
 /// Checks the methods of a decoded block.
 fn use_block(block: &Block) {
     assert_eq!(block.positions_from(FullRevision::default()), 0..block.len());
-    for place in 0..block.len() {
-        let change = block.entry(place);
-        assert_eq!(block.find(change.at), Some(place));
+    for position in 0..block.len() {
+        let change = block.entry(position);
+        assert_eq!(block.find(change.at), Some(position));
         assert!(block.covers(change.at));
         assert!(change.at.successor() > change.at);
     }
@@ -28,7 +28,7 @@ fn body(changes: &[BlockEntry]) -> Vec<u8> {
 fn changes(lengths: &[usize]) -> Vec<BlockEntry> {
     let changes = (1..).zip(lengths).map(|(main, length)| {
         let extent = Extent { file: 7, start: 1 << 20, length: u32::try_from(*length).expect("small") };
-        BlockEntry::of(&change(main, 0, *length, main % 3 == 0), (main % 5 == 0).then_some(extent))
+        BlockEntry::from_change(&change(main, 0, *length, main % 3 == 0), (main % 5 == 0).then_some(extent))
     });
     changes.collect()
 }
@@ -41,8 +41,8 @@ proptest! {
         let changes = changes(&lengths);
         let block = Block::decode(changes[0].at, &block::encode(&changes)).expect("decoded");
         prop_assert_eq!(block.len(), changes.len());
-        for (place, change) in changes.iter().enumerate() {
-            prop_assert_eq!(&block.entry(place), change);
+        for (position, change) in changes.iter().enumerate() {
+            prop_assert_eq!(&block.entry(position), change);
         }
         use_block(&block);
     }
@@ -65,17 +65,17 @@ proptest! {
         extra in 0usize..3,
     ) {
         let changes = changes(&lengths);
-        let whole = body(&changes);
-        let mut body = whole.clone();
+        let original = body(&changes);
+        let mut body = original.clone();
         let start = at.index(body.len());
         let end = (start + bytes.len()).min(body.len());
         body[start..end].copy_from_slice(&bytes[..end - start]);
         body.truncate(body.len() - cut.min(body.len()));
         body.resize(body.len() + extra, 0);
-        let mut unsigned = block::encode(&changes)[..CHECKSUM_BYTES].to_vec();
-        unsigned.extend_from_slice(&body);
-        let decoded = Block::decode(changes[0].at, &unsigned);
-        prop_assert_eq!(decoded.is_ok(), body == whole);
+        let mut with_old_checksum = block::encode(&changes)[..CHECKSUM_BYTES].to_vec();
+        with_old_checksum.extend_from_slice(&body);
+        let decoded = Block::decode(changes[0].at, &with_old_checksum);
+        prop_assert_eq!(decoded.is_ok(), body == original);
         if let Ok(block) = Block::decode(changes[0].at, &checksum::seal(&body)) {
             use_block(&block);
             let read: Vec<_> = block.entries().collect();
@@ -86,8 +86,8 @@ proptest! {
     #[test]
     fn any_bytes_are_a_row_or_damaged(bytes in proptest::collection::vec(any::<u8>(), 0..40)) {
         let sealed = checksum::seal(&bytes);
-        if let Ok(BlockLocation::File(block, outline)) = rows::decode_location(&sealed) {
-            prop_assert_eq!(rows::encode_location(block, outline), sealed);
+        if let Ok(BlockLocation::File(block, summary)) = rows::decode_location(&sealed) {
+            prop_assert_eq!(rows::encode_location(block, summary), sealed);
         }
         drop(rows::decode_location(&bytes));
         match rows::first_revision(&bytes) {

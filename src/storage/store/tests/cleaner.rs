@@ -8,10 +8,10 @@ use crate::base::ids::LeaseId;
 use crate::state::mvcc::Keyspace;
 
 /// A store with small files, and this many values.
-fn filled(keys: usize, bytes: usize) -> (tempfile::TempDir, Arc<DiskStore>, Keyspace) {
+fn filled_store(keys: usize, bytes: usize) -> (tempfile::TempDir, Arc<DiskStore>, Keyspace) {
     let directory = tempfile::tempdir().expect("a directory");
     let mut store = open(directory.path());
-    blocks::limit_files(&mut store.blocks, 512 << 10);
+    blocks::limit_file_size(&mut store.blocks, 512 << 10);
     let store = Arc::new(store);
     let mut keyspace = Keyspace::recover(store.clone()).expect("recovered").keyspace;
     put(&mut keyspace, 0..keys, bytes);
@@ -32,13 +32,13 @@ fn file_bytes(directory: &Path) -> u64 {
 fn files_stay_within_their_limit_under_random_overwrites() {
     for bytes in [500, 10_000, 50_000] {
         let (keys, mut random) = (3_000_000 / bytes, SmallRng::seed_from_u64(1));
-        let (directory, store, mut keyspace) = filled(keys, bytes);
-        for round in 0..20 {
+        let (directory, store, mut keyspace) = filled_store(keys, bytes);
+        for iteration in 0..20 {
             put(&mut keyspace, (0..keys / 10).map(|_| random.random_range(0..keys)), bytes);
             compact(&mut keyspace, &store);
             let percent = file_bytes(directory.path()) * 100 / store.sizes().in_use;
-            assert!(percent <= 150, "{percent} % in round {round}, with values of {bytes} bytes");
-            while round % 2 == 0 && store.clean().expect("cleaned") {}
+            assert!(percent <= 150, "{percent} % in round {iteration}, with values of {bytes} bytes");
+            while iteration % 2 == 0 && store.clean().expect("cleaned") {}
         }
         assert_no_unreferenced_data(&store);
         let before = contents(&*store);
@@ -65,7 +65,7 @@ fn a_tiny_store_stays_tiny() {
 #[test]
 fn a_defragmentation_erases_dead_values() {
     for repeats in [1, 2000, 10_000] {
-        let (directory, store, mut keyspace) = filled(200, 10_000);
+        let (directory, store, mut keyspace) = filled_store(200, 10_000);
         keyspace.write().put("key-0".into(), "secret".repeat(repeats).into(), LeaseId(0));
         put(&mut keyspace, [1, 0].into_iter(), 10_000);
         compact(&mut keyspace, &store);
@@ -80,20 +80,20 @@ fn a_defragmentation_erases_dead_values() {
 
 /// Older rows name a block in which an earlier release has made a hole. Its copy is in a file that they do not name.
 #[test]
-fn a_start_frees_nothing_until_the_values_are_verified() {
+fn nothing_is_freed_after_startup_until_values_are_verified() {
     for has_hole in [true, false] {
-        let directory = filled(200, 10_000).0;
-        let [named, unnamed] = ["blocks-0/1", "blocks-0/2"].map(|name| directory.path().join(name));
-        fs::copy(&named, &unnamed).expect("copied");
+        let directory = filled_store(200, 10_000).0;
+        let [referenced, unreferenced] = ["blocks-0/1", "blocks-0/2"].map(|name| directory.path().join(name));
+        fs::copy(&referenced, &unreferenced).expect("copied");
         if has_hole {
-            zero_a_page(&named);
+            zero_a_page(&referenced);
         }
         let (store, before) = (open(directory.path()), file_bytes(directory.path()));
         store.check_space(0).expect("there is space");
         assert!(!store.clean().expect("nothing is read"));
         while store.free_deferred_space() {}
         while store.defragment(1 << 20).unwrap_or(false) {}
-        assert_eq!((unnamed.exists(), file_bytes(directory.path()) == before), (has_hole, has_hole));
+        assert_eq!((unreferenced.exists(), file_bytes(directory.path()) == before), (has_hole, has_hole));
     }
 }
 
@@ -105,7 +105,7 @@ fn zero_a_page(path: &Path) {
 #[test]
 fn damage_is_not_copied() {
     for bytes in [10_000, 50_000] {
-        let (directory, store, mut keyspace) = filled(2_000_000 / bytes, bytes);
+        let (directory, store, mut keyspace) = filled_store(2_000_000 / bytes, bytes);
         put(&mut keyspace, 0..1, bytes);
         compact(&mut keyspace, &store);
         zero_a_page(&directory.path().join("blocks-0/1"));
@@ -123,14 +123,14 @@ fn readers_find_values_that_move() {
         (|main: i64| change(main, 0, [300, 50_000, 3000][main as usize % 3], false), AtomicU64::new(0));
     std::thread::scope(|scope| {
         let writing = scope.spawn(|| {
-            for round in 0..15 {
-                let changes = (round * 10 + 1..=round * 10 + 10).map(value).collect();
+            for iteration in 0..15 {
+                let changes = (iteration * 10 + 1..=iteration * 10 + 10).map(value).collect();
                 store.write(&StoreBatch { changes, ..StoreBatch::default() }).expect("written");
                 written.fetch_add(10, Ordering::Release);
                 let mut from = Some(FullRevision::default());
                 while let Some(next) = from {
                     from = store
-                        .retain(next, Revision(1000), 20, &mut |it| it.at.main.0 % 2 == 1)
+                        .retain(next, Revision(1000), 20, &mut |stored| stored.at.main.0 % 2 == 1)
                         .expect("done");
                 }
                 while store.defragment(1 << 20).expect("defragmented") {}
@@ -147,10 +147,10 @@ fn readers_find_values_that_move() {
 
 #[cfg(not(portable))]
 #[test]
-fn a_start_reads_moved_outlines_with_few_calls() {
+fn startup_reads_moved_summaries_with_few_calls() {
     use super::compaction::io_count;
 
-    let (directory, store, mut keyspace) = filled(2000, 8200);
+    let (directory, store, mut keyspace) = filled_store(2000, 8200);
     for step in [2, 3, 5] {
         put(&mut keyspace, (0..2000).step_by(step), 8200);
         compact(&mut keyspace, &store);
@@ -158,28 +158,28 @@ fn a_start_reads_moved_outlines_with_few_calls() {
     while store.defragment(1 << 20).expect("defragmented") {}
     // sled has its rows in memory afterwards, so only the outlines count.
     store.engine.scan(b"b", &mut |_, _| Ok(())).expect("read");
-    let (before, mut outlined) = (io_count("syscr"), 0);
+    let (before, mut summarized) = (io_count("syscr"), 0);
     Blocks::open(
         directory.path(),
         store.engine.files_directory(),
         store.engine.clone(),
         1 << 20,
         &mut |change| {
-            outlined += usize::from(change.pair.len() < change.pair_bytes);
+            summarized += usize::from(change.pair.len() < change.pair_bytes);
         },
     )
     .expect("opened");
     let calls = io_count("syscr") - before;
-    assert!(outlined == 2000 && calls < 100, "{calls} calls for {outlined} outlines");
+    assert!(summarized == 2000 && calls < 100, "{calls} calls for {summarized} outlines");
 }
 
 #[test]
-fn lasting_values_between_garbage_leave_no_tiny_files() {
+fn live_values_between_garbage_leave_no_tiny_files() {
     let directory = tempfile::tempdir().expect("a directory");
     let store = Arc::new(open(directory.path()));
     let mut keyspace = Keyspace::recover(store.clone()).expect("recovered").keyspace;
-    for round in 1..=12 {
-        for (key, bytes) in [(round, 40_000), (0, 700_000), (0, 1)] {
+    for iteration in 1..=12 {
+        for (key, bytes) in [(iteration, 40_000), (0, 700_000), (0, 1)] {
             put(&mut keyspace, key..key + 1, bytes);
         }
         compact(&mut keyspace, &store);

@@ -12,7 +12,7 @@ pub fn put(keyspace: &mut Keyspace, keys: impl Iterator<Item = usize>, bytes: us
 }
 
 /// Begins a compaction at the newest revision.
-fn begin(keyspace: &mut Keyspace, store: &DiskStore) -> Compaction {
+fn start_compaction(keyspace: &mut Keyspace, store: &DiskStore) -> Compaction {
     keyspace.compact(keyspace.revision().0).expect("compacted");
     let published = keyspace.publish();
     let last = published.stored.last().expect("the test has written").at;
@@ -25,7 +25,7 @@ fn begin(keyspace: &mut Keyspace, store: &DiskStore) -> Compaction {
 
 /// Compacts at the newest revision, and returns the number of removed changes.
 pub fn compact(keyspace: &mut Keyspace, store: &DiskStore) -> u64 {
-    let mut compaction = begin(keyspace, store);
+    let mut compaction = start_compaction(keyspace, store);
     while compaction.step(1000).expect("stepped") {}
     compaction.finished().expect("the hash is complete");
     compaction.removed()
@@ -46,8 +46,8 @@ fn blocks_without_garbage_are_left_to_the_scrub() {
     blocks.write_all_at(&vec![0; 1_000_000], 1_500_000).expect("damaged");
     put(&mut keyspace, (0..1000).step_by(100).chain([2900]), 1000);
     assert_eq!(compact(&mut keyspace, &store), 11);
-    let round = (0..4).try_for_each(|_| scrub.step(&*store, &|| ()));
-    assert!(matches!(round, Err(Error::Damaged { .. })), "{round:?}");
+    let result = (0..4).try_for_each(|_| scrub.step(&*store, &|| ()));
+    assert!(matches!(result, Err(Error::Damaged { .. })), "{result:?}");
 }
 
 /// Otherwise each file would stay open for ever, because of one old block or one large pair.
@@ -56,7 +56,7 @@ fn sparse_files_are_emptied_without_garbage_in_them() {
     for bytes in [16_000, 100_000] {
         let directory = tempfile::tempdir().expect("a directory");
         let mut store = open(directory.path());
-        crate::storage::blocks::tests::limit_files(&mut store.blocks, 1 << 20);
+        crate::storage::blocks::tests::limit_file_size(&mut store.blocks, 1 << 20);
         let store = Arc::new(store);
         let mut keyspace = Keyspace::recover(store.clone()).expect("recovered").keyspace;
         put(&mut keyspace, 0..100, bytes);
@@ -110,7 +110,7 @@ fn a_compaction_reads_only_parts_of_transactions() {
 
 /// The first pass leaves the small put of the key, so it must also leave the deletion.
 #[test]
-fn a_crash_within_two_passes_brings_no_key_back() {
+fn a_crash_between_two_passes_resurrects_no_key() {
     let directory = tempfile::tempdir().expect("a directory");
     let store = Arc::new(open(directory.path()));
     let mut keyspace = Keyspace::recover(store.clone()).expect("recovered").keyspace;
@@ -118,8 +118,8 @@ fn a_crash_within_two_passes_brings_no_key_back() {
     put(&mut keyspace, [40; 3].into_iter(), 20_000);
     drop(keyspace.write().delete_range(&KeyRange::new(&"key-3".into(), &Bytes::new())));
     put(&mut keyspace, [40; 3].into_iter(), 20_000);
-    let mut compaction = begin(&mut keyspace, &store);
-    compaction.take_two_passes();
+    let mut compaction = start_compaction(&mut keyspace, &store);
+    compaction.use_two_passes();
     let (hash, mut counts) = (keyspace.reader().hash_kv(0).expect("hashed"), Vec::new());
     for has_more in [true, false] {
         assert_eq!(compaction.step(1000).expect("stepped"), has_more);

@@ -43,17 +43,17 @@ fn damage_is_reported_or_harmless() {
     let store = open(directory.path());
     let mut random = SmallRng::seed_from_u64(1);
     let mut main = 1;
-    let mut rounds = vec![contents(&store)];
+    let mut states = vec![contents(&store)];
     for index in 1..=30 {
-        store.write(&round(&mut random, index, &mut main)).expect("written");
-        rounds.push(contents(&store));
+        store.write(&random_batch(&mut random, index, &mut main)).expect("written");
+        states.push(contents(&store));
     }
     store.flush().expect("flushed");
     drop(store);
     let database = directory.path().join("db-1");
     let names: Vec<_> =
         fs::read_dir(&database).expect("listed").map(|entry| entry.expect("an entry").path()).collect();
-    let (mut reported, mut whole) = (0, 0);
+    let (mut reported, mut intact) = (0, 0);
     for number in 0..80 {
         let copy = tempfile::tempdir().expect("a directory");
         copy_tree(directory.path(), copy.path());
@@ -66,15 +66,15 @@ fn damage_is_reported_or_harmless() {
         if bytes.is_empty() {
             continue;
         }
-        let place = random.random_range(0..bytes.len());
+        let offset = random.random_range(0..bytes.len());
         match random.random_range(0..6) {
-            0 => bytes.truncate(place),
+            0 => bytes.truncate(offset),
             1 => bytes.extend(vec![random.random::<u8>(); random.random_range(1..2000)]),
             2 => {
-                let end = (place + random.random_range(1..2000)).min(bytes.len());
-                bytes[place..end].fill_with(|| random.random());
+                let end = (offset + random.random_range(1..2000)).min(bytes.len());
+                bytes[offset..end].fill_with(|| random.random());
             }
-            _ => bytes[place] ^= 1 << random.random_range(0..8),
+            _ => bytes[offset] ^= 1 << random.random_range(0..8),
         }
         fs::write(&path, bytes).expect("written");
         let outcome = read_all(copy.path());
@@ -82,12 +82,12 @@ fn damage_is_reported_or_harmless() {
             Err(_) => reported += 1,
             Ok(found) => {
                 // A torn end of the file is dropped by sled. The content is then that of an earlier store batch.
-                assert!(rounds.contains(&found), "{number}: wrong data was read");
-                whole += 1;
+                assert!(states.contains(&found), "{number}: wrong data was read");
+                intact += 1;
             }
         }
     }
-    assert!(reported > 0 && whole > 0, "{reported} reported, {whole} whole");
+    assert!(reported > 0 && intact > 0, "{reported} reported, {intact} whole");
 }
 
 #[test]
@@ -96,7 +96,7 @@ fn rows_in_use_pass_their_verification() {
     let store = open(directory.path());
     let (mut random, mut main) = (SmallRng::seed_from_u64(2), 1);
     for index in 1..=600 {
-        store.write(&round(&mut random, index, &mut main)).expect("written");
+        store.write(&random_batch(&mut random, index, &mut main)).expect("written");
         if index % 30 == 0 {
             store.scrub_rows(&|| ()).expect("nothing is damaged");
         }

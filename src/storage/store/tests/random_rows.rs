@@ -1,7 +1,7 @@
 //! Stores whose rows and block files were modified.
 
 use super::*;
-use crate::storage::blocks::tests::any_row;
+use crate::storage::blocks::tests::random_row;
 use crate::storage::checksum;
 
 /// Writes a store, modifies its rows with `change`, and reads everything after a restart. Errors for
@@ -40,23 +40,23 @@ fn a_damaged_block_file_is_reported() {
     changes.push(change(60, 0, 100_000, false));
     store.write(&StoreBatch { applied: position(1), changes, tables: Vec::new() }).expect("written");
     drop(store);
-    let whole = read_all(directory.path()).expect("whole");
-    assert_eq!(whole.2[58].pair.len(), 100_000);
+    let intact = read_all(directory.path()).expect("whole");
+    assert_eq!(intact.2[58].pair.len(), 100_000);
     let path = directory.path().join("blocks-0/1");
     let bytes = fs::read(&path).expect("read");
-    for place in [0, 3, 4, 900, 99_000, bytes.len() - 1] {
+    for offset in [0, 3, 4, 900, 99_000, bytes.len() - 1] {
         let mut changed = bytes.clone();
-        changed[place] ^= 8;
+        changed[offset] ^= 8;
         fs::write(&path, changed).expect("written");
         let found = read_all(directory.path());
-        assert!(matches!(found, Err(Error::Damaged { .. })), "byte {place}");
+        assert!(matches!(found, Err(Error::Damaged { .. })), "byte {offset}");
     }
     fs::write(&path, &bytes[..bytes.len() - 1]).expect("written");
     assert!(matches!(read_all(directory.path()), Err(Error::Damaged { .. })));
     fs::remove_file(&path).expect("removed");
     assert!(matches!(read_all(directory.path()), Err(Error::Damaged { .. })));
     fs::write(&path, bytes).expect("written");
-    assert!(read_all(directory.path()).expect("whole") == whole);
+    assert!(read_all(directory.path()).expect("whole") == intact);
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn random_rows_are_read_or_damage() {
                             (0..random.random_range(0..60)).map(|_| random.random()).collect();
                         (tables::key(Table::Meta, b"revision"), checksum::seal(&bytes))
                     }
-                    _ => any_row(&mut random),
+                    _ => random_row(&mut random),
                 };
                 put(store, key, Some(row));
             }

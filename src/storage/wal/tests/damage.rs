@@ -16,14 +16,14 @@ fn damage(disk: &MemoryDisk, random: &mut SmallRng) -> String {
     let logs: Vec<_> = names.iter().filter(|name| name.ends_with(".wal")).collect();
     let name = logs[random.random_range(0..logs.len())];
     let mut bytes = disk.read(name).expect("read");
-    let place = random.random_range(0..bytes.len().max(1));
+    let offset = random.random_range(0..bytes.len().max(1));
     let kind = match random.random_range(0..9) {
         0 | 1 if !bytes.is_empty() => {
-            bytes[place] ^= 1 << random.random_range(0..8);
+            bytes[offset] ^= 1 << random.random_range(0..8);
             "flipped"
         }
         2 => {
-            bytes.truncate(place);
+            bytes.truncate(offset);
             "cut"
         }
         3 => {
@@ -31,8 +31,8 @@ fn damage(disk: &MemoryDisk, random: &mut SmallRng) -> String {
             "extended"
         }
         4 => {
-            let end = (place + random.random_range(1..600)).min(bytes.len());
-            bytes[place..end].fill(if random.random() { 0 } else { 0xff });
+            let end = (offset + random.random_range(1..600)).min(bytes.len());
+            bytes[offset..end].fill(if random.random() { 0 } else { 0xff });
             "overwritten"
         }
         5 if bytes.len() > 32 => {
@@ -42,9 +42,9 @@ fn damage(disk: &MemoryDisk, random: &mut SmallRng) -> String {
             bytes.copy_within(from..from + length, to);
             "copied over itself"
         }
-        6 if place + 4 <= bytes.len() => {
+        6 if offset + 4 <= bytes.len() => {
             let length: u32 = [0, 1, u32::MAX, u32::MAX - 1, 1 << 31][random.random_range(0..5)];
-            let header = place / 8 * 8;
+            let header = offset / 8 * 8;
             bytes[header..header + 4].copy_from_slice(&length.to_le_bytes());
             "given an extreme length"
         }
@@ -58,13 +58,13 @@ fn damage(disk: &MemoryDisk, random: &mut SmallRng) -> String {
         _ => {
             let strays = ["1.wal", "+000000000000001.wal", "ffffffffffffffff.wal", "FFFFFFFFFFFFFFFF.wal"];
             let spares = ["ffffffffffffffff.spare", "0000000000000000.spare", "x.spare"];
-            disk.replace(strays[random.random_range(0..strays.len())], vec![7; place]);
-            disk.replace(spares[random.random_range(0..spares.len())], vec![7; place]);
+            disk.replace(strays[random.random_range(0..strays.len())], vec![7; offset]);
+            disk.replace(spares[random.random_range(0..spares.len())], vec![7; offset]);
             "given unexpected neighbours"
         }
     };
     disk.replace(name, bytes);
-    format!("{name} {kind} at {place}")
+    format!("{name} {kind} at {offset}")
 }
 
 #[test]
@@ -74,7 +74,7 @@ fn a_damaged_log_returns_only_former_states() {
         let disk = MemoryDisk::default();
         let mut random = SmallRng::seed_from_u64(seed);
         let (mut wal, _) = open(&disk).expect("a new log");
-        let (states, _, cut) = work(&mut wal, &mut random, &mut Model::default(), 40);
+        let (states, _, cut) = run_random_ops(&mut wal, &mut random, &mut Model::default(), 40);
         wal.flush().expect("flushed");
         if random.random() {
             wal.close().expect("closed");
@@ -83,7 +83,7 @@ fn a_damaged_log_returns_only_former_states() {
         wal::inspect(&disk, &mut |_| {}).expect("inspected");
         match open(&disk) {
             Ok((mut wal, content)) => {
-                let found = states.iter().any(|state| state.is_in(&content, cut));
+                let found = states.iter().any(|state| state.matches(&content, cut));
                 assert!(found, "seed {seed}, {damages:?}: a state that never existed");
                 let last = content.entries.last().map_or(cut, |entry| entry.index);
                 let term = content.entries.last().map_or(1, |entry| entry.term);
@@ -134,12 +134,12 @@ fn torn_records_never_reappear() {
 /// After an end mark in the last segment, the log continues in place of the mark. But an old mark can reappear, if
 /// the disk loses the records that replaced it. That is damage.
 #[test]
-fn an_end_mark_before_flushed_records_is_damage() {
+fn an_end_marker_before_flushed_records_is_corruption() {
     let disk = MemoryDisk::default();
     let (mut wal, _) = open(&disk).expect("a new log");
     wal.append(None, &[entry(1, 1, 10)]).expect("appended");
     wal.flush().expect("flushed");
-    let (end, offset) = (record::end(wal.current().place(wal.offset), wal.flushed), wal.offset);
+    let (end, offset) = (record::end_marker(wal.current().position(wal.offset), wal.flushed), wal.offset);
     for index in 2..=3 {
         wal.append(None, &[entry(index, 1, 10)]).expect("appended");
         wal.flush().expect("flushed");
@@ -180,7 +180,8 @@ fn values_in_reused_files_are_not_records() {
         let mut data = vec![7; if index % 3 == 0 { 100 } else { 1800 }];
         for offset in (start.next_multiple_of(8)..start + data.len() - HEADER_BYTES).step_by(HEADER_BYTES) {
             let later = RecordPosition { segment: index + offset as u64 / 16 % 8, salt: 0, offset };
-            let header = record::signed_header(later, 8, 0, u32::try_from(offset).expect("small"));
+            let header =
+                record::header_with_valid_checksum(later, 8, 0, u32::try_from(offset).expect("small"));
             data[offset - start..][..HEADER_BYTES].copy_from_slice(&header);
         }
         wal.append(None, &[WalEntry { data: data.into(), ..entry(index, 1, 0) }]).expect("appended");
@@ -197,10 +198,14 @@ fn values_in_reused_files_are_not_records() {
 #[test]
 fn a_log_without_a_salt_gets_one() {
     let with_salt = record::head(1, OWNER, HardState::default(), 0);
-    let head = record::signed(RecordPosition::head(1), 0, &with_salt[HEADER_BYTES..with_salt.len() - 8]);
+    let head = record::with_valid_checksum(
+        RecordPosition::head(1),
+        0,
+        &with_salt[HEADER_BYTES..with_salt.len() - 8],
+    );
     let mut file = head.clone();
-    let place = RecordPosition { segment: 1, salt: 0, offset: head.len() };
-    record::encode(&mut file, place, head.len(), HardState::default(), &[entry(1, 1, 1000)]);
+    let position = RecordPosition { segment: 1, salt: 0, offset: head.len() };
+    record::encode(&mut file, position, head.len(), HardState::default(), &[entry(1, 1, 1000)]);
     file.resize(2048, 0);
     let disk = MemoryDisk::default();
     disk.replace(FIRST, file);
@@ -244,26 +249,26 @@ proptest! {
         hard_state in [number(), number(), number()],
         count in length(),
         entries in proptest::collection::vec((number(), number(), any::<u8>(), length(), 0usize..40), 0..4),
-        honest in any::<bool>(),
+        is_consistent in any::<bool>(),
         cut in 0usize..20,
     ) {
         let entries: Vec<_> = entries.into_iter().map(|(index, term, kind, length, data)| {
-            let length = if honest { u32::try_from(data).expect("small") } else { length };
+            let length = if is_consistent { u32::try_from(data).expect("small") } else { length };
             (index, term, kind, length, data)
         }).collect();
-        let count = if honest { u32::try_from(entries.len()).expect("few") } else { count };
+        let count = if is_consistent { u32::try_from(entries.len()).expect("few") } else { count };
         let mut payload = payload(hard_state, count, &entries);
-        if !honest {
+        if !is_consistent {
             payload.truncate(payload.len().saturating_sub(cut));
         }
-        let place = RecordPosition { segment: 1, salt: 5, offset: 8 };
-        let mut bytes = [&[0; 8], &record::signed(place, 0, &payload)[..]].concat();
+        let position = RecordPosition { segment: 1, salt: 5, offset: 8 };
+        let mut bytes = [&[0; 8], &record::with_valid_checksum(position, 0, &payload)[..]].concat();
         bytes.resize(bytes.len().next_multiple_of(8), 0);
         let bytes = Bytes::from(bytes);
-        match record::decode(&bytes, place) {
+        match record::decode(&bytes, position) {
             record::DecodedRecord::Batch { hard_state, entries, .. } => {
-                let mut again = vec![0; place.offset];
-                record::encode(&mut again, place, 0, hard_state, &entries);
+                let mut again = vec![0; position.offset];
+                record::encode(&mut again, position, 0, hard_state, &entries);
                 prop_assert_eq!(&again[..bytes.len()], bytes.as_ref());
             }
             found => prop_assert_eq!(found, record::DecodedRecord::BadPayload),
@@ -278,7 +283,7 @@ proptest! {
     ) {
         let mut payload: Vec<u8> = numbers.iter().flat_map(|number| number.to_le_bytes()).collect();
         payload.truncate(payload.len().saturating_sub(cut));
-        let mut bytes = record::signed(RecordPosition::head(1), 0, &payload);
+        let mut bytes = record::with_valid_checksum(RecordPosition::head(1), 0, &payload);
         bytes.resize(bytes.len().next_multiple_of(8), 0);
         match record::decode(&bytes.clone().into(), RecordPosition::head(1)) {
             // Heads of format 3 have no salt.
@@ -288,7 +293,7 @@ proptest! {
                 prop_assert_eq!(next, bytes.len());
             }
             found => {
-                let nothing = if payload.is_empty() { record::DecodedRecord::Nothing } else { record::DecodedRecord::BadPayload };
+                let nothing = if payload.is_empty() { record::DecodedRecord::NoRecord } else { record::DecodedRecord::BadPayload };
                 prop_assert_eq!(found, nothing);
                 let limit = i64::MAX as u64;
                 prop_assert!(![40, 48].contains(&payload.len()) || numbers[2] > limit || numbers[4] > limit);
@@ -307,12 +312,12 @@ proptest! {
         let salt = 5;
         let mut file = if has_head { record::head(1, OWNER, HardState::default(), salt) } else { Vec::new() };
         for (term, index, data, length, flushed, kind) in records {
-            let place = RecordPosition { segment: 1, salt, offset: file.len() };
+            let position = RecordPosition { segment: 1, salt, offset: file.len() };
             let entry = (index, term, kind, u32::try_from(data).expect("small"), data);
             match kind {
-                0 => file.extend(record::signed_header(place, length, length, flushed)),
-                1 => file.extend(record::signed(place, flushed as usize, &payload([term, 1, 0], 0, &[]))),
-                _ => file.extend(record::signed(place, 0, &payload([term, 1, 0], 1, &[entry]))),
+                0 => file.extend(record::header_with_valid_checksum(position, length, length, flushed)),
+                1 => file.extend(record::with_valid_checksum(position, flushed as usize, &payload([term, 1, 0], 0, &[]))),
+                _ => file.extend(record::with_valid_checksum(position, 0, &payload([term, 1, 0], 1, &[entry]))),
             }
             file.resize(file.len().next_multiple_of(8), 0);
         }

@@ -13,7 +13,7 @@ fn kept_log(disk: &MemoryDisk, retention: Option<Retention>) -> Wal {
     for index in 1..=100 {
         wal.append(None, &[entry(index, 1, 300)]).expect("appended");
         wal.flush().expect("flushed");
-        wal.cut_keeping(LogIndex(index), retention).expect("cut");
+        wal.cut_retaining(LogIndex(index), retention).expect("cut");
     }
     wal
 }
@@ -26,7 +26,7 @@ fn kept_names(disk: &MemoryDisk) -> Vec<String> {
 fn check_reads(wal: &Wal, written: &BTreeMap<u64, WalEntry>, commit: u64) {
     let mut next = wal.oldest_entry().map_or(u64::MAX, |oldest| oldest.0);
     while next <= commit {
-        let read = wal.read_of(LogIndex(next), LogIndex(commit)).expect("a segment has the entry");
+        let read = wal.plan_read(LogIndex(next), LogIndex(commit)).expect("a segment has the entry");
         let entries = read.run().expect("the segment is intact");
         assert_eq!(entries[0].index, next);
         assert!(entries.iter().all(|entry| written.get(&entry.index) == Some(entry)), "from entry {next}");
@@ -59,7 +59,7 @@ proptest! {
                     commit = random.random_range(commit..=last);
                     let from = LogIndex(if random.random_ratio(1, 5) { random.random_range(0..=commit) } else { 0 });
                     let max_bytes = random.random_range(0..40) * SMALL.segment_bytes;
-                    wal.cut_keeping(LogIndex(commit), Some(Retention { from, max_bytes })).expect("cut");
+                    wal.cut_retaining(LogIndex(commit), Some(Retention { from, max_bytes })).expect("cut");
                 }
                 _ => {
                     let first = if random.random_ratio(1, 4) { random.random_range(commit..=last) } else { last } + 1;
@@ -77,7 +77,7 @@ proptest! {
 }
 
 #[test]
-fn a_start_reads_no_kept_segment() {
+fn startup_reads_no_kept_segment() {
     let disk = MemoryDisk::default();
     drop(kept_log(&disk, ALL));
     let names = kept_names(&disk);
@@ -87,10 +87,10 @@ fn a_start_reads_no_kept_segment() {
     assert!(content.entries.len() < 10);
     assert_eq!(wal.oldest_entry(), Some(LogIndex(1)));
 
-    let reads = (1..=100).map(|index| wal.read_of(LogIndex(index), LogIndex(100)).expect("it is kept"));
+    let reads = (1..=100).map(|index| wal.plan_read(LogIndex(index), LogIndex(100)).expect("it is kept"));
     let failed = reads.into_iter().find(|read| read.run().is_err()).expect("a read finds the damage");
-    assert!(wal.give_up(&failed));
-    wal.cut_keeping(LogIndex(100), ALL).expect("cut");
+    assert!(wal.drop_unreadable(&failed));
+    wal.cut_retaining(LogIndex(100), ALL).expect("cut");
     assert_eq!(kept_names(&disk), names[4..]);
 }
 
@@ -112,7 +112,7 @@ fn kept_segments_stay_within_their_limit() {
 }
 
 #[test]
-fn kept_segments_give_way_on_a_full_disk() {
+fn kept_segments_are_removed_on_a_full_disk() {
     let disk = MemoryDisk::default();
     let mut wal = kept_log(&disk, ALL);
     let before = wal.kept_bytes();

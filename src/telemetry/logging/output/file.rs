@@ -20,7 +20,7 @@ const TAIL_BYTES: u64 = 4 << 10;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum FileAccess {
     /// An existing file keeps its mode.
-    Usual,
+    Standard,
     /// Also an existing file is closed to all others.
     Owner,
 }
@@ -45,8 +45,8 @@ impl LogFile {
         rotation: Option<RotationConfig>,
     ) -> io::Result<Self> {
         // As in etcd, rotation makes the folder, and a new file is private.
-        if let Some(folder) = path.parent().filter(|_| rotation.is_some()) {
-            fs::create_dir_all(folder)?;
+        if let Some(dir) = path.parent().filter(|_| rotation.is_some()) {
+            fs::create_dir_all(dir)?;
         }
         let mode = if access == FileAccess::Owner || rotation.is_some() { OWNER_ONLY } else { 0o666 };
         let file = open(path, access, mode)?;
@@ -72,9 +72,9 @@ impl LogFile {
     ///
     /// # Errors
     /// The path cannot be opened. Lines still go to the old file.
-    pub(super) fn follow(&mut self) -> io::Result<bool> {
-        let place = |metadata: fs::Metadata| (metadata.dev(), metadata.ino());
-        let is_moved = fs::metadata(&self.path).map(place).ok() != self.file.metadata().map(place).ok();
+    pub(super) fn reopen_if_rotated(&mut self) -> io::Result<bool> {
+        let file_id = |metadata: fs::Metadata| (metadata.dev(), metadata.ino());
+        let is_moved = fs::metadata(&self.path).map(file_id).ok() != self.file.metadata().map(file_id).ok();
         if is_moved {
             self.file = open(&self.path, self.access, self.mode)?;
         }
@@ -89,7 +89,7 @@ impl LogFile {
     }
 
     /// Counts a line that will be written. Rotates the file first if it would become too large.
-    pub(super) fn make_room(&mut self, line_bytes: usize) {
+    pub(super) fn prepare_write(&mut self, line_bytes: usize) {
         if let Err(error) = self.rotate_before(line_bytes as u64) {
             tracing::warn!(file = %self.path.display(), %error, "cannot rotate a log file");
             self.rotation_failed = Some(Instant::now());
@@ -105,7 +105,7 @@ impl LogFile {
         {
             self.mode = rotation.move_aside()?;
             // After an error the old file is still in use, and must not be compressed.
-            self.follow()?;
+            self.reopen_if_rotated()?;
             self.rotation.iter().for_each(Rotation::clean_up);
         }
         Ok(())

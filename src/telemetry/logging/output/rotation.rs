@@ -41,11 +41,11 @@ impl Rotation {
         let (stem, extension) = name.split_at(name.rfind('.').unwrap_or(name.len()));
         let (prefix, extension) = (format!("{stem}-"), extension.to_owned());
         let files = OldFiles { path: std::path::absolute(path)?, prefix, extension, config };
-        let ((wake, woken), own) = (sync_channel(1), files.clone());
+        let ((wake, woken), thread_files) = (sync_channel(1), files.clone());
         Builder::new().name("log-rotation".to_owned()).spawn(move || {
             for () in std::iter::once(()).chain(woken) {
-                if let Err(error) = own.clean_up() {
-                    tracing::warn!(file = %own.path.display(), %error, "cannot clean up rotated log files");
+                if let Err(error) = thread_files.clean_up() {
+                    tracing::warn!(file = %thread_files.path.display(), %error, "cannot clean up rotated log files");
                 }
             }
         })?;

@@ -4,7 +4,7 @@ use super::super::Metrics;
 use super::signed;
 use crate::base::system;
 
-pub(super) fn take(metrics: &Metrics) {
+pub(super) fn sample(metrics: &Metrics) {
     let Some(usage) = system::process_usage() else { return };
     metrics.fd_used.set(signed(usage.open_files));
     metrics.process_open_files.set(signed(usage.open_files));

@@ -40,10 +40,10 @@ These describe bbolt's pages, etcd's snapshot files and its v2 store, which Deck
 
 fn markdown() -> String {
     let all = InternalMetrics::ROWS.iter().chain(MetricTable::ROWS);
-    let mut own: Vec<&MetricRow> = all.filter(|(name, ..)| name.starts_with("decklog_")).collect();
-    own.sort();
+    let mut decklog_rows: Vec<&MetricRow> = all.filter(|(name, ..)| name.starts_with("decklog_")).collect();
+    decklog_rows.sort();
     let mut text = INTRODUCTION.to_owned();
-    for (name, kind, labels, help) in own {
+    for (name, kind, labels, help) in decklog_rows {
         let kind = kind.trim_start_matches("Float").trim_end_matches("Vec").to_lowercase();
         let labels: Vec<String> = labels.iter().map(|label| format!("`{label}`")).collect();
         text += &format!("| `{name}` | {kind} | {} | {help} |\n", labels.join(", "));

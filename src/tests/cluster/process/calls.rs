@@ -20,10 +20,10 @@ thread_local! {
     static TIMERS: Runtime = Builder::new_current_thread().enable_time().build().expect("a runtime is built");
 }
 
-pub type Answer = Call<Outcome>;
-pub type Read = Call<()>;
+pub type ProposalCall = Call<Outcome>;
+pub type ReadCall = Call<()>;
 /// The TTL of a renewed lease.
-pub type Renewed = Call<Result<i64, Status>>;
+pub type RenewalCall = Call<Result<i64, Status>>;
 
 pub struct Call<T> {
     future: Pin<Box<dyn Future<Output = Result<T, ConsensusError>>>>,
@@ -59,17 +59,17 @@ impl<T> Call<T> {
 
 impl Process {
     /// Proposes a command once. `Handle::propose` would hide its refusals from the checks.
-    pub fn propose(&self, command: &Command) -> Answer {
+    pub fn propose(&self, command: &Command) -> ProposalCall {
         let (handle, command) = (self.handle.clone(), command.clone());
         Call::new(async move { handle.submit(&command)?.outcome().await })
     }
 
-    pub fn propose_change(&self, change: MemberChange) -> Answer {
+    pub fn propose_change(&self, change: MemberChange) -> ProposalCall {
         let handle = self.handle.clone();
         Call::new(async move { handle.change_members(change).await })
     }
 
-    pub fn renew(&self, id: LeaseId) -> Renewed {
+    pub fn renew(&self, id: LeaseId) -> RenewalCall {
         let leader = self.leader.clone();
         Call::new(async move { Ok(leader.renew_lease(id).await) })
     }
@@ -82,7 +82,7 @@ impl Process {
         })
     }
 
-    pub fn read(&self) -> Read {
+    pub fn read(&self) -> ReadCall {
         let handle = self.handle.clone();
         Call::new(async move { handle.read_barrier().await })
     }

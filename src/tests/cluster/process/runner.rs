@@ -17,8 +17,8 @@ use crate::storage::Error;
 use crate::storage::disk::{Disk, Fault, MemoryDisk};
 
 /// `false` after a clean stop.
-pub type TurnResult = Result<bool, consensus::Error>;
-pub type Turn = fn(&mut Loop) -> TurnResult;
+pub type IterationResult = Result<bool, consensus::Error>;
+pub type Iteration = fn(&mut Loop) -> IterationResult;
 
 thread_local! {
     /// On the thread of a slow turn: reports the start of a flush, and receives its end.
@@ -26,7 +26,7 @@ thread_local! {
 }
 
 /// The disk of the log, which may be slow or full.
-pub struct LogDisk {
+pub struct WalDisk {
     pub memory: MemoryDisk,
     pub is_full: Arc<AtomicBool>,
     pub clock: Clock,
@@ -35,18 +35,18 @@ pub struct LogDisk {
 /// Owns the loop, except during a slow turn.
 pub struct Runner {
     idle: Option<Box<Loop>>,
-    slow_turn: Option<SlowTurn>,
+    slow_iteration: Option<SlowIteration>,
 }
 
-struct SlowTurn {
-    flush_begins: Receiver<()>,
-    flush_ends: SyncSender<()>,
-    thread: JoinHandle<(Box<Loop>, TurnResult)>,
+struct SlowIteration {
+    flush_started: Receiver<()>,
+    flush_done: SyncSender<()>,
+    thread: JoinHandle<(Box<Loop>, IterationResult)>,
 }
 
 impl Runner {
     pub fn new(consensus: Loop) -> Self {
-        Self { idle: Some(Box::new(consensus)), slow_turn: None }
+        Self { idle: Some(Box::new(consensus)), slow_iteration: None }
     }
 
     /// The loop, unless it waits for a flush.
@@ -54,33 +54,33 @@ impl Runner {
         self.idle.as_deref_mut()
     }
 
-    pub fn run(&mut self, turn: Turn) -> TurnResult {
-        turn(self.idle().expect("no turn is running"))
+    pub fn run(&mut self, iteration: Iteration) -> IterationResult {
+        iteration(self.idle().expect("no turn is running"))
     }
 
     /// Runs a turn until it ends, or until its first flush. Then it returns `None`, and `end_flush` continues.
-    pub fn run_slowly(&mut self, turn: Turn) -> Option<TurnResult> {
+    pub fn run_slowly(&mut self, iteration: Iteration) -> Option<IterationResult> {
         let mut consensus = self.idle.take().expect("no turn is running");
-        let ((begins, flush_begins), (flush_ends, ends)) = (sync_channel(1), sync_channel(1));
+        let ((started, flush_started), (flush_done, done)) = (sync_channel(1), sync_channel(1));
         let thread = thread::spawn(move || {
-            FLUSHES.with(|flushes| drop(flushes.set((begins, ends))));
-            let result = turn(&mut consensus);
+            FLUSHES.with(|flushes| drop(flushes.set((started, done))));
+            let result = iteration(&mut consensus);
             (consensus, result)
         });
-        self.slow_turn = Some(SlowTurn { flush_begins, flush_ends, thread });
+        self.slow_iteration = Some(SlowIteration { flush_started, flush_done, thread });
         self.wait()
     }
 
     /// Continues the turn until it ends, or until its next flush.
-    pub fn end_flush(&mut self) -> Option<TurnResult> {
-        let turn = self.slow_turn.as_ref().expect("a flush is in progress");
-        turn.flush_ends.send(()).expect("the turn waits for its flush");
+    pub fn finish_flush(&mut self) -> Option<IterationResult> {
+        let iteration = self.slow_iteration.as_ref().expect("a flush is in progress");
+        iteration.flush_done.send(()).expect("the turn waits for its flush");
         self.wait()
     }
 
-    fn wait(&mut self) -> Option<TurnResult> {
-        let ended = self.slow_turn.take_if(|turn| turn.flush_begins.recv().is_err())?;
-        let (consensus, result) = ended.thread.join().expect("the turn does not panic");
+    fn wait(&mut self) -> Option<IterationResult> {
+        let finished = self.slow_iteration.take_if(|iteration| iteration.flush_started.recv().is_err())?;
+        let (consensus, result) = finished.thread.join().expect("the turn does not panic");
         self.idle = Some(consensus);
         Some(result)
     }
@@ -89,23 +89,23 @@ impl Runner {
 impl Drop for Runner {
     /// The machine stops within the flush.
     fn drop(&mut self) {
-        if let Some(SlowTurn { flush_ends, thread, .. }) = self.slow_turn.take() {
-            drop(flush_ends);
+        if let Some(SlowIteration { flush_done, thread, .. }) = self.slow_iteration.take() {
+            drop(flush_done);
             assert!(thread.join().is_ok() || thread::panicking(), "the turn panics after a failed flush");
         }
     }
 }
 
-impl LogDisk {
+impl WalDisk {
     fn check_space(&self, name: &str) -> Result<(), Error> {
         if self.is_full.load(Ordering::Relaxed) { Err(Error::Full { path: name.to_owned() }) } else { Ok(()) }
     }
 }
 
-impl Disk for LogDisk {
+impl Disk for WalDisk {
     fn sync(&self, name: &str) -> Result<(), Error> {
-        let wait = |(begins, ends): &(SyncSender<()>, Receiver<()>)| {
-            begins.try_send(()).is_ok() && ends.recv().is_ok()
+        let wait = |(started, done): &(SyncSender<()>, Receiver<()>)| {
+            started.try_send(()).is_ok() && done.recv().is_ok()
         };
         if !FLUSHES.with(|flushes| flushes.get().is_none_or(wait)) {
             self.memory.fail_at(0, Fault::Stop);

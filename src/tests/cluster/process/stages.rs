@@ -23,7 +23,7 @@ pub struct Applied {
 /// A snapshot on its way, with its raft message.
 pub struct SnapshotInTransit {
     pub message: Message,
-    pub pieces: Vec<Bytes>,
+    pub chunks: Vec<Bytes>,
 }
 
 impl Process {
@@ -39,13 +39,13 @@ impl Process {
         let mut applied = Vec::new();
         while self.unapplied.front().is_some_and(|(due, _)| *due <= now) {
             match self.unapplied.pop_front().expect("it is due").1 {
-                Committed::Entries(entries) if self.publishes_together => self.apply(entries, &mut applied),
+                Committed::Entries(entries) if self.applies_in_batches => self.apply(entries, &mut applied),
                 Committed::Entries(entries) => {
                     entries.into_iter().for_each(|entry| self.apply(vec![entry], &mut applied));
                 }
                 Committed::Install(install) => {
                     let before = self.reader.revision();
-                    self.next_turn().install(install);
+                    self.next_batch().install(install);
                     assert!(self.reader.revision() >= before, "the installed snapshot lowers the revision");
                 }
                 Committed::TakeSnapshot(to) => {
@@ -59,7 +59,7 @@ impl Process {
         applied
     }
 
-    fn next_turn(&mut self) -> ApplyTurn<'_> {
+    fn next_batch(&mut self) -> ApplyTurn<'_> {
         ApplyTurn {
             applier: &mut self.applier,
             mailbox: &self.mailbox,
@@ -77,7 +77,7 @@ impl Process {
         let new = entries.iter().filter(|entry| entry.position.index > self.applied().index);
         let new: Vec<_> = new.map(|entry| (entry.position, entry.data.clone())).collect();
         let mut all_outcomes = Vec::new();
-        let result = self.next_turn().apply(entries, &mut |_, outcome| all_outcomes.push(outcome.clone()));
+        let result = self.next_batch().apply(entries, &mut |_, outcome| all_outcomes.push(outcome.clone()));
         result.expect("the entries are valid");
         for (position, data) in new {
             let commands = decode(position.index.0, &data).expect("the entry is valid").commands.len();
@@ -96,8 +96,8 @@ impl Process {
                 self.handle.snapshot_sent(MemberId(message.to), false);
                 continue;
             };
-            let pieces = capture.pieces().map(|piece| piece.expect("no fault is injected here")).collect();
-            snapshots.push(SnapshotInTransit { message, pieces });
+            let chunks = capture.pieces().map(|chunk| chunk.expect("no fault is injected here")).collect();
+            snapshots.push(SnapshotInTransit { message, chunks });
         }
         snapshots
     }
@@ -107,8 +107,8 @@ impl Process {
         let Ok(mut incoming) = self.importer.begin() else {
             return false;
         };
-        for piece in &sent.pieces {
-            incoming.write(piece).expect("the piece is intact");
+        for chunk in &sent.chunks {
+            incoming.write(chunk).expect("the piece is intact");
         }
         let received = incoming.finish().expect("the snapshot is complete");
         let mut message = Message::default();

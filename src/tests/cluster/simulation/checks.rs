@@ -13,7 +13,7 @@ impl Simulation {
         let found = revision_of(process, key);
         let seed = self.seed;
         assert!(
-            snapshot.revision().0 >= request.visible,
+            snapshot.revision().0 >= request.visible_revision,
             "seed {seed}: a read at a revision older than one that a member had applied, at {}: {}",
             self.machines[request.machine].id,
             self.description()
@@ -34,8 +34,8 @@ impl Simulation {
         let index = self.committed.index();
         let has_all = |machine: &Machine| {
             machine.process.as_ref().is_some_and(|process| process.applied().index.0 == index)
-                && machine.flush_ends.is_none()
-                && !self.is_sick(index_of(machine.id.0))
+                && machine.flush_done_at.is_none()
+                && !self.is_unhealthy(index_of(machine.id.0))
         };
         let leads = |machine: &Machine| machine.process.as_ref().is_some_and(|process| process.is_leader());
         self.members().all(has_all) && self.members().any(leads) && self.requests.is_empty()
@@ -44,18 +44,18 @@ impl Simulation {
     /// Whether the removed members have stopped. A machine that knows no current member cannot learn of its removal.
     pub(super) fn removed_have_stopped(&self) -> bool {
         self.machines.iter().all(|machine| {
-            let can_learn_it = machine.process.as_ref().is_some_and(|process| {
+            let can_be_notified = machine.process.as_ref().is_some_and(|process| {
                 process
-                    .members_of_raft()
+                    .raft_membership()
                     .list()
                     .iter()
                     .any(|known| self.committed.members.contains_key(&known.id))
             });
-            !self.committed.removed.contains(&machine.id.0) || machine.has_stopped || !can_learn_it
+            !self.committed.removed.contains(&machine.id.0) || machine.has_stopped || !can_be_notified
         })
     }
 
-    pub(super) fn check_end(&mut self) {
+    pub(super) fn check_final_state(&mut self) {
         let seed = self.seed;
         let mut hash = None;
         for machine in self.members() {
@@ -72,11 +72,11 @@ impl Simulation {
                 "seed {seed}: wrong revision"
             );
             assert_eq!(process.leases.counts(), (0, 0), "seed {seed}: leases or their keys remain");
-            let (of_raft, of_apply) = (process.members_of_raft(), process.members.now());
+            let (in_raft, in_apply) = (process.raft_membership(), process.members.now());
             let expected: Vec<_> = self.committed.members.values().cloned().collect();
-            assert_eq!(of_raft.list(), expected, "seed {seed}: the member list of raft");
-            assert_eq!(of_apply.list(), expected, "seed {seed}: the member list of apply");
-            let removed: Vec<_> = of_apply.removed().map(|id| id.0).collect();
+            assert_eq!(in_raft.list(), expected, "seed {seed}: the member list of raft");
+            assert_eq!(in_apply.list(), expected, "seed {seed}: the member list of apply");
+            let removed: Vec<_> = in_apply.removed().map(|id| id.0).collect();
             assert_eq!(
                 removed,
                 self.committed.removed.iter().copied().collect::<Vec<_>>(),
@@ -97,7 +97,7 @@ impl Simulation {
 
 fn revision_of(process: &Process, key: usize) -> i64 {
     let request = pb::RangeRequest { key: format!("key-{key}").into(), ..pb::RangeRequest::default() };
-    let answer = crate::state::mvcc::range_response(&process.reader.snapshot(), &request)
+    let response = crate::state::mvcc::range_response(&process.reader.snapshot(), &request)
         .expect("no fault is injected here");
-    answer.kvs.first().map_or(0, |pair| pair.decode().expect("the pair is valid").mod_revision)
+    response.kvs.first().map_or(0, |pair| pair.decode().expect("the pair is valid").mod_revision)
 }

@@ -7,39 +7,39 @@ use bytes::Bytes;
 use rand::Rng;
 use tokio::sync::oneshot::error::TryRecvError;
 
-use super::super::process::{Answer, Read};
-use super::tokens::by_root;
+use super::super::process::{ProposalCall, ReadCall};
+use super::tokens::as_root;
 use super::{KEYS, REQUEST_TIMEOUT, Simulation, TICK, index_of};
 use crate::pipeline::consensus::ConsensusError;
 use crate::state::command::{Command, Kind, Outcome, Rejection};
 use crate::wire::etcdserverpb as pb;
 
 /// The answer that a client waits for.
-pub(super) enum PendingAnswer {
+pub(super) enum PendingCall {
     Put {
         key: usize,
         value: u64,
-        answer: Answer,
+        call: ProposalCall,
     },
     Read {
         key: usize,
-        granted: Read,
+        barrier: ReadCall,
     },
     Grant {
         id: i64,
-        answer: Answer,
+        call: ProposalCall,
     },
     Change {
-        answer: Answer,
+        call: ProposalCall,
     },
     /// `rejections` are the possible refusals by apply.
     Other {
-        answer: Answer,
+        call: ProposalCall,
         rejections: &'static [Rejection],
     },
 }
 
-impl PendingAnswer {
+impl PendingCall {
     /// Whether the request can fail with this error.
     fn can_fail_with(&self, error: &ConsensusError) -> bool {
         let rejections: &[Rejection] = match self {
@@ -65,10 +65,10 @@ pub(super) struct PendingRequest {
     pub sent_at: u64,
     pub machine: usize,
     /// The highest revision that any member had applied before the request.
-    pub visible: i64,
+    pub visible_revision: i64,
     /// The highest revision of the key that was acknowledged before the request.
     pub key_revision: i64,
-    pub pending: PendingAnswer,
+    pub pending: PendingCall,
 }
 
 /// The possible refusals of a random membership change.
@@ -86,7 +86,7 @@ pub(super) fn put(key: String, value: String, lease: i64) -> pb::PutRequest {
 }
 
 impl Simulation {
-    pub(super) fn load(&mut self) {
+    pub(super) fn generate_load(&mut self) {
         if self.is_quiet {
             if self.now.is_multiple_of(5 * TICK) {
                 // Only a member that has persisted a snapshot can receive the next.
@@ -117,13 +117,19 @@ impl Simulation {
         &mut self,
         index: usize,
         key: usize,
-        send: impl FnOnce(&mut super::Process) -> PendingAnswer,
+        send: impl FnOnce(&mut super::Process) -> PendingCall,
     ) {
-        let (visible, key_revision, sent_at) =
+        let (visible_revision, key_revision, sent_at) =
             (self.committed.naive.revision(), self.key_revisions[key], self.now);
         if let Some(process) = self.running_process(index) {
             let pending = send(process);
-            self.requests.push(PendingRequest { sent_at, machine: index, visible, key_revision, pending });
+            self.requests.push(PendingRequest {
+                sent_at,
+                machine: index,
+                visible_revision,
+                key_revision,
+                pending,
+            });
         }
     }
 
@@ -131,21 +137,21 @@ impl Simulation {
         let key = self.random.random_range(0..KEYS);
         self.puts += 1;
         let value = self.puts;
-        let command = by_root(Kind::Put(put(format!("key-{key}"), value.to_string(), 0)));
-        self.send_request(index, key, |process| PendingAnswer::Put {
+        let command = as_root(Kind::Put(put(format!("key-{key}"), value.to_string(), 0)));
+        self.send_request(index, key, |process| PendingCall::Put {
             key,
             value,
-            answer: process.propose(&command),
+            call: process.propose(&command),
         });
     }
 
     pub(super) fn read(&mut self, index: usize) {
         let key = self.random.random_range(0..KEYS);
-        self.send_request(index, key, |process| PendingAnswer::Read { key, granted: process.read() });
+        self.send_request(index, key, |process| PendingCall::Read { key, barrier: process.read() });
     }
 
     pub(super) fn propose(&mut self, index: usize, kind: Kind, rejections: &'static [Rejection]) {
-        self.propose_command(index, &by_root(kind), rejections);
+        self.propose_command(index, &as_root(kind), rejections);
     }
 
     pub(super) fn propose_command(
@@ -154,8 +160,8 @@ impl Simulation {
         command: &Command,
         rejections: &'static [Rejection],
     ) {
-        self.send_request(index, 0, |process| PendingAnswer::Other {
-            answer: process.propose(command),
+        self.send_request(index, 0, |process| PendingCall::Other {
+            call: process.propose(command),
             rejections,
         });
     }
@@ -203,21 +209,21 @@ impl Simulation {
     }
 
     /// Checks the answers that have arrived.
-    pub(super) fn check_answers(&mut self) {
+    pub(super) fn check_responses(&mut self) {
         for mut request in std::mem::take(&mut self.requests) {
             if self.now - request.sent_at > REQUEST_TIMEOUT {
                 self.coverage.count("unknown");
                 continue;
             }
-            let (PendingAnswer::Put { answer, .. }
-            | PendingAnswer::Grant { answer, .. }
-            | PendingAnswer::Change { answer }
-            | PendingAnswer::Other { answer, .. }) = &mut request.pending
+            let (PendingCall::Put { call, .. }
+            | PendingCall::Grant { call, .. }
+            | PendingCall::Change { call }
+            | PendingCall::Other { call, .. }) = &mut request.pending
             else {
-                self.check_read_answer(request);
+                self.check_read_response(request);
                 continue;
             };
-            match answer.try_recv() {
+            match call.try_recv() {
                 Ok(Ok(outcome)) => self.acknowledge(&request, outcome),
                 Ok(Err(error)) => self.check_error(&request, &error),
                 Err(TryRecvError::Empty) => self.requests.push(request),
@@ -228,7 +234,7 @@ impl Simulation {
 
     fn check_error(&mut self, request: &PendingRequest, error: &ConsensusError) {
         assert!(request.pending.can_fail_with(error), "seed {}: unexpected error {error:?}", self.seed);
-        if let PendingAnswer::Put { value, .. } = request.pending
+        if let PendingCall::Put { value, .. } = request.pending
             && error.is_refusal()
         {
             self.coverage.count("refused");
@@ -267,30 +273,30 @@ impl Simulation {
         let (seed, revision) = (self.seed, header.expect("each response has a header").revision);
         (self.now, revision).hash(&mut self.trace);
         let min_revision = match request.pending {
-            PendingAnswer::Put { .. } => request.visible + 1,
-            _ => request.visible,
+            PendingCall::Put { .. } => request.visible_revision + 1,
+            _ => request.visible_revision,
         };
         assert!(
             revision >= min_revision,
             "seed {seed}: revision {revision} after the visible {}",
-            request.visible
+            request.visible_revision
         );
         match &request.pending {
-            PendingAnswer::Put { key, .. } => {
+            PendingCall::Put { key, .. } => {
                 self.coverage.count("write");
                 assert!(self.revisions.insert(revision), "seed {seed}: two writes have revision {revision}");
                 self.key_revisions[*key] = self.key_revisions[*key].max(revision);
             }
-            PendingAnswer::Grant { id, .. } => self.granted(*id, request.sent_at),
+            PendingCall::Grant { id, .. } => self.record_grant(*id, request.sent_at),
             _ => self.coverage.count("other write"),
         }
     }
 
-    fn check_read_answer(&mut self, mut request: PendingRequest) {
-        let PendingAnswer::Read { key, granted } = &mut request.pending else {
+    fn check_read_response(&mut self, mut request: PendingRequest) {
+        let PendingCall::Read { key, barrier } = &mut request.pending else {
             panic!("only reads have no outcome");
         };
-        match granted.try_recv() {
+        match barrier.try_recv() {
             Ok(Ok(())) => {
                 let key = *key;
                 self.check_read(&request, key);
@@ -308,13 +314,13 @@ fn each_request_has_its_own_possible_errors() {
     use std::future::pending;
 
     use super::super::process::Call;
-    let put = PendingAnswer::Put { key: 0, value: 0, answer: Call::new(pending()) };
-    let read = PendingAnswer::Read { key: 0, granted: Call::new(pending()) };
-    let change = PendingAnswer::Change { answer: Call::new(pending()) };
-    let compaction =
-        PendingAnswer::Other { answer: Call::new(pending()), rejections: &[Rejection::Compacted] };
-    let can_fail =
-        |error: ConsensusError| [&put, &read, &change, &compaction].map(|it| it.can_fail_with(&error));
+    let put = PendingCall::Put { key: 0, value: 0, call: Call::new(pending()) };
+    let read = PendingCall::Read { key: 0, barrier: Call::new(pending()) };
+    let change = PendingCall::Change { call: Call::new(pending()) };
+    let compaction = PendingCall::Other { call: Call::new(pending()), rejections: &[Rejection::Compacted] };
+    let can_fail = |error: ConsensusError| {
+        [&put, &read, &change, &compaction].map(|pending_call| pending_call.can_fail_with(&error))
+    };
     assert_eq!(can_fail(ConsensusError::LeaderChanged), [true, false, true, true]);
     assert_eq!(can_fail(ConsensusError::NotLeader), [false, false, true, false]);
     assert_eq!(can_fail(ConsensusError::Rejected(Rejection::Compacted)), [false, false, false, true]);

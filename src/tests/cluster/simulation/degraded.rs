@@ -9,8 +9,8 @@ use rand::Rng;
 use rand::seq::{IndexedRandom, IteratorRandom};
 
 use super::clients::put;
+use super::local_faults::LocalFault;
 use super::resources::TRAFFIC_WINDOW;
-use super::troubles::Trouble;
 use super::{SECOND, Simulation, index_of};
 use crate::base::ids::{LogIndex, MemberId, Term};
 use crate::state::command::Kind;
@@ -34,28 +34,28 @@ impl Simulation {
         let faulty = self.committed.members.keys().copied().choose_multiple(&mut self.random, count);
         // Delayed messages would cause elections, so that the cluster is never idle.
         self.has_good_network = true;
-        faulty.iter().for_each(|id| self.begin_lasting_fault(*id));
+        faulty.iter().for_each(|id| self.start_lasting_fault(*id));
         self.write_and_transfer(&faulty);
         self.stay_idle(&faulty);
         self.cut_links.clear();
-        self.end_troubles();
+        self.clear_local_faults();
     }
 
-    fn begin_lasting_fault(&mut self, id: u64) {
-        let (index, ends) = (index_of(id), self.now + PHASE_TIME);
+    fn start_lasting_fault(&mut self, id: u64) {
+        let (index, until) = (index_of(id), self.now + PHASE_TIME);
         let others: Vec<u64> = self.committed.members.keys().copied().collect();
         match self.random.random_range(0..12) {
             0 | 1 => {
                 self.crash(index);
-                self.machines[index].restart_at = ends;
+                self.machines[index].restart_at = until;
             }
-            2 => self.machines[index].paused_until = ends,
+            2 => self.machines[index].paused_until = until,
             3 => self.cut_links.extend(others.into_iter().map(|other| (id, other))),
             4 => self.cut_links.extend(others.into_iter().map(|other| (other, id))),
-            5..=8 => self.begin_trouble(index, Trouble::DiskFull, PHASE_TIME),
+            5..=8 => self.start_local_fault(index, LocalFault::DiskFull, PHASE_TIME),
             _ => {
-                let trouble = self.other_trouble();
-                self.begin_trouble(index, trouble, PHASE_TIME);
+                let fault = self.random_local_fault();
+                self.start_local_fault(index, fault, PHASE_TIME);
             }
         }
     }
@@ -72,7 +72,7 @@ impl Simulation {
             {
                 self.transfer_to(*to);
             }
-            self.burden_apply();
+            self.inject_heavy_entry();
             self.step();
         }
         self.is_quiet = true;

@@ -4,51 +4,51 @@
 
 use tokio::sync::oneshot::error::TryRecvError;
 
-use super::super::process::Answer;
+use super::super::process::ProposalCall;
 use super::clients::put;
-use super::tokens::by_root;
+use super::tokens::as_root;
 use super::{REQUEST_TIMEOUT, Simulation, TICK};
 use crate::state::command::Kind;
 
-const PAUSE: u64 = 3 * TICK;
+const CALL_INTERVAL: u64 = 3 * TICK;
 
 pub(super) struct FailoverClient {
     machine: usize,
     /// The running call, with its start.
-    call: Option<(u64, Answer)>,
+    call: Option<(u64, ProposalCall)>,
     next_call: u64,
     pub served_at: u64,
-    leaves_after_failure: bool,
+    switches_after_failure: bool,
 }
 
 impl FailoverClient {
-    pub fn new(machine: usize, now: u64, leaves_after_failure: bool) -> Self {
-        Self { machine, call: None, next_call: now, served_at: now, leaves_after_failure }
+    pub fn new(machine: usize, now: u64, switches_after_failure: bool) -> Self {
+        Self { machine, call: None, next_call: now, served_at: now, switches_after_failure }
     }
 
     /// Called once per unit of time.
     pub fn step(&mut self, cluster: &mut Simulation) {
-        let (now, is_sick) = (cluster.now, cluster.is_sick(self.machine));
-        let Some(process) = cluster.machines[self.machine].process.as_ref().filter(|_| !is_sick) else {
+        let (now, is_unhealthy) = (cluster.now, cluster.is_unhealthy(self.machine));
+        let Some(process) = cluster.machines[self.machine].process.as_ref().filter(|_| !is_unhealthy) else {
             cluster.coverage.count("client moved");
             (self.machine, self.call) = ((self.machine + 1) % cluster.committed.voters().len(), None);
             return;
         };
-        let Some((began, answer)) = &mut self.call else {
+        let Some((sent_at, call)) = &mut self.call else {
             if self.next_call <= now {
-                let command = by_root(Kind::Put(put("failover".to_owned(), now.to_string(), 0)));
+                let command = as_root(Kind::Put(put("failover".to_owned(), now.to_string(), 0)));
                 self.call = Some((now, process.propose(&command)));
             }
             return;
         };
-        match answer.try_recv() {
-            Err(TryRecvError::Empty) if now - *began < REQUEST_TIMEOUT => return,
+        match call.try_recv() {
+            Err(TryRecvError::Empty) if now - *sent_at < REQUEST_TIMEOUT => return,
             Ok(Ok(_)) => self.served_at = now,
-            _ if self.leaves_after_failure => {
+            _ if self.switches_after_failure => {
                 self.machine = (self.machine + 1) % cluster.committed.voters().len();
             }
             _ => {}
         }
-        (self.call, self.next_call) = (None, now + PAUSE);
+        (self.call, self.next_call) = (None, now + CALL_INTERVAL);
     }
 }

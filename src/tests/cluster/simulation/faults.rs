@@ -2,12 +2,12 @@
 
 use rand::Rng;
 
-use super::troubles::Trouble;
-use super::{ELECTION_UNITS, FAULTY_UNITS, Machine, Process, Simulation, TICK};
+use super::local_faults::LocalFault;
+use super::{ELECTION_UNITS, FAULT_PHASE_UNITS, Machine, Process, Simulation, TICK};
 use crate::storage::disk::Fault;
 
 impl Simulation {
-    pub(super) fn fault(&mut self) {
+    pub(super) fn inject_random_fault(&mut self) {
         let index = self.random_machine();
         let id = self.machines[index].id.0;
         let ids: Vec<u64> = self.machines.iter().map(|machine| machine.id.0).collect();
@@ -45,12 +45,12 @@ impl Simulation {
                 self.loss_percent = self.random.random_range(5..50);
             }
             8..=10 => {
-                let slow = self.slow_log();
-                self.spread(&slow);
+                let slow = self.random_slow_wal();
+                self.inject_local_fault(&slow);
             }
             11..=14 => {
-                let trouble = self.other_trouble();
-                self.spread(&trouble);
+                let fault = self.random_local_fault();
+                self.inject_local_fault(&fault);
             }
             15 => self.transfer(),
             _ => {
@@ -83,7 +83,7 @@ impl Simulation {
             1 => {
                 self.coverage.count("crash at a call");
                 let call = self.random.random_range(0..8);
-                self.machines[index].disks.log.fail_at(call, Fault::Stop);
+                self.machines[index].disks.wal.fail_at(call, Fault::Stop);
             }
             _ => {
                 if let Some(process) = self.running_process(index) {
@@ -94,35 +94,35 @@ impl Simulation {
     }
 
     /// Flushes take less or more than the election timeout.
-    fn slow_log(&mut self) -> Trouble {
-        Trouble::LogSlow(match self.random.random_range(0..3) {
+    fn random_slow_wal(&mut self) -> LocalFault {
+        LocalFault::WalSlow(match self.random.random_range(0..3) {
             0 => 1..2 * TICK,
             1 => 2 * TICK..ELECTION_UNITS,
             _ => ELECTION_UNITS..4 * ELECTION_UNITS,
         })
     }
 
-    pub(super) fn other_trouble(&mut self) -> Trouble {
+    pub(super) fn random_local_fault(&mut self) -> LocalFault {
         match self.random.random_range(0..12) {
-            0 => Trouble::LogHangs,
-            1 => Trouble::LogFull,
-            2 => Trouble::StoreSlow(self.random.random_range(2..2 * ELECTION_UNITS)),
-            3 => Trouble::StoreHangs,
-            4 => Trouble::StoreStopsApply,
-            5 => Trouble::StoreFull,
-            6 => Trouble::DiskFull,
-            7 => Trouble::ApplyHangs,
-            _ => Trouble::ApplyLags(1..self.random.random_range(2..3 * ELECTION_UNITS)),
+            0 => LocalFault::WalStalled,
+            1 => LocalFault::WalFull,
+            2 => LocalFault::StoreSlow(self.random.random_range(2..2 * ELECTION_UNITS)),
+            3 => LocalFault::StoreStalled,
+            4 => LocalFault::StoreBlocksApply,
+            5 => LocalFault::StoreFull,
+            6 => LocalFault::DiskFull,
+            7 => LocalFault::ApplyStalled,
+            _ => LocalFault::ApplyLags(1..self.random.random_range(2..3 * ELECTION_UNITS)),
         }
     }
 
     /// Gives a trouble to one machine or to all.
-    fn spread(&mut self, trouble: &Trouble) {
+    fn inject_local_fault(&mut self, fault: &LocalFault) {
         let everywhere = self.random.random_ratio(1, 4);
         let one = self.random_machine();
         for index in (0..self.machines.len()).filter(|index| *index == one || everywhere) {
             let units = self.random.random_range(100..1000);
-            self.begin_trouble(index, trouble.clone(), units);
+            self.start_local_fault(index, fault.clone(), units);
         }
     }
 
@@ -137,16 +137,16 @@ impl Simulation {
     }
 
     /// Ends all faults. In half of the runs, one disk becomes slow.
-    pub(super) fn end_faults(&mut self) {
+    pub(super) fn clear_faults(&mut self) {
         self.is_quiet = true;
         self.cut_links.clear();
         self.loss_percent = 0;
-        self.end_troubles();
+        self.clear_local_faults();
         for index in 0..self.machines.len() {
             let is_member = self.committed.members.contains_key(&self.machines[index].id.0);
             let machine = &mut self.machines[index];
             machine.paused_until = 0;
-            if machine.existing_members.is_none() || machine.starts > 0 || is_member {
+            if machine.existing_members.is_none() || machine.start_count > 0 || is_member {
                 machine.restart_at = machine.restart_at.min(self.now + TICK);
             }
         }
@@ -154,7 +154,7 @@ impl Simulation {
             self.coverage.count("one disk stays slow");
             let index = self.random_machine();
             let to = if self.random.random() { ELECTION_UNITS } else { 4 * ELECTION_UNITS };
-            self.begin_trouble(index, Trouble::LogSlow(to / 2..to), 10 * FAULTY_UNITS);
+            self.start_local_fault(index, LocalFault::WalSlow(to / 2..to), 10 * FAULT_PHASE_UNITS);
         }
     }
 }

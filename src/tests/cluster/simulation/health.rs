@@ -1,46 +1,46 @@
 //! The only contact of the simulation with the rules of health. The loop judges by itself, except while it hangs.
 
 use super::{SECOND, Simulation};
-use crate::cluster::background::hanging_loop::Survey;
-use crate::pipeline::consensus::OtherLeader;
+use crate::cluster::background::stalled_loop::StatusPoll;
+use crate::pipeline::consensus::RemoteLeader;
 use crate::wire::etcdserverpb::StatusResponse;
 
 impl Simulation {
     /// Takes the place of the timer in `background::hanging_loop`. Each machine has its own moment in the second.
-    pub(super) fn watch_loop(&self, index: usize) {
+    pub(super) fn monitor_loop(&self, index: usize) {
         let machine = &self.machines[index];
         if (self.now + 17 * machine.id.0).is_multiple_of(SECOND)
             && let Some(process) = &machine.process
         {
             let progress = process.handle.progress();
-            let leader = progress.stall_detector.stalled_for().and_then(|_| self.find_other_leader(index));
-            progress.check_hanging_loop(leader);
+            let leader = progress.stall_detector.stalled_for().and_then(|_| self.find_remote_leader(index));
+            progress.check_stalled_loop(leader);
         }
     }
 
-    pub(super) fn is_sick(&self, index: usize) -> bool {
+    pub(super) fn is_unhealthy(&self, index: usize) -> bool {
         self.machines[index]
             .process
             .as_ref()
-            .is_some_and(|process| process.handle.progress().health.is_sick())
+            .is_some_and(|process| process.handle.progress().health.is_unhealthy())
     }
 
-    fn find_other_leader(&self, asker: usize) -> Option<OtherLeader> {
-        let (from, process) = (self.machines[asker].id, self.machines[asker].process.as_ref()?);
-        let mut survey = Survey::begin(&process.handle, &process.members);
+    fn find_remote_leader(&self, requester: usize) -> Option<RemoteLeader> {
+        let (from, process) = (self.machines[requester].id, self.machines[requester].process.as_ref()?);
+        let mut poll = StatusPoll::start(&process.handle, &process.members);
         let members = process.members.now();
         (0..self.machines.len()).find_map(|index| {
             let id = self.machines[index].id;
             let is_cut = [(from.0, id.0), (id.0, from.0)].iter().any(|link| self.cut_links.contains(link));
-            let answers = index != asker && members.contains(id) && self.is_running(index) && !is_cut;
-            let status = self.machines[index].process.as_ref().filter(|_| answers)?.handle.status();
+            let responds = index != requester && members.contains(id) && self.is_running(index) && !is_cut;
+            let status = self.machines[index].process.as_ref().filter(|_| responds)?.handle.status();
             let status = StatusResponse {
                 leader: status.leader.0,
                 raft_term: status.term.0,
                 raft_applied_index: status.applied.index.0,
                 ..StatusResponse::default()
             };
-            survey.hear(id, &status)
+            poll.record_status(id, &status)
         })
     }
 }

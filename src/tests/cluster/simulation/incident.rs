@@ -17,7 +17,7 @@ use rand::Rng;
 use rand::seq::IndexedRandom;
 
 use super::failover::FailoverClient;
-use super::troubles::Trouble;
+use super::local_faults::LocalFault;
 use super::{ELECTION_UNITS, QUIET_UNITS, REQUEST_TIMEOUT, SECOND, Simulation, TICK, index_of};
 
 /// The worst case is a leader whose store hangs. It hands over after 5 s, and is sick a request timeout later. The rest
@@ -45,8 +45,8 @@ enum Victim {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Fault {
     None,
-    Death,
-    Trouble(Trouble),
+    Crash,
+    Local(LocalFault),
 }
 
 #[derive(Debug)]
@@ -55,28 +55,28 @@ struct Incident {
     victim: Victim,
     /// The machine at which the client begins. Unless all have the fault, it is the one that has it.
     machine: usize,
-    began: u64,
+    started_at: u64,
     units: u64,
     /// Only the leader dies, and the others notice it.
-    breaks_links_of_leader: bool,
+    breaks_leader_links: bool,
 }
 
 /// What has happened since the start of the incident.
 #[derive(Default)]
-struct Record {
+struct Observations {
     terms_before: usize,
     term_before: u64,
     /// The units for which a leader has been sick without a break.
-    sick_leader: u64,
-    is_sick: bool,
-    was_sick: bool,
+    unhealthy_leader_units: u64,
+    is_unhealthy: bool,
+    was_unhealthy: bool,
     /// The committed index at the last full second.
     committed: u64,
 }
 
 impl Incident {
-    fn trouble(&self) -> Option<&Trouble> {
-        if let Fault::Trouble(trouble) = &self.fault { Some(trouble) } else { None }
+    fn local_fault(&self) -> Option<&LocalFault> {
+        if let Fault::Local(local_fault) = &self.fault { Some(local_fault) } else { None }
     }
 
     fn is_long(&self) -> bool {
@@ -89,66 +89,69 @@ impl Incident {
 
     /// A leader that is only busy is not replaced, because the same load would hold up the next one.
     fn has_busy_leader(&self) -> bool {
-        self.victim == Victim::Leader && matches!(self.trouble(), Some(Trouble::ApplyLags(_)))
+        self.victim == Victim::Leader && matches!(self.local_fault(), Some(LocalFault::ApplyLags(_)))
     }
 
     /// The victim may stay just below the limit of sickness. A write also has to get to the leader, so it can time out
     /// there again and again, as at a slow member of etcd. Only a client that leaves after a failure is then served.
-    fn hovers(&self) -> bool {
-        match self.trouble() {
-            Some(Trouble::LogSlow(units)) => units.end > SECOND,
-            Some(Trouble::ApplyLags(units)) => units.contains(&REQUEST_TIMEOUT),
+    fn is_borderline(&self) -> bool {
+        match self.local_fault() {
+            Some(LocalFault::WalSlow(units)) => units.end > SECOND,
+            Some(LocalFault::ApplyLags(units)) => units.contains(&REQUEST_TIMEOUT),
             _ => false,
         }
     }
 
     /// All members have the trouble, but it hits each at a time of its own, and the first one is rightly sick. A log
     /// fills when its segment ends. And `apply` may be late with an entry that the leader had finished just before.
-    fn hits_all_in_turn(&self) -> bool {
-        let is_long_lag =
-            |trouble: &Trouble| matches!(trouble, Trouble::ApplyLags(units) if units.end > MAX_SHORT_STALL);
+    fn is_staggered(&self) -> bool {
+        let is_long_lag = |local_fault: &LocalFault| matches!(local_fault, LocalFault::ApplyLags(units) if units.end > MAX_SHORT_STALL);
         self.victim == Victim::All
-            && self.trouble().is_some_and(|trouble| trouble.fills_log() || is_long_lag(trouble))
+            && self
+                .local_fault()
+                .is_some_and(|local_fault| local_fault.fills_wal() || is_long_lag(local_fault))
     }
 
-    fn may_be_sick(&self) -> bool {
+    fn may_be_unhealthy(&self) -> bool {
         self.hits_one_voter()
             && match &self.fault {
                 // After a restart it is behind, but has not been so for long.
-                Fault::None | Fault::Death => false,
-                Fault::Trouble(Trouble::LogFull | Trouble::StoreFull | Trouble::DiskFull) => true,
-                Fault::Trouble(Trouble::StoreHangs) => false,
-                Fault::Trouble(Trouble::ApplyLags(units)) if units.end < MAX_SHORT_STALL => false,
-                Fault::Trouble(_) => self.is_long(),
+                Fault::None | Fault::Crash => false,
+                Fault::Local(LocalFault::WalFull | LocalFault::StoreFull | LocalFault::DiskFull) => true,
+                Fault::Local(LocalFault::StoreStalled) => false,
+                Fault::Local(LocalFault::ApplyLags(units)) if units.end < MAX_SHORT_STALL => false,
+                Fault::Local(_) => self.is_long(),
             }
     }
 
     /// The time after which the victim must be sick.
-    fn sick_after(&self) -> Option<u64> {
-        match self.trouble().filter(|_| self.hits_one_voter() && !self.has_busy_leader())? {
-            Trouble::StoreFull | Trouble::DiskFull => Some(2 * SECOND),
-            Trouble::LogHangs | Trouble::StoreStopsApply | Trouble::ApplyHangs => Some(MAX_OUTAGE),
-            Trouble::ApplyLags(units) if units.start > REQUEST_TIMEOUT + SECOND => Some(MAX_OUTAGE),
+    fn unhealthy_after(&self) -> Option<u64> {
+        match self.local_fault().filter(|_| self.hits_one_voter() && !self.has_busy_leader())? {
+            LocalFault::StoreFull | LocalFault::DiskFull => Some(2 * SECOND),
+            LocalFault::WalStalled | LocalFault::StoreBlocksApply | LocalFault::ApplyStalled => {
+                Some(MAX_OUTAGE)
+            }
+            LocalFault::ApplyLags(units) if units.start > REQUEST_TIMEOUT + SECOND => Some(MAX_OUTAGE),
             _ => None,
         }
     }
 
     fn must_replace_leader(&self) -> bool {
-        let may_lead = matches!(self.trouble(), Some(Trouble::LogFull | Trouble::ApplyLags(_)));
+        let may_lead = matches!(self.local_fault(), Some(LocalFault::WalFull | LocalFault::ApplyLags(_)));
         self.victim == Victim::Leader && self.is_long() && self.fault != Fault::None && !may_lead
     }
 
     fn max_new_leaders(&self) -> usize {
         match (self.victim, &self.fault) {
             (Victim::Follower | Victim::Learner, _) | (_, Fault::None) => 0,
-            (_, Fault::Trouble(Trouble::ApplyLags(_))) => 0,
-            (Victim::All, Fault::Trouble(Trouble::LogSlow(_) | Trouble::StoreSlow(_))) => 0,
+            (_, Fault::Local(LocalFault::ApplyLags(_))) => 0,
+            (Victim::All, Fault::Local(LocalFault::WalSlow(_) | LocalFault::StoreSlow(_))) => 0,
             // Some of its flushes outlast an election timeout. It is not unfit, so it may win the election that follows.
-            (Victim::Leader, Fault::Trouble(Trouble::LogSlow(_))) if self.hovers() => 3,
+            (Victim::Leader, Fault::Local(LocalFault::WalSlow(_))) if self.is_borderline() => 3,
             // Each log fills, and finds new space, at a time of its own.
-            (Victim::All, Fault::Trouble(trouble)) if trouble.fills_log() => 4,
+            (Victim::All, Fault::Local(local_fault)) if local_fault.fills_wal() => 4,
             // A leader may act on reports from before the fault.
-            (Victim::All, Fault::Trouble(Trouble::StoreFull)) => 2,
+            (Victim::All, Fault::Local(LocalFault::StoreFull)) => 2,
             _ => 1,
         }
     }
@@ -163,26 +166,27 @@ impl Simulation {
     /// Returns a hash of all events.
     pub fn run_incident(&mut self) -> u64 {
         self.run_until("no leader is elected", QUIET_UNITS, |cluster| cluster.revisions.len() > 5);
-        let incident = self.begin_incident();
-        let mut client = FailoverClient::new(incident.machine % 3, self.now, incident.hovers());
+        let incident = self.start_incident();
+        let mut client = FailoverClient::new(incident.machine % 3, self.now, incident.is_borderline());
         let term_before = *self.leaders.last_key_value().expect("a member has led").0;
-        let mut record = Record { terms_before: self.leaders.len(), term_before, ..Record::default() };
-        let ends = incident.began + incident.units;
-        while self.now < ends + 3 * SECOND || client.served_at < ends || record.is_sick {
+        let mut observed =
+            Observations { terms_before: self.leaders.len(), term_before, ..Observations::default() };
+        let ends_at = incident.started_at + incident.units;
+        while self.now < ends_at + 3 * SECOND || client.served_at < ends_at || observed.is_unhealthy {
             // If all are late, a burden would leave one member further behind than the others.
             if incident.victim != Victim::All {
-                self.burden_apply();
+                self.inject_heavy_entry();
             }
             self.step();
             client.step(self);
-            self.check_sickness(&incident, &mut record);
-            self.check_leadership(&incident, &record);
-            let is_promised = incident.victim != Victim::All && !incident.has_busy_leader();
+            self.check_health(&incident, &mut observed);
+            self.check_leadership(&incident, &observed);
+            let has_outage_limit = incident.victim != Victim::All && !incident.has_busy_leader();
             let outage = self.now - client.served_at;
-            self.require(!is_promised || outage <= MAX_OUTAGE, "the client is not served", &incident);
-            self.require(self.now < ends + MAX_RECOVERY, "the cluster does not recover", &incident);
-            if is_promised {
-                self.coverage.note_most("longest outage in units", outage);
+            self.require(!has_outage_limit || outage <= MAX_OUTAGE, "the client is not served", &incident);
+            self.require(self.now < ends_at + MAX_RECOVERY, "the cluster does not recover", &incident);
+            if has_outage_limit {
+                self.coverage.record_max("longest outage in units", outage);
             }
         }
         drop(client);
@@ -190,7 +194,7 @@ impl Simulation {
         self.finish()
     }
 
-    fn begin_incident(&mut self) -> Incident {
+    fn start_incident(&mut self) -> Incident {
         let leader = index_of(self.leaders.last_key_value().expect("a member has led").1.0);
         let victim = victim_of(self.seed);
         let machine = match victim {
@@ -205,82 +209,91 @@ impl Simulation {
         for index in hit {
             match &fault {
                 Fault::None => {}
-                Fault::Death => {
+                Fault::Crash => {
                     self.crash(index);
                     self.machines[index].restart_at = self.now + units;
                 }
-                Fault::Trouble(trouble) => self.begin_trouble(index, trouble.clone(), units),
+                Fault::Local(local_fault) => self.start_local_fault(index, local_fault.clone(), units),
             }
         }
-        let breaks_links_of_leader = victim == Victim::Leader && self.machines[machine].refuses_at.is_some();
-        Incident { fault, victim, machine, began: self.now, units, breaks_links_of_leader }
+        let breaks_leader_links =
+            victim == Victim::Leader && self.machines[machine].ports_closed_at.is_some();
+        Incident { fault, victim, machine, started_at: self.now, units, breaks_leader_links }
     }
 
     fn choose_fault(&mut self, victim: Victim) -> Fault {
         // The second lag hovers around the request timeout, where a member could flap.
         let lags = [SECOND / 2..2 * SECOND, 4 * SECOND..8 * SECOND, 9 * SECOND..12 * SECOND];
-        Fault::Trouble(match self.seed % FAULTS {
+        Fault::Local(match self.seed % FAULTS {
             0 => return Fault::None,
-            1 => return Fault::Death,
-            2 => Trouble::LogHangs,
-            3 => Trouble::LogSlow(10..25),
+            1 => return Fault::Crash,
+            2 => LocalFault::WalStalled,
+            3 => LocalFault::WalSlow(10..25),
             // If all flushes take this long, elections fail.
-            4 => Trouble::LogSlow(if victim == Victim::All { 2..10 } else { 30..3 * SECOND / 2 }),
-            5 => Trouble::LogFull,
-            6 => Trouble::StoreSlow(self.random.random_range(3 * SECOND / 2..3 * SECOND)),
-            7 => Trouble::StoreHangs,
-            8 => Trouble::StoreStopsApply,
-            9 => Trouble::StoreFull,
-            10 => Trouble::DiskFull,
-            11 => Trouble::ApplyLags(lags.choose(&mut self.random).expect("there are lags").clone()),
-            _ => Trouble::ApplyHangs,
+            4 => LocalFault::WalSlow(if victim == Victim::All { 2..10 } else { 30..3 * SECOND / 2 }),
+            5 => LocalFault::WalFull,
+            6 => LocalFault::StoreSlow(self.random.random_range(3 * SECOND / 2..3 * SECOND)),
+            7 => LocalFault::StoreStalled,
+            8 => LocalFault::StoreBlocksApply,
+            9 => LocalFault::StoreFull,
+            10 => LocalFault::DiskFull,
+            11 => LocalFault::ApplyLags(lags.choose(&mut self.random).expect("there are lags").clone()),
+            _ => LocalFault::ApplyStalled,
         })
     }
 
-    fn check_sickness(&mut self, incident: &Incident, record: &mut Record) {
-        let leads = |index: &usize| self.machines[*index].process.as_ref().is_some_and(|it| it.is_leader());
-        let has_sick_leader = (0..self.machines.len()).filter(leads).any(|index| self.is_sick(index));
-        record.sick_leader = if has_sick_leader { record.sick_leader + 1 } else { 0 };
+    fn check_health(&mut self, incident: &Incident, observed: &mut Observations) {
+        let leads =
+            |index: &usize| self.machines[*index].process.as_ref().is_some_and(|running| running.is_leader());
+        let has_unhealthy_leader =
+            (0..self.machines.len()).filter(leads).any(|index| self.is_unhealthy(index));
+        observed.unhealthy_leader_units =
+            if has_unhealthy_leader { observed.unhealthy_leader_units + 1 } else { 0 };
         // A sick member can win an election. It judges its health again at its next tick.
-        self.require(record.sick_leader <= 2 * TICK, "the leader refuses its clients", incident);
-        if incident.hits_all_in_turn() {
+        self.require(observed.unhealthy_leader_units <= 2 * TICK, "the leader refuses its clients", incident);
+        if incident.is_staggered() {
             return;
         }
-        for index in (0..self.machines.len()).filter(|index| self.is_sick(*index)) {
-            let has_cause = index == incident.machine && incident.may_be_sick();
+        for index in (0..self.machines.len()).filter(|index| self.is_unhealthy(*index)) {
+            let has_cause = index == incident.machine && incident.may_be_unhealthy();
             self.require(has_cause, "a member is sick without cause", incident);
         }
-        let (is_sick, lasted) = (self.is_sick(incident.machine), self.now - incident.began);
-        if is_sick && !record.is_sick {
+        let (is_unhealthy, lasted) = (self.is_unhealthy(incident.machine), self.now - incident.started_at);
+        if is_unhealthy && !observed.is_unhealthy {
             self.coverage.count("sick");
             self.now.hash(&mut self.trace);
-            self.require(!record.was_sick, "a member flaps", incident);
+            self.require(!observed.was_unhealthy, "a member flaps", incident);
         }
-        (record.is_sick, record.was_sick) = (is_sick, record.was_sick || is_sick);
+        (observed.is_unhealthy, observed.was_unhealthy) =
+            (is_unhealthy, observed.was_unhealthy || is_unhealthy);
         if lasted >= incident.units {
             return;
         }
-        let must_be_sick = incident.sick_after().is_some_and(|units| lasted > units);
-        self.require(is_sick || !must_be_sick, "a member that cannot serve is not sick", incident);
-        if incident.trouble() == Some(&Trouble::StoreFull) && lasted.is_multiple_of(SECOND) {
+        let must_be_unhealthy = incident.unhealthy_after().is_some_and(|units| lasted > units);
+        self.require(is_unhealthy || !must_be_unhealthy, "a member that cannot serve is not sick", incident);
+        if incident.local_fault() == Some(&LocalFault::StoreFull) && lasted.is_multiple_of(SECOND) {
             let process = self.machines[incident.machine].process.as_ref().expect("it runs");
             self.require(
-                process.applied().index.0 >= record.committed,
+                process.applied().index.0 >= observed.committed,
                 "a full member falls behind",
                 incident,
             );
-            record.committed = self.committed.index();
+            observed.committed = self.committed.index();
         }
     }
 
-    fn check_leadership(&self, incident: &Incident, record: &Record) {
-        let new_leaders = self.leaders.len() - record.terms_before;
+    fn check_leadership(&self, incident: &Incident, observed: &Observations) {
+        let new_leaders = self.leaders.len() - observed.terms_before;
         self.require(new_leaders <= incident.max_new_leaders(), "leadership moves without need", incident);
-        if incident.breaks_links_of_leader && self.now == incident.began + ELECTION_UNITS {
+        if incident.breaks_leader_links && self.now == incident.started_at + ELECTION_UNITS {
             let term = self.leaders.last_key_value().map(|(term, _)| *term);
-            self.require(term == Some(record.term_before + 1), "one early election is not enough", incident);
+            self.require(
+                term == Some(observed.term_before + 1),
+                "one early election is not enough",
+                incident,
+            );
         }
-        if self.now == incident.began + incident.units && incident.must_replace_leader() {
+        if self.now == incident.started_at + incident.units && incident.must_replace_leader() {
             self.require(new_leaders > 0, "a faulty leader is not replaced", incident);
         }
     }

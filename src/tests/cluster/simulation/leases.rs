@@ -13,22 +13,22 @@ use rand::seq::IteratorRandom;
 use tokio::sync::oneshot::error::TryRecvError;
 
 use super::super::committed::AppliedCommand;
-use super::super::known_bugs::{pass, write};
-use super::super::process::Renewed;
+use super::super::known_bugs::{run_ticks, write};
+use super::super::process::RenewalCall;
 use super::super::script::Script;
-use super::clients::{PendingAnswer, put};
-use super::tokens::by_root;
+use super::clients::{PendingCall, put};
+use super::tokens::as_root;
 use super::{ELECTION_UNITS, QUIET_UNITS, REQUEST_TIMEOUT, SECOND, Simulation, TICK, UNIT, index_of};
 use crate::base::ids::{LeaseId, MemberId};
 use crate::state::command::{Command, Kind, Rejection};
 use crate::wire::etcdserverpb as pb;
 
-const MAX_SECONDS: i64 = 6;
+const MAX_TTL_SECONDS: i64 = 6;
 const LEASE_CHECK_UNITS: u64 = 5 * TICK;
 const CHECKPOINT_UNITS: u64 = 15 * TICK;
 /// The longest life of a lease without renewals: an election, its full time on the slowest clock, and the proposal.
 pub(super) const MAX_LEASE_UNITS: u64 =
-    QUIET_UNITS + (MAX_SECONDS as u64 * SECOND + ELECTION_UNITS) * 11 / 10 + 2 * LEASE_CHECK_UNITS;
+    QUIET_UNITS + (MAX_TTL_SECONDS as u64 * SECOND + ELECTION_UNITS) * 11 / 10 + 2 * LEASE_CHECK_UNITS;
 
 /// A lease as known to its client.
 #[derive(Default)]
@@ -59,8 +59,8 @@ enum Stage {
     /// The leader works on it since this time, and in this start of its machine.
     AtLeader {
         since: u64,
-        starts: u64,
-        renewed: Renewed,
+        start_count: u64,
+        call: RenewalCall,
     },
     ToClient {
         arrives: u64,
@@ -81,24 +81,25 @@ fn min_units(seconds: i64) -> u64 {
     seconds.unsigned_abs() * SECOND * (TICK - 1) / TICK - 1
 }
 
-fn checkpoint(left: &[(LeaseId, i64)]) -> Kind {
-    let checkpoints = left.iter().map(|(id, left)| pb::LeaseCheckpoint { id: id.0, remaining_ttl: *left });
+fn checkpoint(remaining: &[(LeaseId, i64)]) -> Kind {
+    let checkpoints =
+        remaining.iter().map(|(id, remaining)| pb::LeaseCheckpoint { id: id.0, remaining_ttl: *remaining });
     Kind::LeaseCheckpoint(pb::LeaseCheckpointRequest { checkpoints: checkpoints.collect() })
 }
 
 impl Simulation {
     pub(super) fn grant(&mut self, index: usize) {
         let id = self.leases.leases.len() as i64 + 1;
-        let ttl = self.random.random_range(1..=MAX_SECONDS);
+        let ttl = self.random.random_range(1..=MAX_TTL_SECONDS);
         self.leases.leases.insert(id, Lease { seconds: ttl, ..Lease::default() });
         let command = Command::from(Kind::LeaseGrant(pb::LeaseGrantRequest { id, ttl }));
-        self.send_request(index, 0, |process| PendingAnswer::Grant { id, answer: process.propose(&command) });
+        self.send_request(index, 0, |process| PendingCall::Grant { id, call: process.propose(&command) });
     }
 
-    pub(super) fn granted(&mut self, id: i64, sent_at: u64) {
+    pub(super) fn record_grant(&mut self, id: i64, sent_at: u64) {
         self.coverage.count("lease granted");
         let seconds = self.leases.leases[&id].seconds;
-        self.promise(id, sent_at, seconds);
+        self.record_promise(id, sent_at, seconds);
     }
 
     fn random_lease(&mut self) -> Option<i64> {
@@ -120,13 +121,13 @@ impl Simulation {
             && self.is_running(index)
         {
             self.leases.leases.get_mut(&id).expect("the lease is known").has_revoke_request = true;
-            let command = by_root(Kind::LeaseRevoke(pb::LeaseRevokeRequest { id }));
+            let command = as_root(Kind::LeaseRevoke(pb::LeaseRevokeRequest { id }));
             self.propose_command(index, &command, &[Rejection::LeaseNotFound]);
         }
     }
 
     /// Records a promise to a client. The time of the lease begins with the client's request.
-    fn promise(&mut self, id: i64, sent_at: u64, seconds: i64) {
+    fn record_promise(&mut self, id: i64, sent_at: u64, seconds: i64) {
         let until = sent_at + min_units(seconds);
         let lease = self.leases.leases.get_mut(&id).expect("the lease is known");
         if let Some(expired_at) = lease.expired_at
@@ -142,7 +143,7 @@ impl Simulation {
     }
 
     /// Checks a command when the first member has applied it.
-    pub(super) fn check_applied(&mut self, applied: &AppliedCommand) {
+    pub(super) fn check_applied_command(&mut self, applied: &AppliedCommand) {
         let seed = self.seed;
         if let Some(Kind::LeaseRevoke(request)) = &applied.command.kind {
             self.leases.last_ended = Some(request.id);
@@ -153,7 +154,7 @@ impl Simulation {
             }
         }
         match &applied.command.kind {
-            Some(Kind::MemberChange(change)) => self.follow_member_change(change),
+            Some(Kind::MemberChange(change)) => self.track_member_change(change),
             Some(Kind::LeaseRevoke(request)) if applied.command.only_in_term != 0 => {
                 self.coverage.count("lease expired");
                 let leader = self.leaders.get(&applied.term).copied();
@@ -182,7 +183,7 @@ impl Simulation {
     }
 
     /// Takes the place of the timer in the expiry job, and proposes checkpoints far more often than a server does.
-    pub(super) fn check_leases(&mut self, index: usize) {
+    pub(super) fn run_expiry_job(&mut self, index: usize) {
         let (now, clock, machine) = (self.now, self.clock(index), &mut self.machines[index]);
         let Some(process) = &mut machine.process else { return };
         process.expiry.take_if(|expiry| expiry.try_recv() != Err(TryRecvError::Empty));
@@ -198,11 +199,14 @@ impl Simulation {
         if machine.next_checkpoint <= now {
             machine.next_checkpoint = now + CHECKPOINT_UNITS;
             let long = process.leases.to_checkpoint(clock, UNIT * 100);
-            process.leases.propose_checkpoint(&long, clock, |left| {
-                if !left.is_empty() {
+            process.leases.propose_checkpoint(&long, clock, |remaining| {
+                if !remaining.is_empty() {
                     self.coverage.count("checkpoint");
                     drop(
-                        process.propose(&Command { only_in_term: status.term.0, ..checkpoint(left).into() }),
+                        process.propose(&Command {
+                            only_in_term: status.term.0,
+                            ..checkpoint(remaining).into()
+                        }),
                     );
                 }
             });
@@ -245,7 +249,7 @@ impl Simulation {
     /// Advances a renewal by one step. Returns `None` at its end.
     fn step_renewal(&mut self, mut renewal: Renewal) -> Option<Renewal> {
         let (now, index) = (self.now, renewal.leader);
-        let present_start = self.machines[index].process.as_ref().map(|_| self.machines[index].starts);
+        let current_start = self.machines[index].process.as_ref().map(|_| self.machines[index].start_count);
         match &mut renewal.stage {
             Stage::ToLeader { arrives } | Stage::ToClient { arrives, .. } if *arrives > now => {}
             &mut Stage::ToClient { seconds, .. } => {
@@ -253,16 +257,16 @@ impl Simulation {
                 return None;
             }
             Stage::ToLeader { .. } => {
-                let renewed = self.running_process(index)?.renew(LeaseId(renewal.id));
-                renewal.stage = Stage::AtLeader { since: now, starts: present_start?, renewed };
+                let call = self.running_process(index)?.renew(LeaseId(renewal.id));
+                renewal.stage = Stage::AtLeader { since: now, start_count: current_start?, call };
                 self.run_machine(index);
             }
-            Stage::AtLeader { starts, .. } if Some(*starts) != present_start => return None,
+            Stage::AtLeader { start_count, .. } if Some(*start_count) != current_start => return None,
             Stage::AtLeader { .. } if !self.is_running(index) => {}
-            Stage::AtLeader { since, renewed, .. } => match renewed.try_recv() {
+            Stage::AtLeader { since, call, .. } => match call.try_recv() {
                 Err(TryRecvError::Empty) => {}
-                answer => {
-                    let seconds = answer.ok()?.ok()?.ok()?;
+                result => {
+                    let seconds = result.ok()?.ok()?.ok()?;
                     let stall =
                         self.machines[index].process.as_ref()?.handle.progress().stall_detector.stalled_for();
                     let waited = UNIT * u32::try_from(now - *since + TICK).expect("the time fits");
@@ -286,11 +290,11 @@ impl Simulation {
         if seconds > 0 {
             self.coverage.count("lease renewed");
             assert!(!renewal.is_after_end, "seed {seed}: lease {id} is renewed after its revocation");
-            return self.promise(id, renewal.sent_at, seconds);
+            return self.record_promise(id, renewal.sent_at, seconds);
         }
         self.coverage.count("lease gone");
-        let lives = self.committed.naive.leases.contains_key(&id);
-        assert!(!lives, "seed {seed}: lease {id} is reported as expired at {}, but lives", self.now);
+        let is_live = self.committed.naive.leases.contains_key(&id);
+        assert!(!is_live, "seed {seed}: lease {id} is reported as expired at {}, but lives", self.now);
     }
 
     pub(super) fn has_no_leases(&self) -> bool {
@@ -303,21 +307,21 @@ impl Simulation {
 fn without_a_barrier_only_a_lease_that_no_entry_grants_is_unknown() {
     for restarts in [false, true] {
         let mut script = Script::with_learners(1, 1);
-        script.lead(1);
-        script.late = Some(1);
+        script.elect(1);
+        script.blocked_apply = Some(1);
         write(&mut script, 2, Kind::LeaseGrant(pb::LeaseGrantRequest { id: 5, ttl: 60 }));
         if restarts {
             script.crash(1);
             script.start(1);
-            script.lead(1);
+            script.elect(1);
         }
         let [mut granted, mut unknown] = [5, 6].map(|id| script.process(1).renew(LeaseId(id)));
         script.settle(|_| true);
         assert!(matches!(granted.try_recv(), Err(TryRecvError::Empty)));
         assert_eq!(matches!(unknown.try_recv(), Ok(Ok(Ok(0)))), !restarts);
-        script.late = None;
+        script.blocked_apply = None;
         let renewed = (0..10).find_map(|_| {
-            pass(&mut script, &[1], 1, |_| true);
+            run_ticks(&mut script, &[1], 1, |_| true);
             granted.try_recv().ok()
         });
         assert!(matches!(renewed, Some(Ok(Ok(60)))), "{renewed:?}");

@@ -15,8 +15,8 @@ const MAX_USUAL_DELAY: u64 = 3;
 impl Simulation {
     pub(super) fn start(&mut self, index: usize) {
         let machine = &mut self.machines[index];
-        machine.starts += 1;
-        let seed = self.seed ^ (machine.id.0 << 32) ^ (machine.starts << 48);
+        machine.start_count += 1;
+        let seed = self.seed ^ (machine.id.0 << 32) ^ (machine.start_count << 48);
         let initial_cluster = if machine.existing_members.is_some() {
             InitialCluster::Existing
         } else {
@@ -24,12 +24,12 @@ impl Simulation {
         };
         match Process::start(machine.id, &initial_cluster, &machine.disks, &machine.clock, seed) {
             Ok(mut process) => {
-                if self.reluctant.contains(&machine.id.0) {
+                if self.avoids_leading.contains(&machine.id.0) {
                     process.node().avoid_leading();
                 }
-                (machine.process, machine.refuses_at) = (Some(process), None);
-                self.show_trouble(index);
-                self.turn(index, Loop::start_by_hand);
+                (machine.process, machine.ports_closed_at) = (Some(process), None);
+                self.report_local_fault(index);
+                self.run_iteration(index, Loop::start_manually);
             }
             Err(StartError::Stopped) => self.crash(index),
             Err(StartError::Removed) => self.stop_removed(index),
@@ -39,31 +39,31 @@ impl Simulation {
     /// Simulates a crash, in which unsynced data may be lost. In half of the cases the machine falls silent, as after a
     /// power cut. Otherwise its connections break.
     pub(super) fn crash(&mut self, index: usize) {
-        let pick = self.random.random();
+        let crash_seed = self.random.random();
         if self.machines.iter().filter_map(|machine| machine.process.as_ref()).any(Process::is_reading_log) {
             self.coverage.count("power cut in a log read");
         }
-        self.end_process(index);
-        self.machines[index].disks.crash(pick);
+        self.stop_process(index);
+        self.machines[index].disks.crash(crash_seed);
         if self.random.random() {
-            self.machines[index].refuses_at = None;
+            self.machines[index].ports_closed_at = None;
         }
     }
 
     /// Ends the process, and chooses the time of its restart.
-    pub(super) fn end_process(&mut self, index: usize) {
+    pub(super) fn stop_process(&mut self, index: usize) {
         let delay = if self.is_quiet { 1 } else { self.random.random_range(1..800) };
         let machine = &mut self.machines[index];
         machine.process = None;
-        machine.flush_ends = None;
+        machine.flush_done_at = None;
         machine.unknown_peers.clear();
         machine.restart_at = self.now + delay;
-        machine.refuses_at = Some(self.now + MAX_USUAL_DELAY + 1);
+        machine.ports_closed_at = Some(self.now + MAX_USUAL_DELAY + 1);
     }
 
     /// Tells the others that their links to this machine have broken, after its last messages.
     pub(super) fn break_links(&mut self, index: usize) {
-        let Machine { id, refuses_at, .. } = self.machines[index];
+        let Machine { id, ports_closed_at: refuses_at, .. } = self.machines[index];
         if refuses_at == Some(self.now) {
             self.coverage.count("links broken");
             for process in self.machines.iter().filter_map(|machine| machine.process.as_ref()) {
@@ -81,7 +81,7 @@ impl Simulation {
             self.seed,
             machine.id
         );
-        (machine.process, machine.flush_ends, machine.has_stopped) = (None, None, true);
+        (machine.process, machine.flush_done_at, machine.has_stopped) = (None, None, true);
         self.coverage.count("removed member stopped");
     }
 
@@ -94,7 +94,7 @@ impl Simulation {
     fn has_link(&self, index: usize, to: u64) -> bool {
         let machine = &self.machines[index];
         let Some(process) = &machine.process else { return false };
-        let members = process.members_of_raft();
+        let members = process.raft_membership();
         match &machine.existing_members {
             Some(found) if members.voters().is_empty() && found.contains(&to) => true,
             _ => members.contains(MemberId(to)) || machine.unknown_peers.contains(&to),
@@ -104,7 +104,7 @@ impl Simulation {
     pub(super) fn send(&mut self, index: usize, message: Message) {
         self.count_traffic(&message);
         let (from, to) = (message.from, message.to);
-        let is_refused = self.machines[index_of(to)].refuses_at.is_some_and(|at| at <= self.now);
+        let is_refused = self.machines[index_of(to)].ports_closed_at.is_some_and(|at| at <= self.now);
         let has_link = self.has_link(index, to) && !is_refused;
         if !has_link || self.is_lost(from, to) {
             self.coverage.count("lost");
@@ -137,7 +137,7 @@ impl Simulation {
             self.messages.insert((later, self.sent), message);
             return;
         }
-        if self.refuses(index, message.from) {
+        if self.rejects_sender(index, message.from) {
             return;
         }
         (self.now, message.from, message.to, message.term, message.index, message.get_msg_type() as u32)
@@ -152,7 +152,7 @@ impl Simulation {
     }
 
     /// Whether a member refuses messages from a removed one. A voter also informs the removed member.
-    fn refuses(&mut self, index: usize, from: u64) -> bool {
+    fn rejects_sender(&mut self, index: usize, from: u64) -> bool {
         let id = self.machines[index].id;
         let Some(process) = &self.machines[index].process else { return true };
         let members = process.members.now();
@@ -160,7 +160,7 @@ impl Simulation {
             self.machines[index].unknown_peers.insert(from);
             return false;
         }
-        let is_learner = members.get(id).is_some_and(|own| own.is_learner);
+        let is_learner = members.get(id).is_some_and(|member| member.is_learner);
         let link_back = (id.0, from);
         if !is_learner && !self.cut_links.contains(&link_back) && self.is_running(index_of(from)) {
             self.machines[index_of(from)].stops_at.get_or_insert(self.now + 1);
@@ -177,7 +177,7 @@ impl Simulation {
         let to = self.machines[other].id.0;
         let reaches = self.has_link(index, to) && !self.is_lost(from, to) && self.is_running(other);
         if reaches && other != index {
-            self.refuses(other, from);
+            self.rejects_sender(other, from);
             // A new connection ends the pause between snapshots. The links of an idle cluster stay connected.
             if self.idle_traffic.is_none()
                 && let Some(process) = &mut self.machines[index].process
@@ -201,8 +201,8 @@ impl Simulation {
         let is_lost = self.is_lost(snapshot.message.from, snapshot.message.to);
         let arrived = !is_lost
             && self.is_running(to)
-            && self.machines[to].flush_ends.is_none()
-            && !self.refuses(to, snapshot.message.from)
+            && self.machines[to].flush_done_at.is_none()
+            && !self.rejects_sender(to, snapshot.message.from)
             && self.running_process(to).is_some_and(|process| process.receive_snapshot(snapshot));
         if arrived {
             self.coverage.count("snapshot received");

@@ -3,8 +3,8 @@
 use rand::Rng;
 use rand::seq::IndexedRandom;
 
-use super::clients::PendingAnswer;
-use super::troubles::Trouble;
+use super::clients::PendingCall;
+use super::local_faults::LocalFault;
 use super::{Machine, Simulation, index_of, member};
 use crate::state::command::MemberChange;
 use crate::wire::etcdserverpb as pb;
@@ -28,8 +28,8 @@ impl Simulation {
             let Some(kind) = self.random_change(index) else { continue };
             let max_learners = Some(self.random.random_range(1..3));
             let change = MemberChange { kind: Some(kind), max_learners };
-            self.send_request(index, 0, |process| PendingAnswer::Change {
-                answer: process.propose_change(change),
+            self.send_request(index, 0, |process| PendingCall::Change {
+                call: process.propose_change(change),
             });
         }
         self.run_machine(index);
@@ -37,13 +37,14 @@ impl Simulation {
 
     /// Leaves a leader alone while its `apply` is late, and reads there. The removed member may have acknowledged writes
     /// that the leader has not applied. Random changes would seldom meet this.
-    pub(super) fn leave_late_leader_alone(&mut self) {
+    pub(super) fn remove_peer_of_lagging_leader(&mut self) {
         let Some(leader) = self.leaders.last_key_value().map(|(_, leader)| leader.0) else { return };
         let index = index_of(leader);
-        if !self.has_trouble(index, Trouble::delays_apply) || !self.random.random_ratio(1, 10) {
+        if !self.has_local_fault(index, LocalFault::delays_apply) || !self.random.random_ratio(1, 10) {
             return;
         }
-        let Some(mut others) = self.running_process(index).map(|it| it.members_of_raft().voters()) else {
+        let Some(mut others) = self.running_process(index).map(|running| running.raft_membership().voters())
+        else {
             return;
         };
         others.retain(|id| *id != leader);
@@ -51,8 +52,8 @@ impl Simulation {
             [] => self.read(index),
             [other] if self.random.random_ratio(1, 15) => {
                 let change = MemberChange { kind: Some(Change::Remove(other)), max_learners: None };
-                self.send_request(index, 0, |process| PendingAnswer::Change {
-                    answer: process.propose_change(change),
+                self.send_request(index, 0, |process| PendingCall::Change {
+                    call: process.propose_change(change),
                 });
             }
             _ => {}
@@ -102,13 +103,13 @@ impl Simulation {
     }
 
     /// Follows an applied membership change.
-    pub(super) fn follow_member_change(&mut self, change: &MemberChange) {
+    pub(super) fn track_member_change(&mut self, change: &MemberChange) {
         match change.kind.as_ref().expect("each change has a kind") {
             Change::Add(member) => {
                 self.coverage.count(if member.is_learner { "learner added" } else { "voter added" });
                 let restart_at = self.now + self.random.random_range(1..200);
                 let machine = &mut self.machines[index_of(member.id)];
-                assert_eq!(machine.starts, 0, "seed {}: id {} is reused", self.seed, member.id);
+                assert_eq!(machine.start_count, 0, "seed {}: id {} is reused", self.seed, member.id);
                 // These are the members that the new one can find at its start.
                 machine.existing_members = Some(self.committed.members.keys().copied().collect());
                 machine.restart_at = restart_at;

@@ -31,7 +31,7 @@ pub(super) struct Traffic {
 
 impl Simulation {
     /// Called after each turn.
-    pub(super) fn check_log_space(&mut self, index: usize) {
+    pub(super) fn check_wal_space(&mut self, index: usize) {
         let (seed, machine) = (self.seed, &mut self.machines[index]);
         let (id, Some(process)) = (machine.id, &mut machine.process) else { return };
         let reserved = process.node().log().reserved_bytes();
@@ -50,31 +50,31 @@ impl Simulation {
 
     /// Checks the traffic of one window. `faulty` has the ids of the members with a lasting fault.
     pub(super) fn check_idle_traffic(&mut self, faulty: &[u64]) {
-        let (voters, healthy_suffice) = (self.committed.voters(), self.has_healthy_majority(faulty));
+        let (voters, has_healthy_majority) = (self.committed.voters(), self.has_healthy_majority(faulty));
         for ((from, to), traffic) in self.idle_traffic.take().expect("traffic was counted") {
-            let is_needed = !healthy_suffice && voters.contains(&to);
+            let is_needed = !has_healthy_majority && voters.contains(&to);
             let max_data = if is_needed { MAX_DATA_MESSAGES_FOR_QUORUM } else { MAX_DATA_MESSAGES };
             assert!(
                 traffic.messages <= MAX_MESSAGES && traffic.data_messages <= max_data,
                 "seed {}: too much idle traffic from {from} to {to}, whose fault is {:?}: {traffic:?} {}",
                 self.seed,
-                self.machines[index_of(to)].trouble,
+                self.machines[index_of(to)].local_fault,
                 self.description()
             );
             self.coverage.count_many("idle link with retries", (traffic.data_messages > 0).into());
-            self.coverage.note_most("messages on an idle link", traffic.messages);
+            self.coverage.record_max("messages on an idle link", traffic.messages);
         }
         self.coverage.count("idle minute");
     }
 
-    pub(super) fn check_pending_work_ends(&mut self) {
-        let began = self.now;
+    pub(super) fn check_queues_drain(&mut self) {
+        let started_at = self.now;
         while let Some((id, work)) = self.member_with_pending_work() {
-            let is_overdue = self.now > began + MAX_DRAIN_TIME;
+            let is_overdue = self.now > started_at + MAX_DRAIN_TIME;
             assert!(!is_overdue, "seed {}: {id} still has {work:?}: {}", self.seed, self.description());
             self.step();
         }
-        self.coverage.note_most("units until all work has ended", self.now - began);
+        self.coverage.record_max("units until all work has ended", self.now - started_at);
     }
 
     fn member_with_pending_work(&mut self) -> Option<(u64, Vec<&'static str>)> {

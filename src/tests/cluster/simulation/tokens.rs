@@ -38,7 +38,7 @@ enum Session {
     /// The password was checked, but the login is not in the log.
     Proposed,
     Open,
-    Ended,
+    Invalidated,
 }
 
 struct Token {
@@ -59,7 +59,7 @@ pub(super) struct TokenClients {
 }
 
 /// A command that no change of users can refuse.
-pub(super) fn by_root(kind: Kind) -> Command {
+pub(super) fn as_root(kind: Kind) -> Command {
     Identity { user: ROOT.to_owned(), revision: u64::MAX }.command(kind)
 }
 
@@ -98,7 +98,7 @@ impl Simulation {
                 vec![Change::ChangePassword(change)]
             }
         };
-        changes.into_iter().map(|change| by_root(Kind::Auth(AuthChange { kind: Some(change) }))).collect()
+        changes.into_iter().map(|change| as_root(Kind::Auth(AuthChange { kind: Some(change) }))).collect()
     }
 
     /// Logs in with the password that a member knows. If the member lags, this is like a slow check of the password.
@@ -116,7 +116,7 @@ impl Simulation {
     fn write_with_token(&mut self, index: usize) -> Vec<Command> {
         let mut issued = self.tokens.issued.clone();
         issued.shuffle(&mut self.random);
-        issued.sort_by_key(|number| self.tokens.tokens[*number].session != Session::Ended);
+        issued.sort_by_key(|number| self.tokens.tokens[*number].session != Session::Invalidated);
         // Late in its time, a session is announced.
         let now = Instant::now() + if self.random.random() { TTL * 3 / 4 } else { Duration::ZERO };
         let Some(process) = self.running_process(index) else { return Vec::new() };
@@ -125,7 +125,7 @@ impl Simulation {
         else {
             return Vec::new();
         };
-        if self.tokens.tokens[number].session == Session::Ended {
+        if self.tokens.tokens[number].session == Session::Invalidated {
             self.coverage.count("ended token passed");
         }
         let write = identity.command(Kind::Put(put(KEY.to_owned(), number.to_string(), 0)));
@@ -135,7 +135,7 @@ impl Simulation {
     /// Checks a successful command when the first member has applied it.
     pub(super) fn check_tokens(&mut self, command: &Command) {
         match &command.kind {
-            Some(Kind::Auth(AuthChange { kind: Some(change) })) => self.follow_auth_change(change),
+            Some(Kind::Auth(AuthChange { kind: Some(change) })) => self.track_auth_change(change),
             Some(Kind::Put(put)) if put.key == KEY && self.tokens.is_enabled => {
                 self.coverage.count("token write");
                 let number: usize = String::from_utf8_lossy(&put.value).parse().expect("a token is a number");
@@ -146,22 +146,22 @@ impl Simulation {
         }
     }
 
-    fn follow_auth_change(&mut self, change: &Change) {
+    fn track_auth_change(&mut self, change: &Change) {
         let clients = &mut self.tokens;
         match change {
             Change::Enable(_) => clients.is_enabled = true,
             Change::Disable(_) => {
                 clients.is_enabled = false;
-                USERS.into_iter().for_each(|user| self.end_sessions(user));
+                USERS.into_iter().for_each(|user| self.invalidate_sessions(user));
             }
             Change::UserAdd(pb::AuthUserAddRequest { name, hashed_password, .. })
             | Change::ChangePassword(pb::AuthUserChangePasswordRequest { name, hashed_password, .. }) => {
                 clients.passwords.insert(name.clone(), hashed_password.clone());
-                self.end_sessions(name);
+                self.invalidate_sessions(name);
             }
             Change::UserDelete(request) => {
                 clients.passwords.remove(&request.name);
-                self.end_sessions(&request.name);
+                self.invalidate_sessions(&request.name);
             }
             Change::Login(login) => {
                 let number: usize = login.token.parse().expect("a token is a number");
@@ -169,7 +169,7 @@ impl Simulation {
                 if token.session == Session::Proposed {
                     self.coverage.count("login");
                     let is_current = clients.passwords.get(token.user) == Some(&token.password);
-                    token.session = if is_current { Session::Open } else { Session::Ended };
+                    token.session = if is_current { Session::Open } else { Session::Invalidated };
                     clients.issued.push(number);
                 }
             }
@@ -177,11 +177,11 @@ impl Simulation {
         }
     }
 
-    fn end_sessions(&mut self, user: &str) {
+    fn invalidate_sessions(&mut self, user: &str) {
         let tokens = self.tokens.tokens.iter_mut();
         for token in tokens.filter(|token| token.user == user && token.session == Session::Open) {
             self.coverage.count("token ended");
-            token.session = Session::Ended;
+            token.session = Session::Invalidated;
         }
     }
 }

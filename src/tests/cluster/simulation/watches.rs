@@ -21,7 +21,7 @@ pub(super) struct WatchClient {
 }
 
 impl Simulation {
-    pub(super) fn watch(&mut self) {
+    pub(super) fn step_watches(&mut self) {
         for index in 0..self.machines.len() {
             if self.random.random_ratio(1, 8) {
                 self.run_hub(index);
@@ -50,7 +50,7 @@ impl Simulation {
     fn keep_watching(&mut self, number: usize) {
         let is_same_start = self.watches[number].watched.is_some_and(|(index, starts)| {
             let machine = &self.machines[index];
-            machine.process.is_some() && machine.starts == starts
+            machine.process.is_some() && machine.start_count == starts
         });
         if is_same_start && !self.is_quiet && !self.random.random_ratio(1, 40) {
             if self.random.random_ratio(1, 10) {
@@ -72,7 +72,7 @@ impl Simulation {
         let machine = &self.machines[index];
         let Some(process) = &machine.process else { return };
         let client = &mut self.watches[number];
-        client.watched = Some((index, machine.starts));
+        client.watched = Some((index, machine.start_count));
         let (naive, random) = (&self.committed.naive, &mut self.random);
         client.subscriber.resume(&process.watches, naive, |id| random_create(naive, random, id));
         self.coverage.count("watch");
@@ -83,7 +83,7 @@ impl Simulation {
         for number in 0..self.watches.len() {
             let watched = self.watches[number].watched.filter(|(index, starts)| {
                 let machine = &self.machines[*index];
-                machine.process.is_some() && machine.starts == *starts
+                machine.process.is_some() && machine.start_count == *starts
             });
             let members: Vec<_> = self.committed.members.keys().copied().collect();
             let watched = watched.filter(|(index, _)| members.contains(&self.machines[*index].id.0));
@@ -96,12 +96,12 @@ impl Simulation {
                 },
                 |(index, _)| index,
             );
-            let mut quiet = 0;
-            while quiet < IDLE_ROUNDS {
+            let mut idle_rounds = 0;
+            while idle_rounds < IDLE_ROUNDS {
                 self.run_hub(index);
                 let client = &mut self.watches[number];
                 let read = client.subscriber.read(&self.committed.naive, usize::MAX);
-                quiet = if read == 0 { quiet + 1 } else { 0 };
+                idle_rounds = if read == 0 { idle_rounds + 1 } else { 0 };
             }
             let subscriber = &self.watches[number].subscriber;
             subscriber.check_complete(&self.committed.naive);
@@ -118,7 +118,7 @@ fn random_create(naive: &NaiveModel, random: &mut rand::rngs::SmallRng, id: i64)
     let (key, range_end) = ranges[random.random_range(0..ranges.len())];
     let least = naive.compacted.max(1);
     let start = random.random_range(least.max(naive.revision() - 20)..=naive.revision() + 2);
-    let wants = WatchOptions {
+    let options = WatchOptions {
         no_put: random.random_ratio(1, 8),
         no_delete: random.random_ratio(1, 8),
         previous: random.random(),
@@ -129,6 +129,6 @@ fn random_create(naive: &NaiveModel, random: &mut rand::rngs::SmallRng, id: i64)
         range_end: Bytes::copy_from_slice(range_end),
         start_revision: if random.random() { 0 } else { start },
         id,
-        wants,
+        wants: options,
     }
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{Event, Map, NaiveModel, Row, is_in, to_pair};
+use super::{Event, Map, NaiveModel, Row, in_range, to_pair};
 use crate::base::ids::Revision;
 use crate::state::mvcc::RangeResult;
 use crate::wire::etcdserverpb as pb;
@@ -54,11 +54,11 @@ impl NaiveModel {
 /// The result of a range on one map.
 pub fn range_in(map: &Map, request: &pb::RangeRequest) -> RangeResult {
     let mut rows: Vec<(&Bytes, &Row)> =
-        map.iter().filter(|(key, _)| is_in(key, &request.key, &request.range_end)).collect();
+        map.iter().filter(|(key, _)| in_range(key, &request.key, &request.range_end)).collect();
     let count = i64::try_from(rows.len()).expect("the number is small");
-    let mut answer = RangeResult { count, ..RangeResult::default() };
+    let mut result = RangeResult { count, ..RangeResult::default() };
     if request.count_only {
-        return answer;
+        return result;
     }
     let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
     let filters = [
@@ -89,7 +89,7 @@ pub fn range_in(map: &Map, request: &pb::RangeRequest) -> RangeResult {
     });
     if let Some(limit) = limit.filter(|limit| rows.len() > *limit) {
         rows.truncate(limit);
-        answer.more = true;
+        result.more = true;
     }
     let shown = rows.into_iter().map(|(key, row)| {
         if !request.keys_only {
@@ -99,6 +99,6 @@ pub fn range_in(map: &Map, request: &pb::RangeRequest) -> RangeResult {
         let lease = if target == SortTarget::Value { row.lease } else { 0 };
         to_pair(key, &Row { value: Bytes::new(), lease, ..row.clone() })
     });
-    answer.pairs = shown.collect();
-    answer
+    result.pairs = shown.collect();
+    result
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{Map, NaiveModel, PendingRevision, Row, header, is_in};
+use super::{Map, NaiveModel, PendingRevision, Row, header, in_range};
 use crate::state::command::Rejection;
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -26,7 +26,7 @@ fn branch<'a>(map: &Map, request: &'a pb::TxnRequest) -> (bool, &'a [pb::Request
 fn compare_succeeds(map: &Map, compare: &pb::Compare) -> bool {
     let rows: Vec<&Row> = map
         .iter()
-        .filter(|(key, _)| is_in(key, &compare.key, &compare.range_end))
+        .filter(|(key, _)| in_range(key, &compare.key, &compare.range_end))
         .map(|(_, row)| row)
         .collect();
     if rows.is_empty() {
@@ -87,7 +87,7 @@ impl NaiveModel {
                 Some(Request::RequestPut(put)) => {
                     self.check_key(put)?;
                     let keeps = put.ignore_value || put.ignore_lease;
-                    if keeps && deleted.iter().any(|range| is_in(&put.key, &range.key, &range.range_end)) {
+                    if keeps && deleted.iter().any(|range| in_range(&put.key, &range.key, &range.range_end)) {
                         return Err(Rejection::KeyNotFound);
                     }
                     self.check_lease(put)?;

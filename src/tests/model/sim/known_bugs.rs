@@ -18,10 +18,10 @@ fn no_write_is_visible_before_its_flush() {
         for fault in [Fault::Io, Fault::Stop] {
             let disks = Disks::default();
             let mut member = Member::start(&disks).expect("a new member starts");
-            disks.log.fail_at(call, fault);
+            disks.wal.fail_at(call, fault);
             member.propose(&[put()]);
             let settled = member.settle();
-            match disks.log.failed_call() {
+            match disks.wal.failed_call() {
                 None => {
                     assert_eq!(settled.expect("no fault was reached").len(), 1);
                     done += 1;
@@ -29,7 +29,7 @@ fn no_write_is_visible_before_its_flush() {
                 Some(_) => {
                     assert!(settled.is_err(), "the fault at call {call} did not stop the member");
                     assert!(
-                        member.take_answers().is_empty(),
+                        member.take_responses().is_empty(),
                         "answered before the flush, with a fault at call {call}"
                     );
                     assert_eq!(
@@ -66,13 +66,13 @@ fn a_failed_store_flush_does_not_count() {
 /// etcd 16596: a member could not start after a crash during its first start.
 #[test]
 fn a_crash_during_the_first_start_is_repaired() {
-    let mut cut_off = 0;
+    let mut interrupted = 0;
     for call in 0..40 {
         for seed in 0..4 {
             let disks = Disks::default();
-            disks.log.fail_at(call, Fault::Stop);
-            cut_off += u32::from(Member::start(&disks).is_err());
-            disks.log.crash(seed);
+            disks.wal.fail_at(call, Fault::Stop);
+            interrupted += u32::from(Member::start(&disks).is_err());
+            disks.wal.crash(seed);
             disks.store.crash(seed);
             let mut member = Member::start(&disks)
                 .unwrap_or_else(|error| panic!("no start after a crash at call {call}: {error}"));
@@ -80,5 +80,5 @@ fn a_crash_during_the_first_start_is_repaired() {
             assert_eq!(member.settle().expect("the log works").len(), 1);
         }
     }
-    assert!(cut_off > 20, "only {cut_off} starts met a crash");
+    assert!(interrupted > 20, "only {interrupted} starts met a crash");
 }

@@ -41,7 +41,7 @@ const LIMITS: HubLimits =
 /// The disks, which survive a crash.
 #[derive(Clone, Default)]
 pub struct Disks {
-    pub log: MemoryDisk,
+    pub wal: MemoryDisk,
     pub store: Arc<MemoryStore>,
 }
 
@@ -49,7 +49,7 @@ pub struct Disks {
 #[derive(Debug)]
 pub struct Stopped;
 
-pub type Answer = Result<Outcome, ConsensusError>;
+pub type ProposalResult = Result<Outcome, ConsensusError>;
 
 pub struct Member {
     node: Node,
@@ -65,13 +65,13 @@ pub struct Member {
     alarms: Alarms,
     /// Batches that are not in the store yet. The first may have failed on a full disk.
     store_batches: VecDeque<(StoreBatch, Option<Revision>)>,
-    waiting: VecDeque<oneshot::Receiver<Answer>>,
+    waiting: VecDeque<oneshot::Receiver<ProposalResult>>,
 }
 
 impl Member {
     pub fn start(disks: &Disks) -> Result<Self, Box<dyn std::error::Error>> {
         let store: Arc<dyn Store> = disks.store.clone();
-        let (state, compaction_is_open) = ReplicatedState::recover(store.clone())?;
+        let (state, has_unfinished_compaction) = ReplicatedState::recover(store.clone())?;
         let Tables { leases, alarms, .. } = state.tables.clone();
         let node = node(disks, &*store)?;
         let progress = Arc::new(Progress::default());
@@ -84,7 +84,7 @@ impl Member {
             progress: progress.clone(),
             metrics: persist_metrics(&METRICS),
         };
-        let (persist, _) = Persist::new(parts, compaction_is_open);
+        let (persist, _) = Persist::new(parts, has_unfinished_compaction);
         let options = HubOptions { progress_interval: Duration::from_secs(600), limits: LIMITS };
         let (hub, input, watches) = connect(reader.clone(), options);
         let applied = store.applied();
@@ -113,8 +113,8 @@ impl Member {
     pub fn propose(&mut self, commands: &[Kind]) {
         let mut proposals = Vec::new();
         for command in commands {
-            let (reply, answer) = oneshot::channel();
-            self.waiting.push_back(answer);
+            let (reply, response) = oneshot::channel();
+            self.waiting.push_back(response);
             let command = Command::from(command.clone()).encode_to_vec().into();
             proposals.push(Proposal {
                 command,
@@ -127,12 +127,12 @@ impl Member {
     }
 
     /// Runs raft and apply until both are idle. Returns the new answers in order.
-    pub fn settle(&mut self) -> Result<Vec<Answer>, Stopped> {
+    pub fn settle(&mut self) -> Result<Vec<ProposalResult>, Stopped> {
         while self.node.has_ready() {
             let step = self.node.step(&mut NoNetwork).map_err(|_stopped| Stopped)?;
             for entry in step.committed {
                 let mailbox = Mailbox::default();
-                let turn = ApplyTurn {
+                let apply_batch = ApplyTurn {
                     applier: &mut self.applier,
                     mailbox: &mailbox,
                     hub: &mut self.input,
@@ -142,26 +142,27 @@ impl Member {
                     format: None,
                     more_is_queued: self.node.has_ready(),
                 };
-                turn.apply(vec![entry], &mut |_, _| {})
+                apply_batch
+                    .apply(vec![entry], &mut |_, _| {})
                     .unwrap_or_else(|error| panic!("apply failed: {error}"));
                 // The batches stay apart, so that the store can end after any entry.
                 let work = mailbox.take_now();
                 self.store_batches.extend(work.batch.map(|batch| (batch, work.compact)));
             }
         }
-        Ok(self.take_answers())
+        Ok(self.take_responses())
     }
 
     /// The answers available now.
-    pub fn take_answers(&mut self) -> Vec<Answer> {
-        let mut answers = Vec::new();
+    pub fn take_responses(&mut self) -> Vec<ProposalResult> {
+        let mut responses = Vec::new();
         while let Some(first) = self.waiting.front_mut()
-            && let Ok(answer) = first.try_recv()
+            && let Ok(response) = first.try_recv()
         {
-            answers.push(answer);
+            responses.push(response);
             self.waiting.pop_front();
         }
-        answers
+        responses
     }
 
     /// Writes up to `limit` batches to the store and flushes it. They are merged into one, as in the server's mailbox.
@@ -210,7 +211,7 @@ impl Member {
         }
     }
 
-    pub fn cut_log(&mut self) -> Result<(), Stopped> {
+    pub fn truncate_log(&mut self) -> Result<(), Stopped> {
         let (applied, flushed) = (self.progress.applied().index, self.progress.flushed());
         self.node.cut_log(applied, flushed, 0).map_err(|_stopped| Stopped)
     }
@@ -277,7 +278,7 @@ fn membership() -> Membership {
 }
 
 fn node(disks: &Disks, store: &dyn Store) -> Result<Node, Box<dyn std::error::Error>> {
-    let (wal, content) = Wal::open(Arc::new(disks.log.clone()), OWNER, SMALL_SEGMENTS)?;
+    let (wal, content) = Wal::open(Arc::new(disks.wal.clone()), OWNER, SMALL_SEGMENTS)?;
     let applied = store.applied();
     let log = RaftLog::new(wal, content, applied, &membership(), METRICS.log_timers())?;
     let options = NodeOptions {

@@ -24,7 +24,7 @@ pub struct Promise {
 
 /// The result of a renewal.
 pub enum RenewalResult {
-    Ended,
+    NotRenewed,
     Promised,
     /// The client gets the promise after this command has cleared the existing or proposed checkpoint.
     ClearCheckpoint(Kind, Promise),
@@ -48,7 +48,7 @@ impl Promises {
         let Some(renewed) = leases.renew(LeaseId(id), now) else {
             let early = self.0.get(&id).is_some_and(|until| *until > now) && leases.exists(LeaseId(id));
             assert!(!early, "lease {id} has expired too early");
-            return RenewalResult::Ended;
+            return RenewalResult::NotRenewed;
         };
         let promise = Promise { id, until: now + Duration::from_secs(renewed.ttl.unsigned_abs()) };
         if renewed.is_checkpointed {

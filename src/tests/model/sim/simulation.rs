@@ -12,8 +12,8 @@ use crate::storage::disk::Fault;
 use crate::tests::coverage::Coverage;
 use crate::tests::model::checks::HeldSnapshot;
 use crate::tests::model::naive::NaiveModel;
-use crate::tests::model::programs::Programs;
-use crate::tests::model::sim::member::{Answer, Disks, Member, Stopped};
+use crate::tests::model::operations::OpGenerator;
+use crate::tests::model::sim::member::{Disks, Member, ProposalResult, Stopped};
 use crate::tests::model::sim::promises::{Promise, Promises, RenewalResult};
 use crate::tests::model::sim::subscriber::{Subscriber, random_create};
 use crate::wire::etcdserverpb as pb;
@@ -29,8 +29,8 @@ struct PendingCommand {
 /// A fault at a later call. `LogAtStart` counts the calls from the start of the process, the others from after it.
 #[derive(Clone, Copy)]
 pub enum PlannedFault {
-    LogAtStart(u64, Fault),
-    Log(u64, Fault),
+    WalAtStartup(u64, Fault),
+    Wal(u64, Fault),
     Store(u64, Fault),
     None,
 }
@@ -38,7 +38,7 @@ pub enum PlannedFault {
 pub struct Simulation {
     disks: Disks,
     naive: NaiveModel,
-    programs: Programs,
+    ops: OpGenerator,
     now: Instant,
     /// The last term in which the member led.
     term: Term,
@@ -53,7 +53,7 @@ impl Simulation {
         Self {
             disks: Disks::default(),
             naive: NaiveModel::default(),
-            programs: Programs::new(seed, false),
+            ops: OpGenerator::new(seed, false),
             now: Instant::now(),
             term: Term(0),
             pending: VecDeque::new(),
@@ -65,15 +65,15 @@ impl Simulation {
 
     /// A fault at a random call of log or store. Usually the machine stops there.
     pub fn random_fault(&mut self) -> PlannedFault {
-        let random = &mut self.programs.random;
+        let random = &mut self.ops.random;
         let fault = match random.random_range(0..10) {
             0 => Fault::Io,
             1 | 2 => Fault::Full,
             _ => Fault::Stop,
         };
         match random.random_range(0..12) {
-            0 | 1 => PlannedFault::LogAtStart(random.random_range(0..8), fault),
-            2..=7 => PlannedFault::Log(random.random_range(0..150), fault),
+            0 | 1 => PlannedFault::WalAtStartup(random.random_range(0..8), fault),
+            2..=7 => PlannedFault::Wal(random.random_range(0..150), fault),
             8..=10 => PlannedFault::Store(random.random_range(0..40), fault),
             _ => PlannedFault::None,
         }
@@ -81,24 +81,24 @@ impl Simulation {
 
     /// The numbers of calls of log and store so far.
     pub fn calls(&self) -> (u64, u64) {
-        (self.disks.log.calls(), self.disks.store.calls())
+        (self.disks.wal.calls(), self.disks.store.calls())
     }
 
     /// Starts the member, applies random work, and ends it by a fault, a power cut or a clean stop.
     pub fn run_member(&mut self, planned: PlannedFault) {
-        if let PlannedFault::LogAtStart(call, fault) = planned {
-            self.disks.log.fail_at(call, fault);
+        if let PlannedFault::WalAtStartup(call, fault) = planned {
+            self.disks.wal.fail_at(call, fault);
         }
         match Member::start(&self.disks) {
             Ok(mut member) => {
-                self.check_start(&mut member);
+                self.check_startup(&mut member);
                 match planned {
-                    PlannedFault::Log(call, fault) => self.disks.log.fail_at(call, fault),
+                    PlannedFault::Wal(call, fault) => self.disks.wal.fail_at(call, fault),
                     PlannedFault::Store(call, fault) => self.disks.store.fail_at(call, fault),
-                    PlannedFault::LogAtStart(..) | PlannedFault::None => {}
+                    PlannedFault::WalAtStartup(..) | PlannedFault::None => {}
                 }
                 let worked = self.work(&mut member);
-                let is_clean = self.programs.random.random_ratio(1, 3);
+                let is_clean = self.ops.random.random_ratio(1, 3);
                 if worked.is_ok() && is_clean && member.stop().is_ok() {
                     self.coverage.count("clean stop");
                 }
@@ -112,24 +112,24 @@ impl Simulation {
     }
 
     fn failed_call(&self) -> Option<String> {
-        let in_log = self.disks.log.failed_call().map(|(call, name)| match name.rsplit_once('.') {
+        let in_wal = self.disks.wal.failed_call().map(|(call, name)| match name.rsplit_once('.') {
             Some((_, kind)) => format!("log: {call} .{kind}"),
             None => format!("log: {call}"),
         });
-        in_log.or_else(|| self.disks.store.failed_call().map(|call| format!("store: {call}")))
+        in_wal.or_else(|| self.disks.store.failed_call().map(|call| format!("store: {call}")))
     }
 
     /// Simulates a power cut and a restart. The log may have kept any prefix of the unanswered commands.
     fn crash(&mut self) {
         self.coverage.count(self.failed_call().as_deref().unwrap_or("crash"));
-        let random = &mut self.programs.random;
-        let is_process_restart = matches!(self.disks.log.failed_call(), Some(("sync", _))) && random.random();
+        let random = &mut self.ops.random;
+        let is_process_restart = matches!(self.disks.wal.failed_call(), Some(("sync", _))) && random.random();
         if is_process_restart {
             // Only the process restarts. The machine still shows the writes that a failed sync has lost.
-            self.disks.log.restart();
+            self.disks.wal.restart();
             self.coverage.count("restart");
         } else {
-            self.disks.log.crash(random.random());
+            self.disks.wal.crash(random.random());
         }
         self.disks.store.crash(random.random());
         self.now += Duration::from_millis(random.random_range(0..3000));
@@ -137,13 +137,13 @@ impl Simulation {
             Member::start(&self.disks).unwrap_or_else(|error| panic!("no start after the crash: {error}"));
         self.check_new_term(&member);
         let mut candidate = self.naive.clone();
-        let unanswered: Vec<_> = self.pending.drain(..).collect();
-        for kept in 0..=unanswered.len() {
+        let unacknowledged: Vec<_> = self.pending.drain(..).collect();
+        for kept in 0..=unacknowledged.len() {
             if member.matches(&candidate, self.now) {
                 self.coverage.count_many("unanswered kept", kept as u64);
-                self.coverage.count_many("unanswered lost", (unanswered.len() - kept) as u64);
+                self.coverage.count_many("unanswered lost", (unacknowledged.len() - kept) as u64);
                 self.naive = candidate;
-                for pending in &unanswered[..kept] {
+                for pending in &unacknowledged[..kept] {
                     if let Kind::LeaseRevoke(request) = &pending.command {
                         self.promises.remove(request.id);
                     }
@@ -152,7 +152,7 @@ impl Simulation {
                 self.subscriber.read(&self.naive, usize::MAX);
                 return self.promises.check(&self.naive, &member.leases, self.now);
             }
-            if let Some(next) = unanswered.get(kept) {
+            if let Some(next) = unacknowledged.get(kept) {
                 // A refused command changes neither the model nor the member.
                 drop(candidate.apply(&next.command));
             }
@@ -166,20 +166,20 @@ impl Simulation {
         self.term = member.term();
     }
 
-    fn check_start(&mut self, member: &mut Member) {
+    fn check_startup(&mut self, member: &mut Member) {
         self.check_new_term(member);
         assert!(member.matches(&self.naive, self.now), "the state after the start differs from the model");
         self.check(member);
-        let (naive, programs) = (&self.naive, &mut self.programs);
-        self.subscriber.resume(&member.watches, naive, |id| random_create(naive, programs, id));
+        let (naive, ops) = (&self.naive, &mut self.ops);
+        self.subscriber.resume(&member.watches, naive, |id| random_create(naive, ops, id));
     }
 
     /// Compares everything readable with the naive model.
     fn check(&mut self, member: &Member) {
         let held = HeldSnapshot::new(&member.reader, &self.naive);
-        held.check(&self.naive, &mut self.programs);
-        if let Some(mut stream) = held.stream(&self.naive, &mut self.programs) {
-            while stream.read(&self.naive, &mut self.programs) {}
+        held.check(&self.naive, &mut self.ops);
+        if let Some(mut stream) = held.stream(&self.naive, &mut self.ops) {
+            while stream.read(&self.naive, &mut self.ops) {}
         }
         self.promises.check(&self.naive, &member.leases, self.now);
     }
@@ -187,11 +187,11 @@ impl Simulation {
     /// Applies random work until the steps are done or the machine stops.
     fn work(&mut self, member: &mut Member) -> Result<(), Stopped> {
         for _ in 0..STEPS {
-            match self.programs.random.random_range(0..16) {
+            match self.ops.random.random_range(0..16) {
                 0..=4 => self.propose_random(member),
-                5 | 6 => member.persist(self.programs.random.random_range(1..4))?,
+                5 | 6 => member.persist(self.ops.random.random_range(1..4))?,
                 7 => member.compact_slice()?,
-                8 => member.cut_log()?,
+                8 => member.truncate_log()?,
                 9 => self.renew_random_lease(member),
                 10 => {
                     let due = self.promises.due(&member.leases, self.now);
@@ -202,24 +202,25 @@ impl Simulation {
                     let leases = member.leases.clone();
                     Promises::checkpoint(&leases, self.now, |command| self.propose(member, command, None));
                 }
-                12 => self.now += Duration::from_millis(self.programs.random.random_range(0..20_000)),
+                12 => self.now += Duration::from_millis(self.ops.random.random_range(0..20_000)),
                 13 => member.defragment()?,
                 14 => self.subscriber.request_progress(),
                 _ => {}
             }
-            self.check_answers(member)?;
-            if self.programs.random.random() {
+            self.check_responses(member)?;
+            if self.ops.random.random() {
                 member.run_hub(self.now);
-                self.subscriber.read(&self.naive, self.programs.random.random_range(0..10));
+                self.subscriber.read(&self.naive, self.ops.random.random_range(0..10));
             }
-            if self.programs.random.random_ratio(1, 10) {
+            if self.ops.random.random_ratio(1, 10) {
                 self.check(member);
             }
         }
-        let mut quiet = 0;
-        while quiet < 10 {
+        let mut idle_rounds = 0;
+        while idle_rounds < 10 {
             member.run_hub(self.now);
-            quiet = if self.subscriber.read(&self.naive, usize::MAX) == 0 { quiet + 1 } else { 0 };
+            idle_rounds =
+                if self.subscriber.read(&self.naive, usize::MAX) == 0 { idle_rounds + 1 } else { 0 };
         }
         self.subscriber.check_complete(&self.naive);
         Ok(())
@@ -233,11 +234,11 @@ impl Simulation {
     /// Proposes some random commands in one entry. It adds no checkpoints: only the expiry job may propose them.
     fn propose_random(&mut self, member: &mut Member) {
         let mut commands = Vec::new();
-        for _ in 0..self.programs.random.random_range(1..4) {
-            match self.programs.command(&self.naive) {
+        for _ in 0..self.ops.random.random_range(1..4) {
+            match self.ops.command(&self.naive) {
                 Kind::LeaseCheckpoint(_) => {}
                 Kind::LeaseGrant(request) => {
-                    let ttl = [2, 5, 60, 600, 9_000_000_001][self.programs.random.random_range(0..5)];
+                    let ttl = [2, 5, 60, 600, 9_000_000_001][self.ops.random.random_range(0..5)];
                     commands.push(Kind::LeaseGrant(pb::LeaseGrantRequest { ttl, ..request }));
                 }
                 command => commands.push(command),
@@ -249,29 +250,29 @@ impl Simulation {
     }
 
     fn renew_random_lease(&mut self, member: &mut Member) {
-        let id = self.programs.random.random_range(1..6);
+        let id = self.ops.random.random_range(1..6);
         self.renew_lease(member, id);
     }
 
     fn renew_lease(&mut self, member: &mut Member, id: i64) {
         match self.promises.renew(&member.leases, id, self.now) {
-            RenewalResult::Ended => {}
+            RenewalResult::NotRenewed => {}
             RenewalResult::Promised => self.coverage.count("lease renewed"),
             RenewalResult::ClearCheckpoint(command, promise) => self.propose(member, command, Some(promise)),
         }
     }
 
     /// Compares the available answers with those of the naive model.
-    fn check_answers(&mut self, member: &mut Member) -> Result<(), Stopped> {
-        for answer in member.settle()? {
+    fn check_responses(&mut self, member: &mut Member) -> Result<(), Stopped> {
+        for response in member.settle()? {
             let pending = self.pending.pop_front().expect("each answer has a command");
-            self.check_answer(member, &pending, answer);
+            self.check_response(member, &pending, response);
         }
         Ok(())
     }
 
-    fn check_answer(&mut self, member: &mut Member, pending: &PendingCommand, answer: Answer) {
-        let found = match answer {
+    fn check_response(&mut self, member: &mut Member, pending: &PendingCommand, response: ProposalResult) {
+        let found = match response {
             Ok(outcome) => Ok(outcome),
             Err(ConsensusError::Rejected(rejection)) => Err(rejection),
             // The log had no room, so the command had no effect.

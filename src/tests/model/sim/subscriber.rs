@@ -12,7 +12,7 @@ use crate::pipeline::watch::{
     ALL_WATCHERS, HubHandle, HubResponse, StreamRequests, StreamResponses, WatchCreate, WatchOptions,
 };
 use crate::tests::model::naive::NaiveModel;
-use crate::tests::model::programs::Programs;
+use crate::tests::model::operations::OpGenerator;
 use crate::tests::model::watching::watcher::{EventCounts, Watcher, key_of};
 
 const WATCHERS: i64 = 4;
@@ -87,8 +87,8 @@ impl Subscriber {
         limit
     }
 
-    fn check_response(&mut self, naive: &NaiveModel, answer: HubResponse) {
-        match answer {
+    fn check_response(&mut self, naive: &NaiveModel, response: HubResponse) {
+        match response {
             HubResponse::Created { id, revision } => {
                 let subscription = self.subscriptions.get_mut(&id).expect("the watcher was requested");
                 subscription.watcher = Some(Watcher::new(&subscription.create, revision.0));
@@ -96,16 +96,16 @@ impl Subscriber {
             HubResponse::Events { id, revision, events, .. } => {
                 let subscription = self.subscriptions.get_mut(&id).expect("the watcher was requested");
                 let watcher = subscription.watcher.as_mut().expect("the watcher was created");
-                watcher.events(naive, revision.0, &events, &mut self.counts);
+                watcher.check_events(naive, revision.0, &events, &mut self.counts);
             }
             HubResponse::Compacted { id, compacted } => {
                 let subscription = self.subscriptions.remove(&id).expect("the watcher was requested");
-                subscription.watcher.expect("the watcher was created").compacted(naive, compacted.0);
+                subscription.watcher.expect("the watcher was created").check_compacted(naive, compacted.0);
                 self.compacted += 1;
             }
             HubResponse::Progress { id: ALL_WATCHERS, revision } => {
                 let watchers = self.subscriptions.values_mut().filter_map(|known| known.watcher.as_mut());
-                watchers.for_each(|watcher| watcher.progress(naive, revision.0));
+                watchers.for_each(|watcher| watcher.check_progress(naive, revision.0));
                 self.progress += 1;
             }
             other => panic!("unexpected response {other:?}"),
@@ -116,26 +116,26 @@ impl Subscriber {
     pub fn check_complete(&self, naive: &NaiveModel) {
         for (id, subscription) in &self.subscriptions {
             let watcher = subscription.watcher.as_ref().expect("the watcher was created");
-            let missing = watcher.required(naive);
+            let missing = watcher.next_required(naive);
             assert!(missing.is_none(), "watcher {id} has not received {missing:?}");
         }
     }
 }
 
 /// A random watch on the keys that the random programs write.
-pub fn random_create(naive: &NaiveModel, programs: &mut Programs, id: i64) -> WatchCreate {
+pub fn random_create(naive: &NaiveModel, ops: &mut OpGenerator, id: i64) -> WatchCreate {
     loop {
-        let (key, range_end) = programs.range_of_keys();
-        let random = &mut programs.random;
+        let (key, range_end) = ops.range_of_keys();
+        let random = &mut ops.random;
         let start = random.random_range(naive.compacted.max(1)..=naive.revision() + 2);
         let start_revision = if random.random() { 0 } else { start };
-        let wants = WatchOptions {
+        let options = WatchOptions {
             no_put: random.random_ratio(1, 6),
             no_delete: random.random_ratio(1, 6),
             previous: random.random(),
             ..WatchOptions::default()
         };
-        let create = WatchCreate { key, range_end, start_revision, id, wants };
+        let create = WatchCreate { key, range_end, start_revision, id, wants: options };
         let end = &create.range_end;
         if end.is_empty() || end.as_ref() == [0] || key_of(&create) < *end {
             return create;

@@ -13,7 +13,7 @@ use crate::pipeline::watch::{
     WatchRefusal,
 };
 use crate::tests::model::naive::NaiveModel;
-use crate::tests::model::programs::Programs;
+use crate::tests::model::operations::OpGenerator;
 
 /// Counts of tested cases. A count of 0 means that the runs have missed a case.
 #[derive(Debug, Default)]
@@ -60,13 +60,13 @@ pub struct Client {
     /// `None` after the client has stopped reading.
     responses: Option<StreamResponses>,
     /// Unanswered requests in order, except those for progress.
-    unanswered: VecDeque<SentRequest>,
+    pending: VecDeque<SentRequest>,
     /// The current revision at each progress request. A response has this revision or a newer one.
     progress_requests: VecDeque<i64>,
     has_progress: bool,
     watchers: BTreeMap<i64, ActiveWatcher>,
     /// Watchers that a compaction has ended. Their ids stay in use until a cancel request.
-    ended: BTreeSet<i64>,
+    compacted_ids: BTreeSet<i64>,
     next_id: i64,
     pub unexpectedly_compacted: u64,
 }
@@ -85,11 +85,11 @@ impl Client {
         Some(Self {
             requests,
             responses: Some(responses),
-            unanswered: VecDeque::new(),
+            pending: VecDeque::new(),
             progress_requests: VecDeque::new(),
             has_progress: false,
             watchers: BTreeMap::new(),
-            ended: BTreeSet::new(),
+            compacted_ids: BTreeSet::new(),
             next_id: 0,
             unexpectedly_compacted: 0,
         })
@@ -113,18 +113,18 @@ impl Client {
     }
 
     /// Sends a random request, unless too many are waiting.
-    pub fn send_request(&mut self, naive: &NaiveModel, programs: &mut Programs) {
-        match programs.random.random_range(0..10) {
+    pub fn send_request(&mut self, naive: &NaiveModel, ops: &mut OpGenerator) {
+        match ops.random.random_range(0..10) {
             0..=6 => {
-                let create = random_create(naive, programs);
+                let create = random_create(naive, ops);
                 if poll_now(self.requests.create(create.clone())).is_some() {
-                    self.unanswered.push_back(SentRequest::Create(create));
+                    self.pending.push_back(SentRequest::Create(create));
                 }
             }
             7 => {
-                let id = programs.random.random_range(0..12);
+                let id = ops.random.random_range(0..12);
                 if poll_now(self.requests.cancel(id)).is_some() {
-                    self.unanswered.push_back(SentRequest::Cancel(id));
+                    self.pending.push_back(SentRequest::Cancel(id));
                 }
             }
             _ => self.request_progress(naive),
@@ -157,7 +157,7 @@ impl Client {
         match response {
             HubResponse::Created { id, revision } => {
                 let create = self.next_create();
-                assert_eq!(refusal(&create, &self.watchers, &self.ended), None);
+                assert_eq!(refusal(&create, &self.watchers, &self.compacted_ids), None);
                 assert_eq!(id, self.next_id_of(&create));
                 let watcher = Watcher::new(&create, revision.0);
                 let started_behind = watcher.start <= revision.0;
@@ -166,13 +166,13 @@ impl Client {
             }
             HubResponse::Refused { reason, revision } => {
                 let create = self.next_create();
-                assert_eq!(refusal(&create, &self.watchers, &self.ended), Some(reason));
+                assert_eq!(refusal(&create, &self.watchers, &self.compacted_ids), Some(reason));
                 assert!(revision.0 <= naive.revision());
                 counts.refused += 1;
             }
             HubResponse::Canceled { id, revision } => {
                 self.check_cancel(id);
-                let existed = self.watchers.remove(&id).is_some() || self.ended.remove(&id);
+                let existed = self.watchers.remove(&id).is_some() || self.compacted_ids.remove(&id);
                 assert!(existed, "watcher {id} does not exist");
                 assert!(revision.0 <= naive.revision());
                 counts.canceled += 1;
@@ -180,15 +180,15 @@ impl Client {
             HubResponse::Compacted { id, compacted } => {
                 let active =
                     self.watchers.remove(&id).unwrap_or_else(|| panic!("watcher {id} does not exist"));
-                active.watcher.compacted(naive, compacted.0);
-                self.ended.insert(id);
+                active.watcher.check_compacted(naive, compacted.0);
+                self.compacted_ids.insert(id);
                 self.unexpectedly_compacted += u64::from(!active.started_behind);
                 counts.compacted += 1;
             }
             HubResponse::Events { id, revision, events, fragments } => {
                 let active = self.active(id);
-                assert_eq!(fragments, active.watcher.wants.fragments);
-                active.watcher.events(naive, revision.0, &events, &mut counts.delivered);
+                assert_eq!(fragments, active.watcher.options.fragments);
+                active.watcher.check_events(naive, revision.0, &events, &mut counts.delivered);
             }
             HubResponse::Progress { id: ALL_WATCHERS, revision } => {
                 let requested_at =
@@ -197,15 +197,15 @@ impl Client {
                 self.has_progress = true;
                 assert!(!self.watchers.is_empty(), "progress without a watcher");
                 for active in self.watchers.values_mut() {
-                    active.watcher.progress(naive, revision.0);
+                    active.watcher.check_progress(naive, revision.0);
                 }
                 counts.progress += 1;
             }
             HubResponse::Progress { id, revision } => {
                 let active = self.active(id);
-                assert!(active.watcher.wants.progress);
+                assert!(active.watcher.options.progress);
                 active.periodic_progress += 1;
-                active.watcher.progress(naive, revision.0);
+                active.watcher.check_progress(naive, revision.0);
                 counts.watcher_progress += 1;
             }
         }
@@ -218,7 +218,7 @@ impl Client {
     /// Responses have the order of the requests. Only the cancel request for an unknown watcher has no response.
     fn next_request(&mut self, matches: impl Fn(&SentRequest) -> bool) -> SentRequest {
         loop {
-            let request = self.unanswered.pop_front().expect("each response has a request");
+            let request = self.pending.pop_front().expect("each response has a request");
             match &request {
                 _ if matches(&request) => return request,
                 SentRequest::Cancel(id) => {
@@ -244,7 +244,7 @@ impl Client {
         if create.id != 0 {
             return create.id;
         }
-        while self.watchers.contains_key(&self.next_id) || self.ended.contains(&self.next_id) {
+        while self.watchers.contains_key(&self.next_id) || self.compacted_ids.contains(&self.next_id) {
             self.next_id += 1;
         }
         self.next_id += 1;
@@ -258,7 +258,7 @@ impl Client {
         }
         // A progress request gets no response while a watcher is behind.
         self.progress_requests.clear();
-        for request in std::mem::take(&mut self.unanswered) {
+        for request in std::mem::take(&mut self.pending) {
             match request {
                 SentRequest::Cancel(id) => {
                     assert!(!self.watchers.contains_key(&id), "no response to the cancel request for {id}")
@@ -267,7 +267,7 @@ impl Client {
             }
         }
         for (id, active) in &self.watchers {
-            let missing = active.watcher.required(naive);
+            let missing = active.watcher.next_required(naive);
             assert!(missing.is_none(), "watcher {id} has not received {missing:?}");
         }
     }
@@ -289,7 +289,7 @@ impl Client {
     pub fn check_periodic_progress(&self, naive: &NaiveModel) {
         for (id, active) in self.watchers.iter().filter(|_| !self.has_stopped_reading()) {
             let expected =
-                active.watcher.wants.progress && active.watcher.requested_start <= naive.revision();
+                active.watcher.options.progress && active.watcher.requested_start <= naive.revision();
             assert_eq!(active.periodic_progress, u64::from(expected), "watcher {id}");
         }
     }
@@ -298,7 +298,7 @@ impl Client {
 fn refusal(
     create: &WatchCreate,
     watchers: &BTreeMap<i64, ActiveWatcher>,
-    ended: &BTreeSet<i64>,
+    compacted_ids: &BTreeSet<i64>,
 ) -> Option<WatchRefusal> {
     let (from, end) = (key_of(create), &create.range_end);
     if create.start_revision < 0 {
@@ -307,13 +307,13 @@ fn refusal(
     if !end.is_empty() && end.as_ref() != [0] && from >= *end {
         return Some(WatchRefusal::EmptyRange);
     }
-    let is_taken = watchers.contains_key(&create.id) || ended.contains(&create.id);
+    let is_taken = watchers.contains_key(&create.id) || compacted_ids.contains(&create.id);
     (create.id != 0 && is_taken).then_some(WatchRefusal::DuplicateId)
 }
 
-fn random_create(naive: &NaiveModel, programs: &mut Programs) -> WatchCreate {
-    let (mut key, range_end) = programs.range_of_keys();
-    let random = &mut programs.random;
+fn random_create(naive: &NaiveModel, ops: &mut OpGenerator) -> WatchCreate {
+    let (mut key, range_end) = ops.range_of_keys();
+    let random = &mut ops.random;
     if random.random_ratio(1, 20) {
         key.clear();
     }
@@ -327,12 +327,12 @@ fn random_create(naive: &NaiveModel, programs: &mut Programs) -> WatchCreate {
         _ => random.random_range(naive.compacted.max(1)..=naive.revision()),
     };
     let id = if random.random_ratio(1, 5) { random.random_range(1..8) } else { 0 };
-    let wants = WatchOptions {
+    let options = WatchOptions {
         no_put: random.random_ratio(1, 6),
         no_delete: random.random_ratio(1, 6),
         previous: random.random(),
         progress: random.random_ratio(1, 3),
         fragments: random.random_ratio(1, 4),
     };
-    WatchCreate { key, range_end, start_revision, id, wants }
+    WatchCreate { key, range_end, start_revision, id, wants: options }
 }

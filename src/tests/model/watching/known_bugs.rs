@@ -12,7 +12,7 @@ use crate::pipeline::watch::{
 };
 use crate::state::command::Kind;
 use crate::tests::model::known_bugs::{compact, delete, put};
-use crate::tests::model::test_member::{StorePlace, TestMember};
+use crate::tests::model::test_member::{StoreLocation, TestMember};
 use crate::wire::etcdserverpb as pb;
 
 struct TestHub {
@@ -30,7 +30,7 @@ struct TestStream {
 impl TestHub {
     /// `queued_sends` limits the responses that a client has not read.
     fn new(queued_sends: usize) -> Self {
-        let member = TestMember::new(StorePlace::memory());
+        let member = TestMember::new(StoreLocation::memory());
         let limits = HubLimits { queued_sends, ..HubLimits::DEFAULT };
         let options = HubOptions { progress_interval: Duration::from_secs(600), limits };
         let (hub, input, watches) = connect(member.reader().clone(), options);
@@ -54,7 +54,7 @@ impl TestHub {
         }
     }
 
-    fn turns(&mut self) {
+    fn run_hub(&mut self) {
         for _ in 0..20 {
             self.hub.turn(Instant::now()).expect("the hub runs");
         }
@@ -105,15 +105,15 @@ fn progress_follows_the_events_of_its_revision() {
     let mut test = TestHub::new(2);
     let mut stream = test.open();
     stream.watch(0);
-    test.turns();
+    test.run_hub();
     test.apply([put("a"), put("b"), put("c"), put("d")]);
     poll_now(stream.requests.progress()).expect("the hub's queue has space").expect("the hub runs");
-    test.turns();
+    test.run_hub();
     // The queue is full and the watcher is behind, so there is no progress.
     assert_eq!(stream.read(), ["c0", "0: 2"]);
-    test.turns();
+    test.run_hub();
     poll_now(stream.requests.progress()).expect("the hub's queue has space").expect("the hub runs");
-    test.turns();
+    test.run_hub();
     assert_eq!(stream.read(), ["0: 3 4 5", "p5"]);
 }
 
@@ -123,15 +123,15 @@ fn a_slow_client_receives_all_events() {
     let mut test = TestHub::new(1);
     let mut stream = test.open();
     stream.watch(0);
-    test.turns();
+    test.run_hub();
     for _ in 0..30 {
         test.apply([put("a"), delete("a")]);
-        test.turns();
+        test.run_hub();
     }
     let mut read = Vec::new();
     for _ in 0..10 {
         read.extend(stream.read());
-        test.turns();
+        test.run_hub();
     }
     let revisions: Vec<_> = read.iter().filter_map(|response| response.strip_prefix("0: ")).collect();
     let expected: Vec<_> = (2..62).map(|revision| revision.to_string()).collect();
@@ -148,7 +148,7 @@ fn a_watch_can_start_at_the_compacted_revision() {
     for start in [3, 4, 5] {
         stream.watch(start);
     }
-    test.turns();
+    test.run_hub();
     let mut read = stream.read();
     read.sort();
     assert_eq!(read, ["1: 4 5", "2: 5", "c0", "c1", "c2", "x0 at 4"]);
@@ -160,22 +160,22 @@ fn a_watch_from_a_future_revision_waits() {
     let mut test = TestHub::new(9);
     let mut stream = test.open();
     stream.watch(4);
-    test.turns();
+    test.run_hub();
     test.apply([put("a"), put("b")]);
     poll_now(stream.requests.progress()).expect("the hub's queue has space").expect("the hub runs");
-    test.turns();
+    test.run_hub();
     test.hub.turn(Instant::now() + Duration::from_secs(3600)).expect("the hub runs");
     assert_eq!(stream.read(), ["c0"]);
     test.apply([put("c")]);
-    test.turns();
+    test.run_hub();
     poll_now(stream.requests.progress()).expect("the hub's queue has space").expect("the hub runs");
-    test.turns();
+    test.run_hub();
     assert_eq!(stream.read(), ["0: 4", "p4"]);
 }
 
 /// A bug of Decklog: the hub ended when a compaction affected two watchers of a disconnected client.
 #[test]
-fn a_disconnected_client_does_not_end_the_hub() {
+fn a_disconnected_client_does_not_stop_the_hub() {
     let mut test = TestHub::new(1);
     let disconnected = test.open();
     let mut other = test.open();
@@ -183,19 +183,19 @@ fn a_disconnected_client_does_not_end_the_hub() {
         disconnected.watch(0);
     }
     other.watch(0);
-    test.turns();
+    test.run_hub();
     test.apply([put("a"), put("b"), put("c"), put("d")]);
-    test.turns();
+    test.run_hub();
     test.apply([compact(5)]);
     let TestStream { requests, responses } = disconnected;
     drop(responses);
-    test.turns();
+    test.run_hub();
     drop(requests);
     test.apply([put("e")]);
     let mut read = Vec::new();
     for _ in 0..10 {
         read.extend(other.read());
-        test.turns();
+        test.run_hub();
     }
     assert_eq!(read, ["c0", "x0 at 5"]);
     assert_eq!(test.watches.stats().streams.load(std::sync::atomic::Ordering::Relaxed), 1);
@@ -209,13 +209,13 @@ fn every_watcher_of_a_stream_receives_progress() {
     let everything = Bytes::from_static(&[0]);
     for _ in 0..20 {
         let (key, range_end) = (everything.clone(), everything.clone());
-        let wants = WatchOptions { progress: true, ..WatchOptions::default() };
-        let create = WatchCreate { key, range_end, start_revision: 0, id: 0, wants };
+        let options = WatchOptions { progress: true, ..WatchOptions::default() };
+        let create = WatchCreate { key, range_end, start_revision: 0, id: 0, wants: options };
         poll_now(stream.requests.create(create)).expect("the hub's queue has space").expect("the hub runs");
     }
     let mut created = 0;
     while created < 20 {
-        test.turns();
+        test.run_hub();
         created += stream.read().len();
     }
     test.hub.turn(Instant::now() + Duration::from_secs(3600)).expect("the hub runs");
@@ -234,12 +234,12 @@ fn a_watcher_in_sync_gets_one_revision_per_response() {
     let mut test = TestHub::new(9);
     let mut stream = test.open();
     stream.watch(0);
-    test.turns();
+    test.run_hub();
     let all = pb::DeleteRangeRequest { key: "a".into(), range_end: "z".into(), ..Default::default() };
     test.member.apply(vec![put("a"), put("b"), Kind::DeleteRange(all), put("c")]);
     let published = test.member.publish();
     test.input.publish(published.revision, published.changes);
-    test.turns();
+    test.run_hub();
     assert_eq!(stream.read(), ["c0", "0: 2", "0: 3", "0: 4 4", "0: 5"]);
 }
 
@@ -255,6 +255,6 @@ fn responses_with_history_stay_below_the_limit_of_clients() {
     test.apply([delete("a"), delete("b"), delete("c"), put("d")]);
     let mut stream = test.open();
     stream.watch(5);
-    test.turns();
+    test.run_hub();
     assert_eq!(stream.read(), ["c0", "0: 5 6", "0: 7", "0: 8"]);
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::pipeline::watch::{WatchCreate, WatchOptions};
-use crate::tests::model::naive::{Event, NaiveModel, is_in, to_pair};
+use crate::tests::model::naive::{Event, NaiveModel, in_range, to_pair};
 use crate::wire::{EncodedEvent, EventType, KeyValue};
 
 /// Counts of received events. A count of 0 means that the runs have missed a case.
@@ -17,7 +17,7 @@ pub struct EventCounts {
 pub struct Watcher {
     key: Bytes,
     range_end: Bytes,
-    pub wants: WatchOptions,
+    pub options: WatchOptions,
     /// The start revision of the request; 0 for the next revision.
     pub requested_start: i64,
     /// The first watched revision.
@@ -51,7 +51,7 @@ impl Watcher {
         Self {
             key: key_of(create),
             range_end: create.range_end.clone(),
-            wants: create.wants,
+            options: create.wants,
             requested_start: create.start_revision,
             start,
             next: 0,
@@ -60,8 +60,8 @@ impl Watcher {
     }
 
     fn watches(&self, event: &Event) -> bool {
-        let filtered = if event.row.is_some() { self.wants.no_put } else { self.wants.no_delete };
-        !filtered && event.revision >= self.start && is_in(&event.key, &self.key, &self.range_end)
+        let filtered = if event.row.is_some() { self.options.no_put } else { self.options.no_delete };
+        !filtered && event.revision >= self.start && in_range(&event.key, &self.key, &self.range_end)
     }
 
     /// The next event that this watcher watches.
@@ -76,7 +76,7 @@ impl Watcher {
     }
 
     /// Checks the events of one response.
-    pub fn events(
+    pub fn check_events(
         &mut self,
         naive: &NaiveModel,
         revision: i64,
@@ -98,7 +98,7 @@ impl Watcher {
             self.delivered_through
         );
         let delivered_through = self.delivered_through;
-        let is_complete = self.required(naive).is_none_or(|next| next.revision > delivered_through);
+        let is_complete = self.next_required(naive).is_none_or(|next| next.revision > delivered_through);
         assert!(is_complete, "events of revision {delivered_through} are missing");
     }
 
@@ -114,7 +114,7 @@ impl Watcher {
     }
 
     /// The next event that must come, even after a compaction.
-    pub fn required<'a>(&self, naive: &'a NaiveModel) -> Option<&'a Event> {
+    pub fn next_required<'a>(&self, naive: &'a NaiveModel) -> Option<&'a Event> {
         let remaining = naive.events.iter().skip(self.next);
         remaining.filter(|event| self.watches(event)).find(|event| !may_be_compacted(naive, event))
     }
@@ -136,7 +136,7 @@ impl Watcher {
             }
         };
         assert_eq!((decoded.r#type(), decoded.kv), (kind, Some(pair)), "expected {expected:?}");
-        let previous = expected.previous.as_ref().filter(|_| self.wants.previous);
+        let previous = expected.previous.as_ref().filter(|_| self.options.previous);
         let previous = previous.map(|row| to_pair(&expected.key, row));
         match (decoded.prev_kv, previous) {
             // A compaction may have removed the previous pair.
@@ -149,20 +149,20 @@ impl Watcher {
     }
 
     /// Checks that the next revision of this watcher is compacted.
-    pub fn compacted(&self, naive: &NaiveModel, compacted: i64) {
+    pub fn check_compacted(&self, naive: &NaiveModel, compacted: i64) {
         assert!(compacted <= naive.compacted);
         let next_revision = self.delivered_through + 1;
         assert!(next_revision < compacted, "revision {next_revision} is readable, compacted at {compacted}");
     }
 
     /// Checks that all events through `revision` were delivered.
-    pub fn progress(&mut self, naive: &NaiveModel, revision: i64) {
+    pub fn check_progress(&mut self, naive: &NaiveModel, revision: i64) {
         assert!(
             self.requested_start <= revision,
             "progress at {revision} before the start at {}",
             self.requested_start
         );
-        let missing = self.required(naive).filter(|event| event.revision <= revision);
+        let missing = self.next_required(naive).filter(|event| event.revision <= revision);
         assert!(missing.is_none(), "progress at {revision} came before {missing:?}");
         self.delivered_through = self.delivered_through.max(revision);
     }

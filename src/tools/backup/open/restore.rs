@@ -13,11 +13,11 @@ use crate::state::mvcc::meta_rows;
 use crate::storage::{Table, TableWrite};
 use crate::tools::terminal::ByteProgress;
 
-const WORK: &str = "writing the copy";
+const PROGRESS_LABEL: &str = "writing the copy";
 
 pub(super) fn from_file(config: &Config, mut file: SnapshotFile) -> Result<OpenedStore, Error> {
-    adapt(&mut file.state.rows);
-    let (mut progress, total) = (ByteProgress::new(WORK), file.state.pair_bytes());
+    adapt_rows(&mut file.state.rows);
+    let (mut progress, total) = (ByteProgress::new(PROGRESS_LABEL), file.state.pair_bytes());
     server::restore_temporary(config, |store, position, members| {
         Ok(file
             .state
@@ -26,15 +26,15 @@ pub(super) fn from_file(config: &Config, mut file: SnapshotFile) -> Result<Opene
 }
 
 /// Unlike the restore of a cluster, this keeps the moment's revision. All earlier ones count as compacted.
-pub(super) fn from_moment(config: &Config, archive: &Archive, replay: &Replay) -> Result<OpenedStore, Error> {
-    let revision = Revision(replay.moment.revision);
+pub(super) fn from_replay(config: &Config, archive: &Archive, replay: &Replay) -> Result<OpenedStore, Error> {
+    let revision = Revision(replay.point.revision);
     let mut rows = replay.rows().chain(meta_rows(revision, Some(revision), Some(revision))).collect();
-    adapt(&mut rows);
-    let (mut progress, mut done, total) = (ByteProgress::new(WORK), 0, replay.pair_bytes());
+    adapt_rows(&mut rows);
+    let (mut progress, mut done, total) = (ByteProgress::new(PROGRESS_LABEL), 0, replay.pair_bytes());
     server::restore_temporary(config, |mut store, position, members| {
         rows.extend(members.rows());
         store.begin_local(position, (revision, revision), rows)?;
-        archive.pairs(replay, &|_| true, &mut |change| {
+        archive.read_pairs(replay, &|_| true, &mut |change| {
             done += change.pair.len() as u64;
             progress.set(done, total);
             Ok(store.add(change)?)
@@ -44,8 +44,8 @@ pub(super) fn from_moment(config: &Config, archive: &Archive, replay: &Replay) -
 }
 
 /// Drops the alarms, turns authentication off, and makes the leases last for centuries. Users and roles stay readable.
-fn adapt(rows: &mut Vec<TableWrite>) {
-    rows.retain(|row| row.table != Table::Alarm && !UserDirectory::is_switch(row));
+fn adapt_rows(rows: &mut Vec<TableWrite>) {
+    rows.retain(|row| row.table != Table::Alarm && !UserDirectory::is_status_row(row));
     for row in rows.iter_mut().filter(|row| row.table == Table::Lease) {
         if let Some(lease) = row.value.as_ref().and_then(|value| StoredLease::of_row(&row.key, value)) {
             *row = StoredLease { id: lease.id, ttl: MISSING_TTL, remaining: 0 }.row();

@@ -39,14 +39,14 @@ impl SimCluster {
         Self { id, members, log: Vec::new(), history: vec![empty], leader: None, term: 0, script }
     }
 
-    pub fn present(&self) -> &ModelState {
+    pub fn latest_state(&self) -> &ModelState {
         self.history.last().expect("the history is never empty")
     }
 
     /// Elects a leader if there is none, and brings all members that it reaches up to date.
     pub fn settle(&mut self, random: &mut SmallRng) {
         let reachable: Vec<usize> =
-            (0..self.members.len()).filter(|at| self.members[*at].is_reachable()).collect();
+            (0..self.members.len()).filter(|position| self.members[*position].is_reachable()).collect();
         let has_quorum = 2 * reachable.len() > self.members.len();
         self.leader.take_if(|leader| !has_quorum || !reachable.contains(leader));
         if has_quorum && self.leader.is_none() {
@@ -54,14 +54,14 @@ impl SimCluster {
                 (Some(reachable[random.random_range(0..reachable.len())]), self.term + 1);
             self.append(Bytes::new());
         }
-        for (place, member) in self.members.iter_mut().enumerate() {
+        for (index, member) in self.members.iter_mut().enumerate() {
             let has_leader = has_quorum && member.is_reachable();
             let mut state = member.machine.state.lock();
-            (state.has_leader, state.led_term) =
-                (has_leader, (self.leader == Some(place)).then_some(Term(self.term)));
+            (state.has_leader, state.leader_term) =
+                (has_leader, (self.leader == Some(index)).then_some(Term(self.term)));
             drop(state);
             if has_leader && self.log.len() > member.logged + 5 && random.random_bool(0.3) {
-                member.install(&self.log);
+                member.install_snapshot(&self.log);
             } else if has_leader {
                 member.catch_up(&self.log);
             }
@@ -73,7 +73,7 @@ impl SimCluster {
         if self.leader.is_none() {
             return;
         }
-        let mut state = ModelState { since: now, ..self.present().clone() };
+        let mut state = ModelState { since: now, ..self.latest_state().clone() };
         let key = Bytes::from(format!("key{}", self.script.random_range(0..8)));
         let kind = match self.script.random_range(0..20) {
             0 => Kind::Compact(pb::CompactionRequest { revision: state.revision, physical: false }),

@@ -9,11 +9,11 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::target::{SimBucket, SimLink};
-use super::world::{BOOT_TIME, KEEP};
+use super::world::{BOOT_TIME, RETENTION};
 use crate::backup::{Archive, SegmentAuthor};
 use crate::base::ids::{ClusterId, LogIndex, LogPosition, Term};
 use crate::cluster::backup_writer::{
-    BackupHost, BackupNote, BackupWriterParts, Error, MemberLineage, RecorderStart, SegmentWriter,
+    BackupHost, BackupState, BackupWriterParts, Error, MemberLineage, RecorderStart, SegmentWriter,
 };
 use crate::pipeline::apply::Applier;
 use crate::pipeline::consensus::ConsensusError;
@@ -34,7 +34,7 @@ pub(super) struct SimMember {
     pub key_file: Option<PathBuf>,
     /// `None` while it is down.
     pub writer: Option<SegmentWriter>,
-    pub is_cut_off: bool,
+    pub is_partitioned: bool,
     /// The number of entries in its raft log, and of those in its store.
     pub logged: usize,
     pub stored: usize,
@@ -42,7 +42,7 @@ pub(super) struct SimMember {
 
 pub(super) struct SimMachine {
     bucket: Arc<Mutex<SimBucket>>,
-    own: SegmentAuthor,
+    local_author: SegmentAuthor,
     /// All members of its cluster.
     authors: Vec<SegmentAuthor>,
     pub state: Mutex<MachineState>,
@@ -52,9 +52,9 @@ pub(super) struct SimMachine {
 pub(super) struct MachineState {
     applier: Option<Applier>,
     jobs: Vec<Box<dyn FnOnce() + Send>>,
-    note: Option<BackupNote>,
+    backup_state: Option<BackupState>,
     pub clock_error: i64,
-    pub led_term: Option<Term>,
+    pub leader_term: Option<Term>,
     pub has_leader: bool,
 }
 
@@ -62,16 +62,16 @@ impl SimMember {
     pub fn new(
         bucket: Arc<Mutex<SimBucket>>,
         link: SimLink,
-        own: SegmentAuthor,
+        author: SegmentAuthor,
         authors: Vec<SegmentAuthor>,
     ) -> Self {
-        let machine = Arc::new(SimMachine { bucket, own, authors, state: Mutex::default() });
+        let machine = Arc::new(SimMachine { bucket, local_author: author, authors, state: Mutex::default() });
         Self {
             machine,
             link: Arc::new(link),
             key_file: None,
             writer: None,
-            is_cut_off: false,
+            is_partitioned: false,
             logged: 0,
             stored: 0,
         }
@@ -82,20 +82,20 @@ impl SimMember {
         let (state, _) = ReplicatedState::recover(Arc::new(MemoryStore::new())).expect("the store is empty");
         let mut applier = Applier::new(state, LogPosition::default());
         apply(&mut applier, &log[..self.stored]);
-        applier.keep_effects();
+        applier.start_recording_effects();
         let replayed_through = LogIndex(self.logged as u64);
         let start =
             RecorderStart { position: applier.position(), revision: applier.revision(), replayed_through };
         let (host, reader) = (self.machine.clone(), applier.reader());
         self.machine.state.lock().applier = Some(applier);
         let archive =
-            Archive::on(self.link.clone(), self.key_file.as_deref()).expect("the key file is valid");
-        let (keep, metrics, memory) = (KEEP, METRICS.clone(), MEMORY_BYTES);
+            Archive::with_target(self.link.clone(), self.key_file.as_deref()).expect("the key file is valid");
+        let (retention, metrics, memory) = (RETENTION, METRICS.clone(), MEMORY_BYTES);
         let lineage = MemberLineage::default();
         let parts =
-            BackupWriterParts { archive, keep, cluster, lineage, host, reader, metrics, start, memory };
+            BackupWriterParts { archive, retention, cluster, lineage, host, reader, metrics, start, memory };
         self.writer = Some(SegmentWriter::new(parts));
-        self.turn(&log[self.stored..self.logged]);
+        self.apply_batch(&log[self.stored..self.logged]);
     }
 
     /// Loses the buffer and the running jobs.
@@ -103,20 +103,20 @@ impl SimMember {
         self.writer = None;
         self.link.faults.lock().requests_left = None;
         let state = &mut *self.machine.state.lock();
-        (state.applier, state.jobs, state.led_term, state.has_leader) = (None, Vec::new(), None, false);
+        (state.applier, state.jobs, state.leader_term, state.has_leader) = (None, Vec::new(), None, false);
     }
 
     pub fn is_reachable(&self) -> bool {
-        self.writer.is_some() && !self.is_cut_off
+        self.writer.is_some() && !self.is_partitioned
     }
 
     pub fn catch_up(&mut self, log: &[SimEntry]) {
-        self.turn(&log[self.logged..]);
+        self.apply_batch(&log[self.logged..]);
         self.logged = log.len();
     }
 
     /// Gets the whole state as a snapshot, without the effects of single entries.
-    pub fn install(&mut self, log: &[SimEntry]) {
+    pub fn install_snapshot(&mut self, log: &[SimEntry]) {
         let (position, revision) = self.machine.with_applier(|applier| {
             apply(applier, &log[self.logged..]);
             applier.take_effects();
@@ -131,7 +131,7 @@ impl SimMember {
         jobs.into_iter().for_each(|job| job());
     }
 
-    fn turn(&self, entries: &[SimEntry]) {
+    fn apply_batch(&self, entries: &[SimEntry]) {
         let recorder = self.writer.as_ref().expect("the member runs").recorder();
         let stamp = recorder.stamp();
         let effects = self.machine.with_applier(|applier| {
@@ -171,8 +171,8 @@ impl BackupHost for SimMachine {
         Duration::from_micros((self.bucket.lock().now - BOOT_TIME).cast_unsigned())
     }
 
-    fn led_term(&self) -> Option<Term> {
-        self.state.lock().led_term
+    fn leader_term(&self) -> Option<Term> {
+        self.state.lock().leader_term
     }
 
     /// A member with a leader applies each entry at once.
@@ -183,24 +183,24 @@ impl BackupHost for SimMachine {
         Ok(self.with_applier(|applier| applier.position().index.0))
     }
 
-    fn capture(&self) -> Result<SnapshotSource, Error> {
+    fn capture_state(&self) -> Result<SnapshotSource, Error> {
         Ok(self.with_applier(|applier| applier.capture(Instant::now() + Duration::from_secs(3600))))
     }
 
     fn author(&self) -> Option<SegmentAuthor> {
-        Some(self.own)
+        Some(self.local_author)
     }
 
-    fn knows(&self, author: SegmentAuthor) -> Option<bool> {
+    fn is_known_author(&self, author: SegmentAuthor) -> Option<bool> {
         self.authors.iter().find(|known| known.member == author.member).map(|known| *known == author)
     }
 
-    fn read_note(&self) -> Option<BackupNote> {
-        self.state.lock().note.clone()
+    fn read_backup_state(&self) -> Option<BackupState> {
+        self.state.lock().backup_state.clone()
     }
 
-    fn write_note(&self, note: &BackupNote) -> io::Result<()> {
-        self.state.lock().note = Some(note.clone());
+    fn write_backup_state(&self, backup_state: &BackupState) -> io::Result<()> {
+        self.state.lock().backup_state = Some(backup_state.clone());
         Ok(())
     }
 

@@ -9,8 +9,8 @@ use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use super::world::{KEEP, SECOND};
-use crate::backup::{EachObject, Error, ObjectFlaw, ObjectTarget};
+use super::world::{RETENTION, SECOND};
+use crate::backup::{Error, ObjectDefect, ObjectIter, ObjectTarget};
 
 #[derive(Default)]
 pub(super) struct SimBucket {
@@ -50,8 +50,8 @@ fn parse(name: &str) -> Option<(u64, &str, u64)> {
 
 /// A damaged object has no head, and does not count.
 fn is_encrypted(content: &[u8]) -> bool {
-    let head = content.split(|byte| *byte == b'\n').nth(1);
-    head.is_some_and(|head| !String::from_utf8_lossy(head).contains("\"encryption\":null"))
+    let header = content.split(|byte| *byte == b'\n').nth(1);
+    header.is_some_and(|header| !String::from_utf8_lossy(header).contains("\"encryption\":null"))
 }
 
 impl SimBucket {
@@ -65,10 +65,10 @@ impl SimBucket {
     }
 
     /// The segments of the complete bases.
-    pub fn bases(&self, timeline: u64) -> Vec<u64> {
+    pub fn full_backups(&self, timeline: u64) -> Vec<u64> {
         let manifests =
             self.objects.keys().filter(|name| name.ends_with("/manifest")).filter_map(|name| parse(name));
-        manifests.filter(|(its, _, _)| *its == timeline).map(|(_, _, number)| number).collect()
+        manifests.filter(|(owner, _, _)| *owner == timeline).map(|(_, _, number)| number).collect()
     }
 
     fn check_creation(&mut self, cluster: usize, name: &str, content: &[u8]) {
@@ -94,9 +94,13 @@ impl SimBucket {
         let timeline = &self.timelines[&number];
         assert_eq!(timeline.cluster, cluster, "another cluster removes {name}");
         if kind == "log" || name.ends_with("/manifest") {
-            let is_old =
-                |base: &u64| timeline.written[base] <= self.now - KEEP.as_secs().cast_signed() * SECOND;
-            let is_replaced = self.bases(number).iter().any(|base| *base > segment && is_old(base));
+            let is_old = |full_backup: &u64| {
+                timeline.written[full_backup] <= self.now - RETENTION.as_secs().cast_signed() * SECOND
+            };
+            let is_replaced = self
+                .full_backups(number)
+                .iter()
+                .any(|full_backup| *full_backup > segment && is_old(full_backup));
             assert!(is_replaced, "{name} is removed too early");
         }
     }
@@ -132,15 +136,15 @@ impl ObjectTarget for SimLink {
     }
 
     fn get(&self, name: &str) -> Result<Bytes, Error> {
-        let missing = || Error::Unusable { name: name.to_owned(), flaw: ObjectFlaw::Missing };
+        let missing = || Error::Unusable { name: name.to_owned(), defect: ObjectDefect::Missing };
         self.request(|bucket| bucket.objects.get(name).cloned().ok_or_else(missing))
     }
 
-    fn get_each<'a>(&'a self, names: Box<dyn Iterator<Item = String> + 'a>) -> EachObject<'a> {
+    fn get_each<'a>(&'a self, names: Box<dyn Iterator<Item = String> + 'a>) -> ObjectIter<'a> {
         Box::new(names.map(|name| self.get(&name)))
     }
 
-    fn is_folder(&self) -> bool {
+    fn is_directory(&self) -> bool {
         false
     }
 
@@ -152,16 +156,16 @@ impl ObjectTarget for SimLink {
     }
 
     fn children(&self, name: &str) -> Result<Vec<String>, Error> {
-        let folder = if name.is_empty() { String::new() } else { format!("{name}/") };
+        let directory = if name.is_empty() { String::new() } else { format!("{name}/") };
         self.request(|bucket| {
-            let (mut children, mut from) = (Vec::new(), folder.clone());
+            let (mut children, mut from) = (Vec::new(), directory.clone());
             while let Some(rest) =
-                bucket.objects.range(from..).next().and_then(|(name, _)| name.strip_prefix(&folder))
+                bucket.objects.range(from..).next().and_then(|(name, _)| name.strip_prefix(&directory))
             {
-                let (child, is_folder) =
+                let (child, is_directory) =
                     rest.split_once('/').map_or((rest, false), |(child, _)| (child, true));
                 // The character 0 follows the slash.
-                from = format!("{folder}{child}{}", if is_folder { '0' } else { '\0' });
+                from = format!("{directory}{child}{}", if is_directory { '0' } else { '\0' });
                 children.push(child.to_owned());
             }
             Ok(children)

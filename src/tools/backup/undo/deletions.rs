@@ -28,17 +28,17 @@ impl Deletions {
         is_wanted: &dyn Fn(&[u8]) -> bool,
     ) -> Result<Self, backup::Error> {
         let mut found = Self::default();
-        archive.changes(replay, &mut |change| {
+        archive.read_changes(replay, &mut |change| {
             let revision = change.at.main.0;
             // The replay has decoded each pair before.
             let Some(pair) = KeyValue::decode(change.pair).ok().filter(|pair| is_wanted(&pair.key)) else {
                 return;
             };
-            let began = found.unfinished.remove(&*pair.key).unwrap_or(revision);
+            let started = found.unfinished.remove(&*pair.key).unwrap_or(revision);
             if change.tombstone {
-                found.last = Some(began);
+                found.last = Some(started);
             } else if matches!(Phase::of_pair(&pair), Phase::Terminating(_)) {
-                found.unfinished.insert(Box::from(&*pair.key), began);
+                found.unfinished.insert(Box::from(&*pair.key), started);
             }
         })?;
         Ok(found)
@@ -46,7 +46,7 @@ impl Deletions {
 
     /// The last revision at which the key that was removed last was intact.
     pub fn before_last(&self) -> Option<i64> {
-        self.last.map(|began| began - 1)
+        self.last.map(|started| started - 1)
     }
 
     /// The last revision at which a terminating object was intact.

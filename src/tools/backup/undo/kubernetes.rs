@@ -15,8 +15,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use serde_json::json;
 
+use super::super::escape_bytes;
 use super::super::restore_report::RestoreReport;
-use super::super::shown;
 use super::metadata::{Metadata, PROTOBUF_PREFIX};
 use crate::wire::KeyValue;
 
@@ -37,12 +37,12 @@ const ADVICE: [&str; 2] = [
 pub(super) struct Namespace<'a>(pub &'a str);
 
 /// The place of an object in its namespace.
-pub(super) struct Place<'k> {
+pub(super) struct ObjectPath<'k> {
     pub namespace: &'k [u8],
     /// Such as `pods`, `services/specs` or `example.com/things`.
     pub resource: &'k [u8],
     /// The key without the object's name.
-    pub folder: &'k [u8],
+    pub prefix: &'k [u8],
 }
 
 /// Whether Kubernetes has begun to delete an object.
@@ -57,21 +57,21 @@ pub(super) enum Phase {
 
 impl Namespace<'_> {
     /// Whether this is the key of the Namespace itself.
-    pub fn is_at(self, key: &[u8]) -> bool {
-        namespace_at(key) == Some(self.0.as_bytes())
+    pub fn is_namespace_key(self, key: &[u8]) -> bool {
+        namespace_name(key) == Some(self.0.as_bytes())
     }
 
     /// `None` for an event, and for all that is outside the namespace.
-    pub fn place_of(self, key: &[u8]) -> Option<Place<'_>> {
-        Place::of(key).filter(|place| place.namespace == self.0.as_bytes())
+    pub fn path_of(self, key: &[u8]) -> Option<ObjectPath<'_>> {
+        ObjectPath::of(key).filter(|path| path.namespace == self.0.as_bytes())
     }
 
     /// Counts the objects to put back by their resource, and says what else the operator must know.
     pub fn describe<'k>(self, keys: impl Iterator<Item = &'k Bytes>, report: RestoreReport) {
         let mut counts = BTreeMap::<&[u8], usize>::new();
         for key in keys {
-            let own = self.is_at(key).then_some(&b"namespaces"[..]);
-            if let Some(resource) = own.or(self.place_of(key).map(|place| place.resource)) {
+            let namespace_resource = self.is_namespace_key(key).then_some(&b"namespaces"[..]);
+            if let Some(resource) = namespace_resource.or(self.path_of(key).map(|path| path.resource)) {
                 *counts.entry(resource).or_default() += 1;
             }
         }
@@ -79,7 +79,8 @@ impl Namespace<'_> {
             return;
         }
         report.note("Objects to restore, by resource:");
-        for (resource, objects) in counts.into_iter().map(|(resource, count)| (shown(resource), count)) {
+        for (resource, objects) in counts.into_iter().map(|(resource, count)| (escape_bytes(resource), count))
+        {
             let text = format!("{objects:8}  {resource}");
             report.line("resource", &text, json!({ "resource": resource, "objects": objects }));
         }
@@ -87,7 +88,7 @@ impl Namespace<'_> {
     }
 }
 
-impl<'k> Place<'k> {
+impl<'k> ObjectPath<'k> {
     /// `None` for an event, and for all that is outside any namespace.
     pub fn of(key: &'k [u8]) -> Option<Self> {
         let path = below_root(key)?;
@@ -103,7 +104,7 @@ impl<'k> Place<'k> {
         Some(Self {
             namespace,
             resource: &path[..path.len() - name.len() - namespace.len() - 2],
-            folder: &key[..key.len() - name.len()],
+            prefix: &key[..key.len() - name.len()],
         })
     }
 }
@@ -135,7 +136,7 @@ pub(super) fn has_kubernetes_encoding(KeyValue { key, value, .. }: &KeyValue) ->
 }
 
 pub(super) fn is_pod(key: &[u8]) -> bool {
-    Place::of(key).is_some_and(|place| place.resource == b"pods")
+    ObjectPath::of(key).is_some_and(|path| path.resource == b"pods")
 }
 
 /// Recognizes a PersistentVolume by the last two components of its key, because `--etcd-prefix` can be any path. Objects
@@ -151,7 +152,7 @@ pub(super) fn is_foreign_value(pair: &KeyValue) -> bool {
 }
 
 /// The name in the key of a Namespace.
-pub(super) fn namespace_at(key: &[u8]) -> Option<&[u8]> {
+pub(super) fn namespace_name(key: &[u8]) -> Option<&[u8]> {
     below_root(key)?.strip_prefix(b"namespaces/")
 }
 
@@ -174,7 +175,9 @@ pub(super) fn warn_of_unknown_phases<'p>(pairs: impl Iterator<Item = &'p KeyValu
 /// Names the key of each encrypted value. One value that the API server cannot decrypt fails each list of its resource.
 pub(super) fn warn_of_encryption<'p>(pairs: impl Iterator<Item = &'p KeyValue>, report: RestoreReport) {
     let mut counts = BTreeMap::<_, usize>::new();
-    pairs.filter_map(|pair| encryption_of(&pair.value)).for_each(|it| *counts.entry(it).or_default() += 1);
+    pairs
+        .filter_map(|pair| encryption_of(&pair.value))
+        .for_each(|encryption| *counts.entry(encryption).or_default() += 1);
     for ((provider, name), values) in counts {
         let kind = if provider == "kms" { "provider" } else { "key" };
         let text = format!(
@@ -206,5 +209,5 @@ fn below_root(key: &[u8]) -> Option<&[u8]> {
 fn encryption_of(value: &[u8]) -> Option<(String, String)> {
     let parts: Vec<&[u8]> = value.strip_prefix(ENCRYPTED_PREFIX)?.splitn(4, |byte| *byte == b':').collect();
     let [provider, _version, name, _ciphertext] = parts[..] else { return None };
-    Some((shown(provider), shown(name)))
+    Some((escape_bytes(provider), escape_bytes(name)))
 }

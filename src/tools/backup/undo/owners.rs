@@ -8,8 +8,8 @@ use std::collections::HashSet;
 
 use serde_json::json;
 
+use super::super::escape_bytes;
 use super::super::restore_report::RestoreReport;
-use super::super::shown;
 use super::kubernetes::{has_kubernetes_encoding, is_foreign_value, metadata_of};
 use crate::wire::KeyValue;
 
@@ -56,9 +56,9 @@ pub(super) fn warn_of_unknown_owners<'p>(
         for (uid, owner) in owners.filter(|(uid, _)| !known_uids.contains(uid)) {
             let text = format!(
                 "Warning: {} is owned by {} with UID {}, which may no longer exist.",
-                shown(&pair.key),
-                shown(owner.as_bytes()),
-                shown(uid.as_bytes())
+                escape_bytes(&pair.key),
+                escape_bytes(owner.as_bytes()),
+                escape_bytes(uid.as_bytes())
             );
             let key = String::from_utf8_lossy(&pair.key);
             report.line("owner", &text, json!({ "key": key, "owner": owner, "uid": uid }));

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use clap::Args;
 
 use super::super::restore_report::RestoreReport;
-use super::super::{has_prefix, shown};
+use super::super::{escape_bytes, has_prefix};
 use super::kubernetes::Namespace;
 use crate::tools::ctl::prefix_range;
 use crate::wire::KeyValue;
@@ -28,7 +28,7 @@ pub(crate) struct Selection {
 
 /// What a moment lacks, so that the command cannot work.
 #[derive(Debug)]
-pub(crate) struct Absent {
+pub(crate) struct MissingKeys {
     pub what: String,
     /// The likely mistake in the flags.
     pub hint: &'static str,
@@ -40,20 +40,23 @@ impl Selection {
     }
 
     pub(super) fn is_namespace(&self, key: &[u8]) -> bool {
-        self.namespace().is_some_and(|namespace| namespace.is_at(key))
+        self.namespace().is_some_and(|namespace| namespace.is_namespace_key(key))
     }
 
-    pub(super) fn has(&self, key: &[u8]) -> bool {
-        self.names(key) || self.namespace().is_some_and(|it| it.is_at(key) || it.place_of(key).is_some())
+    pub(super) fn contains(&self, key: &[u8]) -> bool {
+        self.matches_key_flags(key)
+            || self
+                .namespace()
+                .is_some_and(|namespace| namespace.is_namespace_key(key) || namespace.path_of(key).is_some())
     }
 
     /// Whether `--prefix` or `--only` selects the key.
-    pub(super) fn names(&self, key: &[u8]) -> bool {
+    pub(super) fn matches_key_flags(&self, key: &[u8]) -> bool {
         has_prefix(&self.prefix, key) || self.only.iter().any(|only| only.as_encoded_bytes() == key)
     }
 
     /// `pairs` are the selected ones of the moment, here and below.
-    pub(super) fn absent_from(&self, pairs: &[KeyValue]) -> Option<Absent> {
+    pub(super) fn missing_from(&self, pairs: &[KeyValue]) -> Option<MissingKeys> {
         let (what, hint) = match &self.namespace {
             Some(name) if !pairs.iter().any(|pair| self.is_namespace(&pair.key)) => {
                 (format!("namespace {name:?}"), "If the API server uses a custom --etcd-prefix, use --prefix")
@@ -64,30 +67,34 @@ impl Selection {
             }
             _ => ("key with that prefix".to_owned(), "Prefixes do not support wildcards such as *"),
         };
-        Some(Absent { what, hint })
+        Some(MissingKeys { what, hint })
     }
 
     /// Names each flag that has selected nothing.
-    pub(super) fn note_unused(&self, pairs: &[KeyValue], report: RestoreReport) {
+    pub(super) fn report_unused_flags(&self, pairs: &[KeyValue], report: RestoreReport) {
         for prefix in self.prefix.iter().map(|prefix| prefix.as_encoded_bytes()) {
             if !pairs.iter().any(|pair| pair.key.starts_with(prefix)) {
-                report.note(&format!("That restore point has no key with the prefix {}.", shown(prefix)));
+                report.note(&format!(
+                    "That restore point has no key with the prefix {}.",
+                    escape_bytes(prefix)
+                ));
             }
         }
         for key in self.only.iter().map(|key| key.as_encoded_bytes()) {
             if !pairs.iter().any(|pair| pair.key == key) {
-                report.note(&format!("That restore point has no key {}.", shown(key)));
+                report.note(&format!("That restore point has no key {}.", escape_bytes(key)));
             }
         }
     }
 
     /// The ranges to compare with the cluster. For a namespace, they cover only the resources that it had.
     pub(super) fn ranges(&self, pairs: &[KeyValue]) -> BTreeSet<(Bytes, Bytes)> {
-        let mut prefixes: BTreeSet<&[u8]> = self.prefix.iter().map(|it| it.as_encoded_bytes()).collect();
+        let mut prefixes: BTreeSet<&[u8]> =
+            self.prefix.iter().map(|value| value.as_encoded_bytes()).collect();
         let mut keys: Vec<&[u8]> = self.only.iter().map(|key| key.as_encoded_bytes()).collect();
         if let Some(namespace) = self.namespace() {
-            prefixes.extend(pairs.iter().filter_map(|pair| Some(namespace.place_of(&pair.key)?.folder)));
-            keys.extend(pairs.iter().map(|pair| &*pair.key).filter(|key| namespace.is_at(key)));
+            prefixes.extend(pairs.iter().filter_map(|pair| Some(namespace.path_of(&pair.key)?.prefix)));
+            keys.extend(pairs.iter().map(|pair| &*pair.key).filter(|key| namespace.is_namespace_key(key)));
         }
         let keys = keys.into_iter().filter(|key| !key.is_empty());
         let keys = keys.map(|key| (Bytes::copy_from_slice(key), Bytes::new()));

@@ -12,7 +12,7 @@ use super::lists::{self, ListOptions};
 use super::phase::LatencySample;
 use super::{requests, values};
 use crate::tools::bench::cases::WATCH;
-use crate::tools::bench::client::Answers;
+use crate::tools::bench::client::ResponseMessages;
 
 /// Resources that the cluster writes.
 pub const BUSY: [&str; 4] = ["events", "leases", "minions", "pods"];
@@ -77,19 +77,19 @@ const QUIET: [&str; 54] = [
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The resource of each watch. Busy resources have a watch for each informer.
-pub fn watched(informers: usize) -> Vec<&'static str> {
+pub fn watched_resources(informers: usize) -> Vec<&'static str> {
     let busy = BUSY.into_iter().cycle().take(BUSY.len() * informers);
     busy.chain(QUIET).collect()
 }
 
 /// The resource to count in this turn.
-pub fn counted(turn: usize) -> &'static str {
-    QUIET[turn % QUIET.len()]
+pub fn resource_to_count(iteration: usize) -> &'static str {
+    QUIET[iteration % QUIET.len()]
 }
 
 /// An open watch.
 pub struct Informer {
-    answers: Answers,
+    responses: ResponseMessages,
     requests: Sender<Bytes>,
     is_busy: bool,
 }
@@ -107,14 +107,14 @@ pub async fn list_and_watch(
         Some(list) => lists::read(&mut caller, resource, list, &mut |_| Ok(())).await? + 1,
         None => 0,
     };
-    let begun = Instant::now();
+    let started = Instant::now();
     let (requests, messages) = mpsc::channel(1);
     let ended = || Status::unknown("the watch ended immediately");
     requests.try_send(requests::watch(resource, start)).map_err(|_full| ended())?;
-    let mut answers = caller.client.stream(WATCH, ReceiverStream::new(messages)).await?;
-    answers.message().await?.ok_or_else(ended)?;
-    caller.report(LatencySample { request: "watch", items: 0, outcome: Ok(begun.elapsed()) }).await;
-    Ok(Informer { answers, requests, is_busy: BUSY.contains(&resource) })
+    let mut responses = caller.client.stream(WATCH, ReceiverStream::new(messages)).await?;
+    responses.message().await?.ok_or_else(ended)?;
+    caller.report(LatencySample { request: "watch", items: 0, outcome: Ok(started.elapsed()) }).await;
+    Ok(Informer { responses, requests, is_busy: BUSY.contains(&resource) })
 }
 
 impl Informer {
@@ -122,8 +122,8 @@ impl Informer {
     pub async fn run(mut self, samples: Sender<LatencySample>, clock: Instant) {
         let mut progress = tokio::time::interval(PROGRESS_INTERVAL);
         loop {
-            let answer = tokio::select! {
-                answer = self.answers.message() => answer,
+            let response = tokio::select! {
+                response = self.responses.message() => response,
                 _ = progress.tick(), if self.is_busy => {
                     // A full queue already holds a progress request.
                     drop(self.requests.try_send(requests::progress()));
@@ -131,9 +131,9 @@ impl Informer {
                 }
             };
             let ended = || Status::unknown("the watch ended");
-            let answer = answer.and_then(|answer| answer.ok_or_else(ended));
-            let values = answer
-                .and_then(|answer| requests::new_values(answer).map_err(undecodable)?.ok_or_else(ended));
+            let response = response.and_then(|response| response.ok_or_else(ended));
+            let values = response
+                .and_then(|response| requests::new_values(response).map_err(undecodable)?.ok_or_else(ended));
             let now = clock.elapsed();
             let values = match values {
                 Ok(values) => values,
@@ -160,11 +160,11 @@ mod tests {
 
     #[test]
     fn an_api_server_watches_each_resource_once() {
-        let mut resources = watched(1);
+        let mut resources = watched_resources(1);
         assert_eq!(resources.len(), 58);
         resources.sort_unstable();
         resources.dedup();
         assert_eq!(resources.len(), 58);
-        assert_eq!(watched(3).iter().filter(|resource| **resource == "pods").count(), 3);
+        assert_eq!(watched_resources(3).iter().filter(|resource| **resource == "pods").count(), 3);
     }
 }

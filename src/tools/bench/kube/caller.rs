@@ -61,12 +61,12 @@ impl KubeCaller {
         read: impl FnOnce(Bytes) -> Result<u64, Status>,
     ) -> Result<(), Status> {
         let sent = Instant::now();
-        let place = self.in_flight.acquire().await;
+        let permit = self.in_flight.acquire().await;
         // Boxed, because each of many thousand nodes would keep the room for this future.
-        let answer = Box::pin(self.client.unary(path, message)).await;
-        drop(place);
+        let response = Box::pin(self.client.unary(path, message)).await;
+        drop(permit);
         let took = sent.elapsed();
-        let items = answer.and_then(read);
+        let items = response.and_then(read);
         let count = *items.as_ref().unwrap_or(&0);
         let outcome = items.map(|_| took);
         self.report(LatencySample { request, items: count, outcome: outcome.clone() }).await;
@@ -82,8 +82,8 @@ impl KubeCaller {
     pub async fn create(&mut self, request: &'static str, key: String, bytes: usize, lease: i64) -> Object {
         let mut object = Object { key: key.into(), revision: 0 };
         let message = requests::put(&object.key, 0, self.value(bytes), lease);
-        let read = |answer| {
-            let (TxnOutcome::Done(revision) | TxnOutcome::Conflict(revision)) = written(answer)?;
+        let read = |response| {
+            let (TxnOutcome::Done(revision) | TxnOutcome::Conflict(revision)) = txn_outcome(response)?;
             object.revision = revision;
             Ok(1)
         };
@@ -103,7 +103,7 @@ impl KubeCaller {
     }
 
     async fn write(&mut self, request: &'static str, object: &mut Object, message: Bytes) {
-        let read = |answer| match written(answer)? {
+        let read = |response| match txn_outcome(response)? {
             TxnOutcome::Done(revision) => {
                 object.revision = revision;
                 Ok(1)
@@ -120,8 +120,8 @@ impl KubeCaller {
     pub async fn grant(&mut self, ttl: Duration) -> i64 {
         let grant = pb::LeaseGrantRequest { ttl: i64::try_from(ttl.as_secs()).unwrap_or(i64::MAX), id: 0 };
         let mut id = 0;
-        let read = |answer| {
-            id = pb::LeaseGrantResponse::decode(answer).map_err(undecodable)?.id;
+        let read = |response| {
+            id = pb::LeaseGrantResponse::decode(response).map_err(undecodable)?.id;
             Ok(1)
         };
         self.call("grant", (LEASE_GRANT, grant.encode_to_vec().into()), read).await;
@@ -131,8 +131,8 @@ impl KubeCaller {
     /// `None` after an error.
     pub async fn status(&mut self) -> Option<pb::StatusResponse> {
         let mut status = None;
-        let read = |answer| {
-            status = Some(pb::StatusResponse::decode(answer).map_err(undecodable)?);
+        let read = |response| {
+            status = Some(pb::StatusResponse::decode(response).map_err(undecodable)?);
             Ok(1)
         };
         self.call("status", (STATUS, pb::StatusRequest::default().encode_to_vec().into()), read).await;
@@ -144,8 +144,8 @@ impl KubeCaller {
     }
 }
 
-fn written(answer: Bytes) -> Result<TxnOutcome, Status> {
-    requests::written(answer).map_err(undecodable)
+fn txn_outcome(response: Bytes) -> Result<TxnOutcome, Status> {
+    requests::written(response).map_err(undecodable)
 }
 
 pub fn undecodable(error: DecodeError) -> Status {

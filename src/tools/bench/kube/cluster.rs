@@ -6,7 +6,7 @@ use futures_util::stream::{self, StreamExt};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, interval_at};
 
-use super::api_server::{BUSY, counted};
+use super::api_server::{BUSY, resource_to_count};
 use super::caller::{KubeCaller, Object};
 use super::events::EventWriter;
 use super::lists::{self, ListOptions};
@@ -59,25 +59,25 @@ pub fn spawn(
     (registered, running): (Vec<NodeObjects>, RunningPods),
     tasks: &mut JoinSet<()>,
 ) {
-    let [leases, nodes, pods, events, others]: [KubeCaller; CONNECTIONS] =
+    let [leases, nodes, pods, events, general]: [KubeCaller; CONNECTIONS] =
         callers.try_into().unwrap_or_else(|_| unreachable!("there is one caller for each connection"));
-    let began = Instant::now();
+    let started = Instant::now();
     for (number, node) in (0..).zip(registered) {
         // The renewals of all nodes are spread over the interval.
-        let first = began + NODE_LEASE_INTERVAL.mul_f64(number as f64 / options.nodes as f64);
+        let first = started + NODE_LEASE_INTERVAL.mul_f64(number as f64 / options.nodes as f64);
         tasks.spawn(run_node([leases.clone(), nodes.clone()], node, number, first));
     }
     if options.churn > 0.0 {
         tasks.spawn(pods::run(pods, EventWriter::new(events, options), options.clone(), running));
     }
     if options.profile.is_some() {
-        tasks.spawn(list_keys(others.clone(), ListOptions { keys_only: true, ..options.lists() }));
+        tasks.spawn(list_keys(general.clone(), ListOptions { keys_only: true, ..options.lists() }));
     }
     for controller in ["kube-controller-manager", "kube-scheduler"] {
         tasks.spawn(run_controller(leases.clone(), controller));
     }
-    tasks.spawn(renew_master_lease(others.clone()));
-    tasks.spawn(read(others));
+    tasks.spawn(renew_master_lease(general.clone()));
+    tasks.spawn(read(general));
 }
 
 async fn run_node(
@@ -98,9 +98,9 @@ async fn run_node(
 
 /// An API server estimates the size of its cached resources from their keys.
 async fn list_keys(mut caller: KubeCaller, options: ListOptions) {
-    let mut turns = interval_at(Instant::now() + KEY_LIST_INTERVAL, KEY_LIST_INTERVAL);
+    let mut ticks = interval_at(Instant::now() + KEY_LIST_INTERVAL, KEY_LIST_INTERVAL);
     loop {
-        turns.tick().await;
+        ticks.tick().await;
         for resource in BUSY.into_iter().filter(|resource| *resource != "events") {
             // A failure is reported.
             drop(lists::read(&mut caller, resource, options, &mut |_| Ok(())).await);
@@ -139,7 +139,7 @@ async fn renew_master_lease(mut caller: KubeCaller) {
 /// Reads that the watch cache does not answer.
 async fn read(mut caller: KubeCaller) {
     let mut reads = interval(READ_INTERVAL);
-    for turn in 0.. {
+    for iteration in 0.. {
         reads.tick().await;
         for (request, key) in [
             ("get", "/registry/minions/node-000000"),
@@ -149,8 +149,8 @@ async fn read(mut caller: KubeCaller) {
         ] {
             caller.call(request, (RANGE, requests::get(&key.into())), |_| Ok(1)).await;
         }
-        caller.call("count", (RANGE, requests::count(counted(turn))), |_| Ok(1)).await;
-        if turn % READS_PER_STATUS == 0 {
+        caller.call("count", (RANGE, requests::count(resource_to_count(iteration))), |_| Ok(1)).await;
+        if iteration % READS_PER_STATUS == 0 {
             caller.status().await;
         }
     }

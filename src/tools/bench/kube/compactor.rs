@@ -58,22 +58,22 @@ impl FinishedCompaction {
 }
 
 pub async fn run(mut caller: KubeCaller, interval: Duration, pids: Vec<u32>, log: Arc<CompactionLog>) {
-    let mut turns = interval_at(Instant::now(), interval);
-    turns.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticks = interval_at(Instant::now(), interval);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut earlier = None;
     loop {
-        turns.tick().await;
+        ticks.tick().await;
         let now = caller.status().await.and_then(|status| status.header).map(|header| header.revision);
         let Some(revision) = std::mem::replace(&mut earlier, now) else {
             continue;
         };
         // An API server does not wait for the removal. Here the response tells how long it takes.
         let request = pb::CompactionRequest { revision, physical: true }.encode_to_vec().into();
-        let began = Instant::now();
+        let started = Instant::now();
         log.is_running.store(true, Ordering::Relaxed);
         let compacted = caller.try_call("compact", (COMPACT, request), |_| Ok(1)).await;
         log.is_running.store(false, Ordering::Relaxed);
-        let took = began.elapsed();
+        let took = started.elapsed();
         if let (Ok(()), Some(status)) = (compacted, caller.status().await) {
             let resident_bytes = cpu::resident_bytes(&pids);
             log.finished.lock().push(FinishedCompaction { took, disk_bytes: status.db_size, resident_bytes });

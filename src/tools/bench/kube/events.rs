@@ -72,9 +72,10 @@ fn per_second(options: &KubeOptions) -> f64 {
 }
 
 /// Writes the events of one of these leases. From `began` on, the leases expire as fast as the cluster takes new ones.
-pub async fn fill_lease(caller: &mut KubeCaller, options: &KubeOptions, number: u64, began: Instant) {
+pub async fn fill_lease(caller: &mut KubeCaller, options: &KubeOptions, number: u64, started: Instant) {
     let expires = Duration::from_secs_f64(((number + 1) * PER_LEASE) as f64 / per_second(options));
-    let lease = caller.grant((expires + LEASE_REUSE).saturating_sub(began.elapsed()).max(LEASE_REUSE)).await;
+    let lease =
+        caller.grant((expires + LEASE_REUSE).saturating_sub(started.elapsed()).max(LEASE_REUSE)).await;
     let events: Vec<_> = (number * PER_LEASE..(number + 1) * PER_LEASE).collect();
     for events in events.chunks(PER_FILL_REQUEST) {
         // Events of the steady phase have lower steps, so none of them finds its key taken.

@@ -10,7 +10,7 @@ use super::{KubeOptions, values};
 use crate::base::prefix;
 use crate::tools::bench::cases::{self, RANGE};
 use crate::tools::bench::client::Client;
-use crate::tools::bench::connections::LoadedServers;
+use crate::tools::bench::connections::TargetServers;
 use crate::wire::KeyValue;
 use crate::wire::etcdserverpb as pb;
 
@@ -20,7 +20,7 @@ const MAX_PAGE_KEYS: i64 = 10_000;
 
 /// # Errors
 /// When the run could harm a key that `decklog bench` did not write, or the keys cannot be read.
-pub async fn refuse(options: &KubeOptions, servers: &LoadedServers) -> Result<(), Box<dyn Error>> {
+pub async fn refuse(options: &KubeOptions, servers: &TargetServers) -> Result<(), Box<dyn Error>> {
     let (from, to, harm) = match options.compaction_interval {
         0 => (REGISTRY, "/registry0", "write under /registry/"),
         _ => ("\0", "\0", "write under /registry/ and compact all history"),
@@ -28,7 +28,7 @@ pub async fn refuse(options: &KubeOptions, servers: &LoadedServers) -> Result<()
     for (endpoint, client) in servers.endpoints.iter().zip(servers.connect(servers.endpoints.len()).await?) {
         let found = first_foreign(client, from.into(), to.into()).await;
         if let Some(key) = found.map_err(|error| format!("cannot read the keys of {endpoint}: {error}"))? {
-            let key = prefix::text(&key);
+            let key = prefix::printable(&key);
             return Err(format!(
                 "{endpoint} contains another application's keys, such as {key}, and this run would {harm}: \
                  use an empty store (--allow-foreign-keys overrides this check)"
@@ -47,22 +47,22 @@ async fn first_foreign(
 ) -> Result<Option<Bytes>, Box<dyn Error>> {
     let mut request = pb::RangeRequest { key, range_end, limit: 1, ..Default::default() };
     loop {
-        let answer = pb::RangeResponse::decode(client.unary(RANGE, request.encode_to_vec().into()).await?)?;
-        for pair in &answer.kvs {
+        let response = pb::RangeResponse::decode(client.unary(RANGE, request.encode_to_vec().into()).await?)?;
+        for pair in &response.kvs {
             let pair = pair.decode()?;
-            if !is_ours(&pair) {
+            if !is_bench_key(&pair) {
                 return Ok(Some(pair.key));
             }
             request.key = [&pair.key[..], b"\0"].concat().into();
         }
-        if !answer.more || answer.kvs.is_empty() {
+        if !response.more || response.kvs.is_empty() {
             return Ok(None);
         }
         request.limit = (request.limit * 2).min(MAX_PAGE_KEYS);
     }
 }
 
-fn is_ours(pair: &KeyValue) -> bool {
+fn is_bench_key(pair: &KeyValue) -> bool {
     match pair.key.strip_prefix(cases::PREFIX) {
         Some(number) => number.iter().all(u8::is_ascii_digit),
         None => pair.key.starts_with(REGISTRY.as_bytes()) && values::sent(&pair.value).is_some(),

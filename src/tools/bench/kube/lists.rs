@@ -22,7 +22,7 @@ pub struct ListOptions {
 }
 
 /// Gets each encoded pair of a list.
-pub type TakePair<'a> = dyn FnMut(Bytes) -> Result<(), Status> + Send + 'a;
+pub type PairHandler<'a> = dyn FnMut(Bytes) -> Result<(), Status> + Send + 'a;
 
 /// Returns the revision of the list.
 ///
@@ -32,28 +32,28 @@ pub async fn read(
     caller: &mut KubeCaller,
     resource: &str,
     options: ListOptions,
-    take: &mut TakePair<'_>,
+    on_pair: &mut PairHandler<'_>,
 ) -> Result<i64, Status> {
     if options.streams {
-        let (began, mut items) = (Instant::now(), 0);
+        let (started, mut items) = (Instant::now(), 0);
         let streamed = stream(caller, requests::list(resource, options.keys_only), &mut |pair| {
             items += 1;
-            take(pair)
+            on_pair(pair)
         })
         .await;
         if !streamed.as_ref().is_err_and(|status| status.code() == Code::Unimplemented) {
             let request = if options.keys_only { "key stream" } else { "list stream" };
-            let outcome = streamed.clone().map(|_| began.elapsed());
+            let outcome = streamed.clone().map(|_| started.elapsed());
             caller.report(LatencySample { request, items, outcome }).await;
             return streamed;
         }
     }
     let mut pages = Pages::new(resource, options.page, options.keys_only);
     while let Some(request) = pages.next() {
-        let read = |answer| {
-            let pairs = pages.received(answer).map_err(undecodable)?;
+        let read = |response| {
+            let pairs = pages.received(response).map_err(undecodable)?;
             let count = pairs.len() as u64;
-            pairs.into_iter().try_for_each(&mut *take).map(|()| count)
+            pairs.into_iter().try_for_each(&mut *on_pair).map(|()| count)
         };
         caller
             .try_call(if options.keys_only { "key page" } else { "list page" }, (RANGE, request), read)
@@ -62,13 +62,17 @@ pub async fn read(
     Ok(pages.revision)
 }
 
-async fn stream(caller: &mut KubeCaller, request: Bytes, take: &mut TakePair<'_>) -> Result<i64, Status> {
+async fn stream(
+    caller: &mut KubeCaller,
+    request: Bytes,
+    on_pair: &mut PairHandler<'_>,
+) -> Result<i64, Status> {
     let mut messages = caller.client.stream(RANGE_STREAM, tokio_stream::once(request)).await?;
     let mut revision = None;
     while let Some(message) = messages.message().await? {
         let page = requests::streamed_page(message).map_err(undecodable)?;
         revision = page.header.map(|header| header.revision).or(revision);
-        page.pairs.into_iter().try_for_each(&mut *take)?;
+        page.pairs.into_iter().try_for_each(&mut *on_pair)?;
         // The other requests of this tool share the thread, and a fast server would keep it busy.
         tokio::task::yield_now().await;
     }

@@ -27,7 +27,7 @@ type Tallies = BTreeMap<&'static str, Tally>;
 /// The names of requests that write begin with one of these words.
 const WRITES: [&str; 4] = ["create", "update", "renew", "delete"];
 /// With compactions, each write also counts in one of these two sums.
-const USUAL_WRITES: &str = "usual writes";
+const NORMAL_WRITES: &str = "usual writes";
 const WRITES_IN_COMPACTION: &str = "in compaction";
 
 pub struct Phase {
@@ -38,7 +38,7 @@ pub struct Phase {
     used: Option<Usage>,
     used_by_thread: BTreeMap<String, Usage>,
     /// By the load tool, which may share the cores.
-    used_here: Option<Usage>,
+    used_by_tool: Option<Usage>,
     written_bytes: Option<u64>,
     resident_bytes: Option<u64>,
 }
@@ -52,11 +52,11 @@ pub async fn measure(
     compactions: Option<&CompactionLog>,
 ) -> Phase {
     let read =
-        || (UsageCounters::of(pids), cpu::written_bytes(pids), UsageCounters::of(&[std::process::id()]));
+        || (UsageCounters::read(pids), cpu::written_bytes(pids), UsageCounters::read(&[std::process::id()]));
     let before = read();
-    let began = Instant::now();
+    let started = Instant::now();
     let tallies = collect(&mut samples, time, compactions).await;
-    let took = began.elapsed();
+    let took = started.elapsed();
     let after = read();
     let servers = after.0.as_ref().zip(before.0.as_ref());
     Phase {
@@ -66,7 +66,7 @@ pub async fn measure(
         compactions: compactions.map(CompactionLog::finished).unwrap_or_default(),
         used: servers.map(|(after, before)| after.since(before)),
         used_by_thread: servers.map(|(after, before)| after.by_thread_since(before)).unwrap_or_default(),
-        used_here: after.2.zip(before.2).map(|(after, before)| after.since(&before)),
+        used_by_tool: after.2.zip(before.2).map(|(after, before)| after.since(&before)),
         written_bytes: after.1.zip(before.1).map(|(after, before)| after - before),
         resident_bytes: cpu::resident_bytes(pids),
     }
@@ -96,15 +96,16 @@ pub async fn collect(
         if received == 0 {
             return tallies;
         }
-        let sum = compactions.map(|log| if log.is_running() { WRITES_IN_COMPACTION } else { USUAL_WRITES });
+        let aggregate =
+            compactions.map(|log| if log.is_running() { WRITES_IN_COMPACTION } else { NORMAL_WRITES });
         for sample in batch.drain(..) {
-            let sum = sum.filter(|_| WRITES.iter().any(|verb| sample.request.starts_with(verb)));
-            for name in std::iter::once(sample.request).chain(sum) {
+            let aggregate = aggregate.filter(|_| WRITES.iter().any(|verb| sample.request.starts_with(verb)));
+            for name in std::iter::once(sample.request).chain(aggregate) {
                 let tally = tallies.entry(name).or_default();
                 tally.events += sample.items;
                 match &sample.outcome {
-                    Ok(took) => tally.done(*took),
-                    Err(status) => tally.failed(status),
+                    Ok(took) => tally.record_success(*took),
+                    Err(status) => tally.record_error(status),
                 }
             }
         }
@@ -117,7 +118,7 @@ impl Phase {
         let requests = self
             .tallies
             .iter()
-            .filter(|(request, _)| !["event", USUAL_WRITES, WRITES_IN_COMPACTION].contains(request));
+            .filter(|(request, _)| !["event", NORMAL_WRITES, WRITES_IN_COMPACTION].contains(request));
         requests.map(|(_, tally)| tally.operations).sum()
     }
 
@@ -149,7 +150,7 @@ impl Phase {
             "server_cpu_seconds": self.used.map(|used| used.cpu.as_secs_f64()),
             "server_context_switches": self.used.map(|used| used.context_switches),
             "server_threads": threads.collect::<Map<_, _>>(),
-            "own_cpu_seconds": self.used_here.map(|used| used.cpu.as_secs_f64()),
+            "own_cpu_seconds": self.used_by_tool.map(|used| used.cpu.as_secs_f64()),
             "server_written_bytes": self.written_bytes,
             "server_resident_bytes": self.resident_bytes,
         })
@@ -222,7 +223,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_phase_ends_with_its_time() {
+    async fn a_phase_ends_after_its_duration() {
         let (_sender, received) = tokio::sync::mpsc::channel(1);
         let phase = measure("steady", &[], received, Some(Duration::from_secs(5)), None).await;
         assert_eq!(phase.operations(), 0);

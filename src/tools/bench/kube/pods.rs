@@ -22,7 +22,7 @@ pub fn key(number: u64) -> String {
     format!("/registry/pods/namespace-{:02}/pod-{number:08}", number % NAMESPACES)
 }
 
-fn number_of(key: &[u8]) -> Option<u64> {
+fn parse_number(key: &[u8]) -> Option<u64> {
     str::from_utf8(key).ok()?.rsplit_once("/pod-")?.1.parse().ok()
 }
 
@@ -47,7 +47,7 @@ impl RunningPods {
         let list = ListOptions { keys_only: true, ..options.lists() };
         lists::read(caller, "pods", list, &mut |pair| {
             let pair: KeyValue = prost::Message::decode(pair).map_err(undecodable)?;
-            pods.extend(number_of(&pair.key).map(|number| (number, pair.mod_revision)));
+            pods.extend(parse_number(&pair.key).map(|number| (number, pair.mod_revision)));
             Ok(())
         })
         .await?;
@@ -65,15 +65,15 @@ impl RunningPods {
 /// Starts pods at the rate of the options.
 pub async fn run(caller: KubeCaller, events: EventWriter, options: KubeOptions, mut running: RunningPods) {
     let mut starts = interval(Duration::from_secs_f64(1.0 / options.churn));
-    let mut lives = JoinSet::new();
+    let mut lifecycles = JoinSet::new();
     for number in running.next.. {
         starts.tick().await;
-        while lives.try_join_next().is_some() {}
-        let (started, own) = oneshot::channel();
-        running.oldest_first.push_back(own);
+        while lifecycles.try_join_next().is_some() {}
+        let (started, new_pod) = oneshot::channel();
+        running.oldest_first.push_back(new_pod);
         let replaced = running.oldest_first.pop_front().expect("a pod was just added");
         let pod = Pod { caller: caller.clone(), events: events.clone(), number, bytes: options.object_size };
-        lives.spawn(pod.live(started, replaced));
+        lifecycles.spawn(pod.run_lifecycle(started, replaced));
     }
 }
 
@@ -86,7 +86,7 @@ struct Pod {
 
 impl Pod {
     /// The pod is created, bound, started and ready. Then the replaced one is marked as deleted, and deleted.
-    async fn live(mut self, started: oneshot::Sender<Object>, replaced: oneshot::Receiver<Object>) {
+    async fn run_lifecycle(mut self, started: oneshot::Sender<Object>, replaced: oneshot::Receiver<Object>) {
         let mut pod = self.caller.create("create pod", key(self.number), self.bytes, 0).await;
         let last = events::PER_POD - 1;
         for step in 0..last {

@@ -16,7 +16,7 @@ pub fn prefix(resource: &str) -> String {
 }
 
 /// The end of the range of keys with this prefix.
-fn end_of(prefix: &str) -> Bytes {
+fn prefix_end(prefix: &str) -> Bytes {
     let mut end = prefix.as_bytes().to_vec();
     let last = end.last_mut().expect("a prefix ends with a slash");
     *last += 1;
@@ -69,12 +69,12 @@ pub enum TxnOutcome {
 
 /// # Errors
 /// When the bytes are not an answer to a transaction.
-pub fn written(answer: Bytes) -> Result<TxnOutcome, DecodeError> {
-    let answer = pb::TxnResponse::decode(answer)?;
-    if answer.succeeded {
-        return Ok(TxnOutcome::Done(answer.header.unwrap_or_default().revision));
+pub fn written(response: Bytes) -> Result<TxnOutcome, DecodeError> {
+    let response = pb::TxnResponse::decode(response)?;
+    if response.succeeded {
+        return Ok(TxnOutcome::Done(response.header.unwrap_or_default().revision));
     }
-    let found = match answer.responses.into_iter().next().and_then(|response| response.response) {
+    let found = match response.responses.into_iter().next().and_then(|response| response.response) {
         Some(Response::ResponseRange(range)) => range.kvs.into_iter().next(),
         _ => None,
     };
@@ -87,16 +87,16 @@ pub fn get(key: &Bytes) -> Bytes {
 }
 
 pub fn count(resource: &str) -> Bytes {
-    pb::RangeRequest { count_only: true, ..all_of(resource) }.encode_to_vec().into()
+    pb::RangeRequest { count_only: true, ..resource_range(resource) }.encode_to_vec().into()
 }
 
 pub fn list(resource: &str, keys_only: bool) -> Bytes {
-    pb::RangeRequest { keys_only, ..all_of(resource) }.encode_to_vec().into()
+    pb::RangeRequest { keys_only, ..resource_range(resource) }.encode_to_vec().into()
 }
 
-fn all_of(resource: &str) -> pb::RangeRequest {
+fn resource_range(resource: &str) -> pb::RangeRequest {
     let prefix = prefix(resource);
-    pb::RangeRequest { range_end: end_of(&prefix), key: prefix.into(), ..Default::default() }
+    pb::RangeRequest { range_end: prefix_end(&prefix), key: prefix.into(), ..Default::default() }
 }
 
 /// Lists a resource in pages, all at the same revision.
@@ -112,7 +112,7 @@ pub struct Pages {
 impl Pages {
     pub fn new(resource: &str, limit: i64, keys_only: bool) -> Self {
         let prefix = prefix(resource);
-        Self { range_end: end_of(&prefix), next: Some(prefix.into()), limit, keys_only, revision: 0 }
+        Self { range_end: prefix_end(&prefix), next: Some(prefix.into()), limit, keys_only, revision: 0 }
     }
 
     /// The request for the next page. `None` after the last.
@@ -132,8 +132,8 @@ impl Pages {
     ///
     /// # Errors
     /// When the bytes are not an answer to a range.
-    pub fn received(&mut self, answer: Bytes) -> Result<Vec<Bytes>, DecodeError> {
-        let page = ListPage::decode(answer)?;
+    pub fn received(&mut self, response: Bytes) -> Result<Vec<Bytes>, DecodeError> {
+        let page = ListPage::decode(response)?;
         if self.revision == 0 {
             self.revision = page.header.unwrap_or_default().revision;
         }
@@ -170,7 +170,7 @@ pub fn streamed_page(message: Bytes) -> Result<ListPage, DecodeError> {
 pub fn watch(resource: &str, start_revision: i64) -> Bytes {
     let prefix = prefix(resource);
     let create = pb::WatchCreateRequest {
-        range_end: end_of(&prefix),
+        range_end: prefix_end(&prefix),
         key: prefix.into(),
         start_revision,
         prev_kv: true,
@@ -208,8 +208,8 @@ struct Change {
 ///
 /// # Errors
 /// When the bytes are not an answer to a watch.
-pub fn new_values(answer: Bytes) -> Result<Option<Vec<Bytes>>, DecodeError> {
-    let Changes { canceled, events } = Changes::decode(answer)?;
+pub fn new_values(response: Bytes) -> Result<Option<Vec<Bytes>>, DecodeError> {
+    let Changes { canceled, events } = Changes::decode(response)?;
     let values = events.into_iter().map(|event| Ok(Change::decode(event)?.pair.unwrap_or_default().value));
     let values = values.filter(|value| value.as_ref().map_or(true, |value| !value.is_empty()));
     (!canceled).then(|| values.collect()).transpose()
@@ -235,15 +235,15 @@ mod tests {
             (&b"/registry/pods/"[..], &b"/registry/pods0"[..])
         );
         assert_eq!((first.limit, first.revision), (2, 0));
-        let answer = |revision, more| {
+        let response = |revision, more| {
             let kvs = vec![EncodedKeyValue::from(&pair("/registry/pods/a", b"x"))];
             let header = Some(pb::ResponseHeader { revision, ..Default::default() });
             pb::RangeResponse { header, kvs, more, ..Default::default() }.encode_to_vec().into()
         };
-        assert_eq!(pages.received(answer(9, true)).map(|pairs| pairs.len()), Ok(1));
+        assert_eq!(pages.received(response(9, true)).map(|pairs| pairs.len()), Ok(1));
         let second = request(&pages).expect("a second page");
         assert_eq!((&second.key[..], second.revision), (&b"/registry/pods/a\0"[..], 9));
-        assert_eq!(pages.received(answer(12, false)).map(|pairs| pairs.len()), Ok(1));
+        assert_eq!(pages.received(response(12, false)).map(|pairs| pairs.len()), Ok(1));
         assert_eq!((request(&pages), pages.revision), (None, 9));
     }
 
@@ -269,8 +269,8 @@ mod tests {
             EncodedEvent::from(&Event { kv, prev_kv, ..Default::default() })
         };
         let events = vec![event(b"new"), event(b""), event(b"newer")];
-        let answer = pb::WatchResponse { events, ..Default::default() }.encode_to_vec();
-        assert_eq!(new_values(answer.into()), Ok(Some(vec!["new".into(), "newer".into()])));
+        let response = pb::WatchResponse { events, ..Default::default() }.encode_to_vec();
+        assert_eq!(new_values(response.into()), Ok(Some(vec!["new".into(), "newer".into()])));
         let canceled = pb::WatchResponse { canceled: true, ..Default::default() }.encode_to_vec();
         assert_eq!(new_values(canceled.into()), Ok(None));
         assert!(new_values(Bytes::from_static(b"\xff")).is_err());

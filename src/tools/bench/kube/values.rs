@@ -10,8 +10,8 @@ use rand::rngs::SmallRng;
 use rand::{RngCore, SeedableRng};
 
 /// Follows the send time, and tells our values from those of other programs.
-const MARK: u8 = b'.';
-const HEAD_BYTES: usize = size_of::<u64>() + 1;
+const MARKER: u8 = b'.';
+const HEADER_BYTES: usize = size_of::<u64>() + 1;
 /// The fields that all objects share.
 const TEXT: &[u8] = br#"{"f:metadata":{"f:annotations":{},"f:generateName":{},"f:labels":{"f:app.kubernetes.io/name":{},
 "f:pod-template-hash":{}},"f:ownerReferences":{}},"f:spec":{"f:containers":{"f:env":{},"f:image":{},"f:ports":{},
@@ -23,11 +23,11 @@ const RANDOM_RUN: usize = 24;
 
 pub fn new(now: Duration, bytes: usize) -> Bytes {
     thread_local!(static RANDOM: RefCell<SmallRng> = RefCell::new(SmallRng::from_os_rng()));
-    let mut value = Vec::with_capacity(bytes + HEAD_BYTES + TEXT_RUN + RANDOM_RUN);
+    let mut value = Vec::with_capacity(bytes + HEADER_BYTES + TEXT_RUN + RANDOM_RUN);
     value.put_u64_le(u64::try_from(now.as_nanos()).unwrap_or(u64::MAX));
-    value.put_u8(MARK);
+    value.put_u8(MARKER);
     RANDOM.with_borrow_mut(|random| {
-        let runs = bytes.saturating_sub(HEAD_BYTES).div_ceil(TEXT_RUN + RANDOM_RUN);
+        let runs = bytes.saturating_sub(HEADER_BYTES).div_ceil(TEXT_RUN + RANDOM_RUN);
         for text in TEXT.as_chunks::<TEXT_RUN>().0.iter().cycle().take(runs) {
             let mut run = [0; RANDOM_RUN];
             random.fill_bytes(&mut run);
@@ -43,8 +43,8 @@ pub fn new(now: Duration, bytes: usize) -> Bytes {
 pub fn sent(value: &[u8]) -> Option<Duration> {
     let (time, rest) = value.split_first_chunk::<8>()?;
     // No run lasts two years, so the highest byte is 0. Text has no such byte.
-    let is_ours = matches!(time, [.., 0]) && rest.first().is_none_or(|byte| *byte == MARK);
-    is_ours.then(|| Duration::from_nanos(u64::from_le_bytes(*time)))
+    let is_bench_value = matches!(time, [.., 0]) && rest.first().is_none_or(|byte| *byte == MARKER);
+    is_bench_value.then(|| Duration::from_nanos(u64::from_le_bytes(*time)))
 }
 
 #[cfg(test)]

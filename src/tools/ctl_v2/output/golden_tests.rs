@@ -1,6 +1,6 @@
 //! Pins the JSON that the v2 etcdctl commands read and print, and the names of their output formats.
 
-use super::{KeyAnswer, KeyRefusal, PrintedNode};
+use super::{KeyError, KeyResponse, PrintedNode};
 use crate::tests::golden::{assert_round_trip, assert_value_names};
 use crate::tools::ctl_v2::arguments::V2Format;
 
@@ -16,7 +16,7 @@ fn key_response() {
         expiration: Some("e".into()),
         ttl: Some(3),
     };
-    let response = KeyAnswer {
+    let response = KeyResponse {
         action: "set".into(),
         node: node("/a", Some(vec![node("/a/b", None)])),
         prev_node: Some(node("/c", None)),
@@ -37,7 +37,7 @@ fn key_response() {
 #[test]
 fn error_response() {
     let json = r#"{"errorCode":100,"message":"m","cause":"c","index":1}"#;
-    let KeyRefusal { error_code, message, cause, index } =
+    let KeyError { error_code, message, cause, index } =
         serde_json::from_str(json).expect("the error is accepted");
     assert_eq!((error_code, message.as_str(), cause.as_str(), index), (100, "m", "c", 1));
 }

@@ -27,7 +27,7 @@ pub(super) fn hide_certificate(head: &mut request::Parts) -> bool {
 }
 
 /// For the headers or trailers of the response to such a call.
-pub(super) fn reword_refusal(headers: &mut HeaderMap) {
+pub(super) fn rewrite_token_error(headers: &mut HeaderMap) {
     let (invalid, empty) = (ClientError::InvalidAuthToken, ClientError::UserEmpty);
     let Some(status) =
         Status::from_header_map(headers).filter(|status| status.message().contains(invalid.text()))

@@ -15,8 +15,8 @@ use http::{HeaderMap, Request, Response};
 use tonic::{Code, Status};
 
 use super::anonymous;
-use super::link::{Link, Member, MemberCall};
-use super::messages::Messages;
+use super::link::{Link, MemberCall, MemberConnection};
+use super::messages::MessageFilter;
 use crate::client_error::ClientError;
 
 /// By this text, etcd's Go client knows that nothing was sent. It then repeats even a write, also at another proxy.
@@ -40,33 +40,38 @@ enum CopyError {
 }
 
 /// The client's side of a call.
-struct Answer {
+struct Responder {
     respond: SendResponse<Bytes>,
     /// Once the headers are sent.
     body: Option<SendStream<Bytes>>,
     /// The client has only a part of the last message.
-    is_within_message: bool,
+    is_mid_message: bool,
 }
 
 pub(super) async fn relay(link: Arc<Link>, request: Request<RecvStream>, respond: SendResponse<Bytes>) {
-    let (counters, began) = (link.proxy.metrics.rpcs().find(request.uri().path()), Instant::now());
+    let (counters, started) = (link.proxy.metrics.rpcs().find(request.uri().path()), Instant::now());
     counters.iter().for_each(|counters| counters.started.inc());
-    let mut answer = Answer { respond, body: None, is_within_message: false };
-    let code = match pass_on(&link, request, &mut answer).await {
+    let mut responder = Responder { respond, body: None, is_mid_message: false };
+    let code = match forward(&link, request, &mut responder).await {
         Ok(code) => code,
-        Err(failure) => answer.fail(failure, &link),
+        Err(failure) => responder.fail(failure, &link),
     };
-    counters.iter().for_each(|counters| counters.ended(code, began.elapsed()));
+    counters.iter().for_each(|counters| counters.ended(code, started.elapsed()));
 }
 
-async fn pass_on(link: &Link, request: Request<RecvStream>, answer: &mut Answer) -> Result<Code, Failure> {
+async fn forward(
+    link: &Link,
+    request: Request<RecvStream>,
+    responder: &mut Responder,
+) -> Result<Code, Failure> {
     let (mut head, from_client) = request.into_parts();
     let [mut requests, mut responses] =
-        Messages::of_call(&link.proxy.flags, &link.unfinished_bytes, &mut head).map_err(Failure::Refused)?;
-    let is_hidden = link.proxy.flags.has_certificate() && anonymous::hide_certificate(&mut head);
+        MessageFilter::for_call(&link.proxy.flags, &link.unfinished_bytes, &mut head)
+            .map_err(Failure::Refused)?;
+    let added_token = link.proxy.flags.has_certificate() && anonymous::hide_certificate(&mut head);
     let not_sent = || Failure::Refused(Status::unavailable(NOT_SENT));
-    let Some(member) = answer.unless_cancelled(link.member()).await? else {
-        answer.unless_cancelled(tokio::time::sleep(NOT_SENT_DELAY)).await?;
+    let Some(member) = responder.unless_cancelled(link.member()).await? else {
+        responder.unless_cancelled(tokio::time::sleep(NOT_SENT_DELAY)).await?;
         return Err(not_sent());
     };
     let MemberCall { requests: mut to_member, response, _is_open } =
@@ -74,9 +79,9 @@ async fn pass_on(link: &Link, request: Request<RecvStream>, answer: &mut Answer)
     // This runs before the client gets the status, so that its next call already waits for the check.
     let read_status = |headers: &mut HeaderMap| {
         if code_of(headers) != Code::Ok {
-            note_error(&member, headers);
-            if is_hidden {
-                anonymous::reword_refusal(headers);
+            record_error(&member, headers);
+            if added_token {
+                anonymous::rewrite_token_error(headers);
             }
         }
         code_of(headers)
@@ -91,12 +96,12 @@ async fn pass_on(link: &Link, request: Request<RecvStream>, answer: &mut Answer)
     };
     let download = async {
         let (mut head, from_member) =
-            answer.unless_cancelled(response).await?.map_err(Failure::Member)?.into_parts();
+            responder.unless_cancelled(response).await?.map_err(Failure::Member)?.into_parts();
         // Most errors are one frame of headers that ends the stream. Clients take two frames for an internal error.
-        let (is_whole, code) = (from_member.is_end_stream(), read_status(&mut head.headers));
-        let sent = answer.respond.send_response(Response::from_parts(head, ()), is_whole);
-        let to_client = answer.body.insert(sent.map_err(|_gone| Failure::Client)?);
-        if is_whole {
+        let (is_trailers_only, code) = (from_member.is_end_stream(), read_status(&mut head.headers));
+        let sent = responder.respond.send_response(Response::from_parts(head, ()), is_trailers_only);
+        let to_client = responder.body.insert(sent.map_err(|_gone| Failure::Client)?);
+        if is_trailers_only {
             return Ok(code);
         }
         copy(from_member, to_client, &mut responses, read_status).await.map_err(|error| match error {
@@ -110,24 +115,24 @@ async fn pass_on(link: &Link, request: Request<RecvStream>, answer: &mut Answer)
         failure = upload => Err(failure),
         ended = download => ended,
     };
-    answer.is_within_message = responses.has_passed_a_part();
+    responder.is_mid_message = responses.is_mid_message();
     // Either side may reset a call at its deadline. After a response, a reset is the usual end of a stream.
-    if matches!(ended, Err(Failure::Client | Failure::Member(_))) && !responses.has_begun() {
-        member.suspect();
+    if matches!(ended, Err(Failure::Client | Failure::Member(_))) && !responses.has_data() {
+        member.mark_suspect();
     }
     ended
 }
 
 /// Only a learner's refusal is proof that the member cannot serve other clients either.
-fn note_error(member: &Member, headers: &HeaderMap) {
+fn record_error(member: &MemberConnection, headers: &HeaderMap) {
     let Some(status) = Status::from_header_map(headers) else { return };
     if status.message() == ClientError::NotSupportedForLearner.text() {
-        member.endpoint.has_failed(status.message());
-        member.suspect();
+        member.endpoint.mark_failed(status.message());
+        member.mark_suspect();
     }
     // Locks and elections report all errors with the code `Unknown`.
     if matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown) {
-        member.suspect();
+        member.mark_suspect();
     }
 }
 
@@ -135,7 +140,7 @@ fn note_error(member: &Member, headers: &HeaderMap) {
 async fn copy(
     mut from: RecvStream,
     to: &mut SendStream<Bytes>,
-    messages: &mut Messages<'_>,
+    messages: &mut MessageFilter<'_>,
     read_status: impl Fn(&mut HeaderMap) -> Code,
 ) -> Result<Code, CopyError> {
     let mut is_first = true;
@@ -150,7 +155,7 @@ async fn copy(
         if is_last || !data.is_empty() {
             // A new stream gets room only after its headers have left, and one system call should carry both.
             if !std::mem::take(&mut is_first) && !data.is_empty() {
-                wait_for_room(to).await?;
+                wait_for_capacity(to).await?;
             }
             to.send_data(data, is_last).map_err(|_closed| CopyError::Write)?;
         }
@@ -169,7 +174,7 @@ async fn copy(
 }
 
 /// h2 buffers whatever it is given. Room for one byte means that the receiver can take all earlier ones.
-async fn wait_for_room(to: &mut SendStream<Bytes>) -> Result<(), CopyError> {
+async fn wait_for_capacity(to: &mut SendStream<Bytes>) -> Result<(), CopyError> {
     to.reserve_capacity(1);
     poll_fn(|context| {
         while to.capacity() == 0 {
@@ -184,7 +189,7 @@ fn code_of(headers: &HeaderMap) -> Code {
     headers.get(Status::GRPC_STATUS).map_or(Code::Unknown, |code| Code::from_bytes(code.as_bytes()))
 }
 
-impl Answer {
+impl Responder {
     async fn unless_cancelled<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Failure> {
         tokio::select! {
             biased;
@@ -202,7 +207,7 @@ impl Answer {
                 return Code::Cancelled;
             }
             // A status after half a message would be an internal error. A closed connection means `Unavailable`.
-            Failure::Member(_) if self.is_within_message => {
+            Failure::Member(_) if self.is_mid_message => {
                 link.must_close.notify_one();
                 return Code::Unavailable;
             }

@@ -17,26 +17,26 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Status};
 
-use super::link::{Member, connect};
+use super::link::{MemberConnection, connect};
 use super::{Proxy, messages};
 use crate::client_error::ClientError;
-use crate::tools::proxy::endpoints::{Endpoint, PATIENCE};
+use crate::tools::proxy::endpoints::{ENDPOINT_TIMEOUT, Endpoint};
 use crate::wire::etcdserverpb::RangeRequest;
 
 /// The pause before a member is asked again during an election.
-const ELECTION_PAUSE: Duration = Duration::from_millis(200);
+const ELECTION_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The member for a client's next calls. `suspect` is its present member, if that is still connected. `None` if no
 /// member accepts a connection.
 pub(super) async fn choose(
     proxy: Arc<Proxy>,
-    suspect: Option<Member>,
+    suspect: Option<MemberConnection>,
     alive: watch::Receiver<()>,
-) -> Option<Member> {
+) -> Option<MemberConnection> {
     if let Some(member) = suspect {
         let mut others = proxy.endpoints.ranked();
         others.retain(|other| !Arc::ptr_eq(other, &member.endpoint));
-        if others.is_empty() || serves(read_after_election(&member)).await {
+        if others.is_empty() || is_serving(read_after_election(&member)).await {
             return Some(member);
         }
         if let Some(other) = first_serving(&proxy, others, alive.clone()).await {
@@ -60,11 +60,11 @@ pub(super) async fn first_serving(
     proxy: &Proxy,
     endpoints: Vec<Arc<Endpoint>>,
     alive: watch::Receiver<()>,
-) -> Option<Member> {
+) -> Option<MemberConnection> {
     for endpoint in endpoints {
         if let Some(member) =
-            endpoint.attempt(PATIENCE, connect(proxy, endpoint.clone(), alive.clone())).await
-            && serves(read(&member)).await
+            endpoint.attempt(ENDPOINT_TIMEOUT, connect(proxy, endpoint.clone(), alive.clone())).await
+            && is_serving(read(&member)).await
         {
             return Some(member);
         }
@@ -74,26 +74,26 @@ pub(super) async fn first_serving(
 
 /// The proxy has no user. Decklog and etcd check permissions only after a majority has confirmed the read, so such a
 /// refusal counts as an answer.
-async fn serves(read: impl Future<Output = Option<Status>>) -> bool {
-    timeout(PATIENCE, read).await.ok().flatten().is_some_and(|status| {
+async fn is_serving(read: impl Future<Output = Option<Status>>) -> bool {
+    timeout(ENDPOINT_TIMEOUT, read).await.ok().flatten().is_some_and(|status| {
         matches!(status.code(), Code::Ok | Code::PermissionDenied)
             || status.message() == ClientError::UserEmpty.text()
     })
 }
 
-async fn read_after_election(member: &Member) -> Option<Status> {
+async fn read_after_election(member: &MemberConnection) -> Option<Status> {
     loop {
         let status = read(member).await?;
         if ![ClientError::NoLeader.text(), ClientError::LeaderChanged.text()].contains(&status.message()) {
             return Some(status);
         }
-        sleep(ELECTION_PAUSE).await;
+        sleep(ELECTION_RETRY_DELAY).await;
     }
 }
 
 /// The read of etcd's proxy for its health check. A member without a leader refuses it at once. `None` if the call
 /// ends without a status.
-async fn read(member: &Member) -> Option<Status> {
+async fn read(member: &MemberConnection) -> Option<Status> {
     let request = Request::post("/etcdserverpb.KV/Range").header(CONTENT_TYPE, "application/grpc");
     let request = request.header(TE, "trailers").header("hasleader", "true").body(());
     let range =

@@ -194,7 +194,7 @@ impl Flags {
     }
 
     pub(super) fn has_certificate(&self) -> bool {
-        given(&self.cert).is_some()
+        non_empty(&self.cert).is_some()
     }
 
     /// `None` if the real members are listed.
@@ -222,13 +222,13 @@ impl Flags {
     /// Reads the files for connections to members.
     pub(super) fn member_options(&self) -> Result<ChannelOptions, Error> {
         let [cacert, cert, key] =
-            [&self.cacert, &self.cert, &self.key].map(|path| given(path).map(PathBuf::from));
+            [&self.cacert, &self.cert, &self.key].map(|path| non_empty(path).map(PathBuf::from));
         if cert.is_some() != key.is_some() {
             return Err(Error::Refused { flag: "--cert or --key alone", remedy: "set both" });
         }
         let flags =
             TlsArguments { cacert, cert, key, insecure_skip_tls_verify: self.insecure_skip_tls_verify };
-        let options = ChannelOptions::of_flags(&flags)?;
+        let options = ChannelOptions::from_flags(&flags)?;
         let Some(path) = flags.cert else { return Ok(options) };
         // The loaded certificate shows its name only in the usual encodings, and etcd also reads others.
         let file = tls::files::certificates(&NamedFile { path, setting: Setting::flag("cert") });
@@ -237,7 +237,8 @@ impl Flags {
             let name = certificate.subject().iter_common_name().last()?;
             Some(String::from_utf8_lossy(name.as_slice()).into_owned())
         });
-        let loaded = options.tls().own_certificates().into_iter().map(|(_, own)| own.common_name);
+        let loaded =
+            options.tls().own_certificates().into_iter().map(|(_, loaded_cert)| loaded_cert.common_name);
         let name = loaded.chain(in_file).find(|name| !name.is_empty());
         name.map_or(Ok(options), |name| Err(Error::CommonName(name)))
     }
@@ -260,13 +261,13 @@ impl Flags {
             ("tls-max-version", &self.tls_max_version),
         ];
         let [files, details] = [&files[..], &details[..]].map(|flags| {
-            flags.iter().filter_map(|(name, value)| Some((*name, given(value)?))).collect::<Vec<_>>()
+            flags.iter().filter_map(|(name, value)| Some((*name, non_empty(value)?))).collect::<Vec<_>>()
         });
         if files.is_empty() && !matches!(self.metrics_addr, MetricsUrl::Secure(_)) {
             details.iter().for_each(|(name, _)| tracing::warn!("--{name} has no effect without --cert-file"));
             return Ok(None);
         }
-        let (config, warnings) = TlsConfig::of_proxy(&[files, details].concat(), &self.data_dir, address)?;
+        let (config, warnings) = TlsConfig::for_proxy(&[files, details].concat(), &self.data_dir, address)?;
         let tls = Tls::load(config)?;
         warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
         Ok(Some(tls))
@@ -274,7 +275,7 @@ impl Flags {
 }
 
 /// Templates leave flags empty.
-fn given(value: &Option<String>) -> Option<&str> {
+fn non_empty(value: &Option<String>) -> Option<&str> {
     value.as_deref().filter(|value| !value.is_empty())
 }
 

@@ -41,7 +41,7 @@ const TOO_MANY_PINGS: &str = "a member closed a connection because of too many p
                               --permit-without-stream";
 
 /// An attempt to choose a member. All calls that arrive meanwhile wait for the same one.
-type Attempt = Shared<BoxFuture<'static, Option<Member>>>;
+type Attempt = Shared<BoxFuture<'static, Option<MemberConnection>>>;
 
 pub(super) struct Link {
     pub proxy: Arc<Proxy>,
@@ -57,7 +57,7 @@ pub(super) struct Link {
 
 /// A connection on which a member has answered.
 #[derive(Clone)]
-pub(super) struct Member {
+pub(super) struct MemberConnection {
     sender: SendRequest<Bytes>,
     scheme: Scheme,
     authority: Authority,
@@ -89,7 +89,7 @@ impl Link {
     }
 
     /// `None` if no member answers.
-    pub(super) fn member(&self) -> impl Future<Output = Option<Member>> + use<> {
+    pub(super) fn member(&self) -> impl Future<Output = Option<MemberConnection>> + use<> {
         let mut newest = self.newest.lock();
         let suspect = match newest.as_ref().map(|attempt| (attempt, attempt.peek())) {
             Some((running, None)) => return running.clone(),
@@ -108,7 +108,7 @@ impl Link {
     }
 }
 
-impl Member {
+impl MemberConnection {
     /// Begins a call with the client's path and metadata. `None` if nothing was sent.
     pub(super) fn call(mut self, mut head: request::Parts) -> Option<MemberCall> {
         let mut uri = head.uri.into_parts();
@@ -121,7 +121,7 @@ impl Member {
     }
 
     /// Makes the client's next call wait until `failover` has checked this member. Open calls go on.
-    pub(super) fn suspect(&self) {
+    pub(super) fn mark_suspect(&self) {
         self.is_suspect.store(true, Ordering::Relaxed);
     }
 
@@ -140,7 +140,7 @@ pub(super) async fn connect(
     proxy: &Proxy,
     endpoint: Arc<Endpoint>,
     mut alive: watch::Receiver<()>,
-) -> io::Result<Member> {
+) -> io::Result<MemberConnection> {
     let (options, target) = (proxy.options.load_full(), &endpoint.target);
     let scheme = if target.is_secure() { Scheme::HTTPS } else { Scheme::HTTP };
     let authority = target.authority().parse().map_err(io::Error::other)?;
@@ -156,18 +156,18 @@ pub(super) async fn connect(
     let (sender, mut connection) = handshake.await.map_err(io::Error::other)?;
     let mut pings = connection.ping_pong().expect("it is taken only here");
     let mut connection = Box::pin(async move { output.drive(pin!(connection)).await });
-    let has_answered = tokio::select! {
+    let got_pong = tokio::select! {
         biased;
         pong = pings.ping(Ping::opaque()) => pong.is_ok(),
         _ended = &mut connection => false,
     };
-    if !has_answered {
+    if !got_pong {
         // The connection of the tools finds out why, and names a remedy.
         return Err(options.connect(target).await.err().unwrap_or(io::ErrorKind::ConnectionReset.into()));
     }
-    endpoint.has_answered();
+    endpoint.mark_responsive();
     let was_used = Arc::new(AtomicBool::new(false));
-    let member = Member {
+    let member = MemberConnection {
         sender,
         scheme,
         authority,
@@ -175,10 +175,10 @@ pub(super) async fn connect(
         endpoint: endpoint.clone(),
         is_suspect: Arc::default(),
     };
-    let (times, pings_always) = (proxy.flags.member_keepalive(), proxy.flags.permit_without_stream);
+    let (times, always_ping) = (proxy.flags.member_keepalive(), proxy.flags.permit_without_stream);
     // etcd closes a connection that pings without calls.
     let is_due =
-        move || was_used.swap(false, Ordering::Relaxed) || Arc::strong_count(&was_used) > 1 || pings_always;
+        move || was_used.swap(false, Ordering::Relaxed) || Arc::strong_count(&was_used) > 1 || always_ping;
     tokio::spawn(async move {
         tokio::select! {
             biased;
@@ -187,14 +187,14 @@ pub(super) async fn connect(
                 tracing::warn!(address = endpoint.name, "{TOO_MANY_PINGS}");
             },
             _client_has_gone = alive.changed() => {}
-            () = until_silent(pings, times, is_due) => endpoint.has_failed("it does not respond to pings"),
+            () = until_ping_timeout(pings, times, is_due) => endpoint.mark_failed("it does not respond to pings"),
         }
     });
     Ok(member)
 }
 
 /// Pings after each `interval`, if `is_due`. Returns when a ping has no answer within `limit`.
-pub(super) async fn until_silent(
+pub(super) async fn until_ping_timeout(
     mut pings: PingPong,
     (interval, limit): (Duration, Duration),
     is_due: impl Fn() -> bool,

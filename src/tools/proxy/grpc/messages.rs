@@ -17,65 +17,67 @@ use crate::wire::{PREFIX_BYTES, put_prefix};
 /// Changes a message by the text of a flag, and returns it with its prefix.
 pub(super) type Edit = fn(&str, Bytes) -> Result<Bytes, Status>;
 
-pub(super) struct Messages<'a> {
+pub(super) struct MessageFilter<'a> {
     /// `--max-send-bytes` or `--max-recv-bytes`, with the words of Go's gRPC for a longer message.
     limit: (usize, &'static str),
     edit: Option<(Edit, &'a str)>,
     is_gzip: bool,
-    has_begun: bool,
+    has_data: bool,
     /// What has arrived of the next prefix.
     prefix: ([u8; PREFIX_BYTES], usize),
     /// The bytes that the current message still lacks.
     missing: usize,
     /// What has arrived of the current message, if it is to be changed.
-    held: BytesMut,
+    buffered: BytesMut,
     /// Limits the held requests of a connection. Responses need no limit, because a member finishes each of them.
-    room: Option<&'a Semaphore>,
-    taken_room: Option<SemaphorePermit<'a>>,
+    budget: Option<&'a Semaphore>,
+    permit: Option<SemaphorePermit<'a>>,
 }
 
-impl<'a> Messages<'a> {
+impl<'a> MessageFilter<'a> {
     /// The requests and the responses of a call.
     ///
     /// # Errors
     /// For a call that a namespace does not allow.
-    pub(super) fn of_call(
+    pub(super) fn for_call(
         flags: &'a Flags,
-        room: &'a Semaphore,
+        budget: &'a Semaphore,
         head: &mut request::Parts,
     ) -> Result<[Self; 2], Status> {
         let path = head.uri.path_and_query().map_or("", |path| path.as_str());
-        let (of_requests, of_responses) = match (path, flags.advertised(), flags.namespace.as_str()) {
-            ("/etcdserverpb.Cluster/MemberList", Some(url), _) => (None, Some((list_the_proxy as Edit, url))),
+        let (request_edit, response_edit) = match (path, flags.advertised(), flags.namespace.as_str()) {
+            ("/etcdserverpb.Cluster/MemberList", Some(url), _) => {
+                (None, Some((advertise_proxy as Edit, url)))
+            }
             (_, _, "") => (None, None),
             (_, _, prefix) => namespace::edits(path)?.map(|edit| edit.map(|edit| (edit, prefix))).into(),
         };
-        if of_requests.is_some() {
+        if request_edit.is_some() {
             head.headers.remove(CONTENT_LENGTH);
         }
         // A member compresses its responses only if the requests are compressed, and it knows only gzip.
         let is_gzip = head.headers.get(ENCODING).is_some_and(|encoding| encoding == "gzip");
         let [max_request, max_response] = flags.max_bytes();
         let sides = [
-            ((max_request, "trying to send"), of_requests, of_requests.map(|_| room)),
-            ((max_response, "grpc: received"), of_responses, None),
+            ((max_request, "trying to send"), request_edit, request_edit.map(|_| budget)),
+            ((max_response, "grpc: received"), response_edit, None),
         ];
-        Ok(sides.map(|(limit, edit, room)| Self {
-            room,
-            taken_room: None,
+        Ok(sides.map(|(limit, edit, budget)| Self {
+            budget,
+            permit: None,
             limit,
             edit,
             is_gzip,
-            has_begun: false,
+            has_data: false,
             prefix: Default::default(),
             missing: 0,
-            held: BytesMut::new(),
+            buffered: BytesMut::new(),
         }))
     }
 
     /// Takes the next bytes of the stream, and returns those to send on.
     pub(super) fn pass(&mut self, received: Bytes) -> Result<Bytes, Status> {
-        self.has_begun = true;
+        self.has_data = true;
         let (mut rest, mut changed) = (&received[..], Bytes::new());
         while !rest.is_empty() {
             let (prefix, filled) = &mut self.prefix;
@@ -92,18 +94,18 @@ impl<'a> Messages<'a> {
                     let text = format!("{words} message larger than max ({length} vs. {max})");
                     return Err(Status::resource_exhausted(text));
                 }
-                if let Some(room) = self.room.filter(|_| length > rest.len()) {
+                if let Some(budget) = self.budget.filter(|_| length > rest.len()) {
                     let refusal =
                         || Status::resource_exhausted("too many unfinished requests on this connection");
                     let taken =
-                        u32::try_from(length).ok().and_then(|length| room.try_acquire_many(length).ok());
-                    self.taken_room = Some(taken.ok_or_else(refusal)?);
+                        u32::try_from(length).ok().and_then(|length| budget.try_acquire_many(length).ok());
+                    self.permit = Some(taken.ok_or_else(refusal)?);
                 }
             }
             let (part, later) = rest.split_at(rest.len().min(self.missing));
             (rest, self.missing) = (later, self.missing - part.len());
             if self.edit.is_some() {
-                self.held.put(part);
+                self.buffered.put(part);
             }
             if self.missing == 0 {
                 changed = self.end_message(changed)?;
@@ -113,12 +115,12 @@ impl<'a> Messages<'a> {
     }
 
     /// Whether any data has arrived.
-    pub(super) fn has_begun(&self) -> bool {
-        self.has_begun
+    pub(super) fn has_data(&self) -> bool {
+        self.has_data
     }
 
     /// Whether the receiver has the beginning of a message, and lacks its end.
-    pub(super) fn has_passed_a_part(&self) -> bool {
+    pub(super) fn is_mid_message(&self) -> bool {
         self.edit.is_none() && self.prefix.1 > 0
     }
 
@@ -126,8 +128,8 @@ impl<'a> Messages<'a> {
     fn end_message(&mut self, before: Bytes) -> Result<Bytes, Status> {
         let ([compression, ..], _) = std::mem::take(&mut self.prefix);
         let Some((edit, text)) = self.edit else { return Ok(before) };
-        self.taken_room = None;
-        let message = std::mem::take(&mut self.held).freeze();
+        self.permit = None;
+        let message = std::mem::take(&mut self.buffered).freeze();
         let message = match (compression, self.is_gzip) {
             (0, _) => edit(text, message)?,
             (1, true) => edit(text, decompress(&message, self.limit.0)?.slice(PREFIX_BYTES..))?,
@@ -144,7 +146,7 @@ impl<'a> Messages<'a> {
 
 /// Decodes a message, changes it, and returns it with its prefix. Unknown fields are dropped, because they might name
 /// keys.
-pub(super) fn change<M: Message + Default>(
+pub(super) fn rewrite<M: Message + Default>(
     message: Bytes,
     edit: impl FnOnce(&mut M) -> Result<(), Status>,
 ) -> Result<Bytes, Status> {
@@ -167,8 +169,8 @@ pub(super) fn encode(message: &impl Message) -> Result<Bytes, Status> {
 }
 
 /// Clients that follow the list of members would otherwise leave the proxy, and its namespace.
-fn list_the_proxy(url: &str, message: Bytes) -> Result<Bytes, Status> {
-    change(message, |list: &mut MemberListResponse| {
+fn advertise_proxy(url: &str, message: Bytes) -> Result<Bytes, Status> {
+    rewrite(message, |list: &mut MemberListResponse| {
         let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
         list.members = vec![Member { name, client_ur_ls: vec![url.to_owned()], ..Member::default() }];
         Ok(())

@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use tonic::Status;
 
-use super::messages::{Edit, change};
+use super::messages::{Edit, rewrite};
 use crate::api::front::TxnSize;
 use crate::base::prefix::span;
 use crate::client_error::ClientError;
@@ -15,7 +15,7 @@ use crate::wire::etcdserverpb::watch_request::RequestUnion;
 use crate::wire::{EncodedKeyValue, RPCS, etcdserverpb as pb};
 
 /// Services whose calls pass unchanged, as in etcd, unless `edits` names them. Decklog's own services show keys.
-const UNCONFINED: [&str; 7] = [
+const PASSTHROUGH_SERVICES: [&str; 7] = [
     "etcdserverpb.Lease",
     "etcdserverpb.Cluster",
     "etcdserverpb.Maintenance",
@@ -28,13 +28,13 @@ const UNCONFINED: [&str; 7] = [
 const MAX_DECODED_TXN_BYTES: usize = 64 << 20;
 
 /// A request with keys.
-trait Inward: prost::Message + Default {
-    fn add(&mut self, prefix: &str);
+trait AddPrefix: prost::Message + Default {
+    fn add_prefix(&mut self, prefix: &str);
 }
 
 /// A response with keys.
-trait Outward: prost::Message + Default {
-    fn remove(&mut self, prefix: &str) -> Result<(), Status>;
+trait StripPrefix: prost::Message + Default {
+    fn strip_prefix(&mut self, prefix: &str) -> Result<(), Status>;
 }
 
 /// The changes of a call's requests and responses.
@@ -42,8 +42,8 @@ trait Outward: prost::Message + Default {
 /// # Errors
 /// For a call that is not known to stay in the namespace.
 pub(super) fn edits(path: &str) -> Result<[Option<Edit>; 2], Status> {
-    fn both<I: Inward, O: Outward>() -> [Option<Edit>; 2] {
-        [Some(inward::<I>), Some(outward::<O>)]
+    fn both<I: AddPrefix, O: StripPrefix>() -> [Option<Edit>; 2] {
+        [Some(edit_request::<I>), Some(edit_response::<O>)]
     }
     let (service, method) = path.strip_prefix('/').and_then(|path| path.split_once('/')).unwrap_or_default();
     let is_known = || RPCS.iter().any(|known| (known.0, known.1) == (service, method));
@@ -52,11 +52,13 @@ pub(super) fn edits(path: &str) -> Result<[Option<Edit>; 2], Status> {
         ("etcdserverpb.KV", "RangeStream") => both::<pb::RangeRequest, pb::RangeStreamResponse>(),
         ("etcdserverpb.KV", "Put") => both::<pb::PutRequest, pb::PutResponse>(),
         ("etcdserverpb.KV", "DeleteRange") => both::<pb::DeleteRangeRequest, pb::DeleteRangeResponse>(),
-        ("etcdserverpb.KV", "Txn") => [Some(inward_txn), Some(outward::<pb::TxnResponse>)],
+        ("etcdserverpb.KV", "Txn") => [Some(edit_txn_request), Some(edit_response::<pb::TxnResponse>)],
         ("etcdserverpb.KV", "Compact") => [None, None],
         ("etcdserverpb.Watch", "Watch") => both::<pb::WatchRequest, pb::WatchResponse>(),
-        ("etcdserverpb.Lease", "LeaseTimeToLive") => [None, Some(outward::<pb::LeaseTimeToLiveResponse>)],
-        _ if UNCONFINED.contains(&service) && is_known() => [None, None],
+        ("etcdserverpb.Lease", "LeaseTimeToLive") => {
+            [None, Some(edit_response::<pb::LeaseTimeToLiveResponse>)]
+        }
+        _ if PASSTHROUGH_SERVICES.contains(&service) && is_known() => [None, None],
         _ => {
             return Err(Status::unimplemented(format!(
                 "{path} is not available in a namespace: connect directly to a member"
@@ -65,22 +67,22 @@ pub(super) fn edits(path: &str) -> Result<[Option<Edit>; 2], Status> {
     })
 }
 
-fn inward<M: Inward>(prefix: &str, message: Bytes) -> Result<Bytes, Status> {
-    change(message, |request: &mut M| {
-        request.add(prefix);
+fn edit_request<M: AddPrefix>(prefix: &str, message: Bytes) -> Result<Bytes, Status> {
+    rewrite(message, |request: &mut M| {
+        request.add_prefix(prefix);
         Ok(())
     })
 }
 
-fn inward_txn(prefix: &str, message: Bytes) -> Result<Bytes, Status> {
+fn edit_txn_request(prefix: &str, message: Bytes) -> Result<Bytes, Status> {
     if TxnSize::of(&message).decoded_bytes() > MAX_DECODED_TXN_BYTES {
         return Err(ClientError::TooManyOps.into());
     }
-    inward::<pb::TxnRequest>(prefix, message)
+    edit_request::<pb::TxnRequest>(prefix, message)
 }
 
-fn outward<M: Outward>(prefix: &str, message: Bytes) -> Result<Bytes, Status> {
-    change(message, |response: &mut M| response.remove(prefix))
+fn edit_response<M: StripPrefix>(prefix: &str, message: Bytes) -> Result<Bytes, Status> {
+    rewrite(message, |response: &mut M| response.strip_prefix(prefix))
 }
 
 fn add_to_range(prefix: &str, key: &mut Bytes, end: &mut Bytes) {
@@ -96,59 +98,59 @@ fn add_to_range(prefix: &str, key: &mut Bytes, end: &mut Bytes) {
 }
 
 /// `None` for a key outside the namespace.
-fn without(prefix: &str, key: &Bytes) -> Option<Bytes> {
+fn strip_from_key(prefix: &str, key: &Bytes) -> Option<Bytes> {
     (key.len() > prefix.len() && key.starts_with(prefix.as_bytes())).then(|| key.slice(prefix.len()..))
 }
 
-fn remove_from_pairs<'a>(
+fn strip_from_pairs<'a>(
     prefix: &str,
     pairs: impl IntoIterator<Item = &'a mut EncodedKeyValue>,
 ) -> Result<(), Status> {
     for encoded in pairs {
         let mut pair = encoded.decode().map_err(|error| Status::internal(error.to_string()))?;
-        let key = without(prefix, &pair.key);
+        let key = strip_from_key(prefix, &pair.key);
         pair.key = key.ok_or_else(|| Status::internal("the member returned a key outside the namespace"))?;
         *encoded = (&pair).into();
     }
     Ok(())
 }
 
-impl Inward for pb::RangeRequest {
-    fn add(&mut self, prefix: &str) {
+impl AddPrefix for pb::RangeRequest {
+    fn add_prefix(&mut self, prefix: &str) {
         add_to_range(prefix, &mut self.key, &mut self.range_end);
     }
 }
 
-impl Inward for pb::PutRequest {
-    fn add(&mut self, prefix: &str) {
+impl AddPrefix for pb::PutRequest {
+    fn add_prefix(&mut self, prefix: &str) {
         add_to_range(prefix, &mut self.key, &mut Bytes::new());
     }
 }
 
-impl Inward for pb::DeleteRangeRequest {
-    fn add(&mut self, prefix: &str) {
+impl AddPrefix for pb::DeleteRangeRequest {
+    fn add_prefix(&mut self, prefix: &str) {
         add_to_range(prefix, &mut self.key, &mut self.range_end);
     }
 }
 
-impl Inward for pb::TxnRequest {
-    fn add(&mut self, prefix: &str) {
+impl AddPrefix for pb::TxnRequest {
+    fn add_prefix(&mut self, prefix: &str) {
         for compare in &mut self.compare {
             add_to_range(prefix, &mut compare.key, &mut compare.range_end);
         }
         for request in self.success.iter_mut().chain(&mut self.failure).filter_map(|op| op.request.as_mut()) {
             match request {
-                Request::RequestRange(request) => request.add(prefix),
-                Request::RequestPut(request) => request.add(prefix),
-                Request::RequestDeleteRange(request) => request.add(prefix),
-                Request::RequestTxn(request) => request.add(prefix),
+                Request::RequestRange(request) => request.add_prefix(prefix),
+                Request::RequestPut(request) => request.add_prefix(prefix),
+                Request::RequestDeleteRange(request) => request.add_prefix(prefix),
+                Request::RequestTxn(request) => request.add_prefix(prefix),
             }
         }
     }
 }
 
-impl Inward for pb::WatchRequest {
-    fn add(&mut self, prefix: &str) {
+impl AddPrefix for pb::WatchRequest {
+    fn add_prefix(&mut self, prefix: &str) {
         let Some(RequestUnion::CreateRequest(create)) = &mut self.request_union else { return };
         // For a watch, an empty key means the lowest one.
         if create.key.is_empty() {
@@ -158,57 +160,57 @@ impl Inward for pb::WatchRequest {
     }
 }
 
-impl Outward for pb::RangeResponse {
-    fn remove(&mut self, prefix: &str) -> Result<(), Status> {
-        remove_from_pairs(prefix, &mut self.kvs)
+impl StripPrefix for pb::RangeResponse {
+    fn strip_prefix(&mut self, prefix: &str) -> Result<(), Status> {
+        strip_from_pairs(prefix, &mut self.kvs)
     }
 }
 
-impl Outward for pb::RangeStreamResponse {
-    fn remove(&mut self, prefix: &str) -> Result<(), Status> {
-        self.range_response.iter_mut().try_for_each(|response| response.remove(prefix))
+impl StripPrefix for pb::RangeStreamResponse {
+    fn strip_prefix(&mut self, prefix: &str) -> Result<(), Status> {
+        self.range_response.iter_mut().try_for_each(|response| response.strip_prefix(prefix))
     }
 }
 
-impl Outward for pb::PutResponse {
-    fn remove(&mut self, prefix: &str) -> Result<(), Status> {
-        remove_from_pairs(prefix, &mut self.prev_kv)
+impl StripPrefix for pb::PutResponse {
+    fn strip_prefix(&mut self, prefix: &str) -> Result<(), Status> {
+        strip_from_pairs(prefix, &mut self.prev_kv)
     }
 }
 
-impl Outward for pb::DeleteRangeResponse {
-    fn remove(&mut self, prefix: &str) -> Result<(), Status> {
-        remove_from_pairs(prefix, &mut self.prev_kvs)
+impl StripPrefix for pb::DeleteRangeResponse {
+    fn strip_prefix(&mut self, prefix: &str) -> Result<(), Status> {
+        strip_from_pairs(prefix, &mut self.prev_kvs)
     }
 }
 
-impl Outward for pb::TxnResponse {
-    fn remove(&mut self, prefix: &str) -> Result<(), Status> {
+impl StripPrefix for pb::TxnResponse {
+    fn strip_prefix(&mut self, prefix: &str) -> Result<(), Status> {
         self.responses.iter_mut().filter_map(|op| op.response.as_mut()).try_for_each(
             |response| match response {
-                Response::ResponseRange(response) => response.remove(prefix),
-                Response::ResponsePut(response) => response.remove(prefix),
-                Response::ResponseDeleteRange(response) => response.remove(prefix),
-                Response::ResponseTxn(response) => response.remove(prefix),
+                Response::ResponseRange(response) => response.strip_prefix(prefix),
+                Response::ResponsePut(response) => response.strip_prefix(prefix),
+                Response::ResponseDeleteRange(response) => response.strip_prefix(prefix),
+                Response::ResponseTxn(response) => response.strip_prefix(prefix),
             },
         )
     }
 }
 
-impl Outward for pb::WatchResponse {
-    fn remove(&mut self, prefix: &str) -> Result<(), Status> {
+impl StripPrefix for pb::WatchResponse {
+    fn strip_prefix(&mut self, prefix: &str) -> Result<(), Status> {
         for encoded in &mut self.events {
             let mut event = encoded.decode().map_err(|error| Status::internal(error.to_string()))?;
-            remove_from_pairs(prefix, event.kv.iter_mut().chain(&mut event.prev_kv))?;
+            strip_from_pairs(prefix, event.kv.iter_mut().chain(&mut event.prev_kv))?;
             *encoded = (&event).into();
         }
         Ok(())
     }
 }
 
-impl Outward for pb::LeaseTimeToLiveResponse {
-    fn remove(&mut self, prefix: &str) -> Result<(), Status> {
-        self.keys = self.keys.iter().filter_map(|key| without(prefix, key)).collect();
+impl StripPrefix for pb::LeaseTimeToLiveResponse {
+    fn strip_prefix(&mut self, prefix: &str) -> Result<(), Status> {
+        self.keys = self.keys.iter().filter_map(|key| strip_from_key(prefix, key)).collect();
         Ok(())
     }
 }

@@ -27,17 +27,17 @@ const TEXT: &str = "text/plain; charset=utf-8";
 const JSON: &str = "application/json";
 const UNHEALTHY: &str = r#"{"health":"false","reason":"GET ERROR:no member answers a read"}"#;
 /// The metrics of a server that the proxy counts, too.
-const OWN_METRICS: [&str; 2] = ["grpc_server_started_total", "grpc_server_handled_total"];
+const PROXY_METRICS: [&str; 2] = ["grpc_server_started_total", "grpc_server_handled_total"];
 const MAX_METRICS_BYTES: usize = 16 << 20;
 /// For each member. Prometheus waits for 10 s.
-const METRICS_TIME: Duration = Duration::from_secs(4);
+const METRICS_TIMEOUT: Duration = Duration::from_secs(4);
 
 pub(super) async fn serve_http1(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     proxy: &Proxy,
 ) -> io::Result<()> {
     let service = service_fn(|request: Request<_>| async move {
-        Ok::<_, Infallible>(answer(proxy, &request.map(drop)).await.map(Full::new))
+        Ok::<_, Infallible>(handle_request(proxy, &request.map(drop)).await.map(Full::new))
     });
     // With a timer, hyper closes connections that send no request.
     let served =
@@ -54,7 +54,7 @@ pub(super) async fn serve_http2(
     let (head, body) = tokio::select! {
         biased;
         _cancelled = poll_fn(|context| respond.poll_reset(context)) => return,
-        response = answer(&proxy, &request) => response.into_parts(),
+        response = handle_request(&proxy, &request) => response.into_parts(),
     };
     let body = if request.method() == Method::HEAD { Bytes::new() } else { body };
     // This fails if the client has gone.
@@ -65,7 +65,7 @@ pub(super) async fn serve_http2(
     );
 }
 
-async fn answer(proxy: &Proxy, request: &Request<()>) -> Response<Bytes> {
+async fn handle_request(proxy: &Proxy, request: &Request<()>) -> Response<Bytes> {
     let (status, kind, body) = match request.uri().path() {
         "/health" | "/proxy/health" => {
             let (_open_until_dropped, alive) = watch::channel(());
@@ -83,9 +83,9 @@ async fn answer(proxy: &Proxy, request: &Request<()>) -> Response<Bytes> {
         },
         "/proxy/metrics" => {
             let all = proxy.metrics.text(|_| ());
-            let own =
-                all.split_inclusive('\n').filter(|line| OWN_METRICS.iter().any(|name| line.contains(name)));
-            (StatusCode::OK, metrics::CONTENT_TYPE, own.collect::<String>().into())
+            let proxy_metrics =
+                all.split_inclusive('\n').filter(|line| PROXY_METRICS.iter().any(|name| line.contains(name)));
+            (StatusCode::OK, metrics::CONTENT_TYPE, proxy_metrics.collect::<String>().into())
         }
         _ => (StatusCode::NOT_FOUND, TEXT, "404 page not found\n".into()),
     };
@@ -105,8 +105,8 @@ async fn metrics_of_member(proxy: &Proxy) -> Option<Bytes> {
                 .get("/metrics", MAX_METRICS_BYTES)
                 .await
         };
-        match timeout(METRICS_TIME, get).await {
-            Ok(Ok(answer)) if answer.status().is_success() => return Some(answer.into_body()),
+        match timeout(METRICS_TIMEOUT, get).await {
+            Ok(Ok(response)) if response.status().is_success() => return Some(response.into_body()),
             failed => tracing::debug!(address = endpoint.name, ?failed, "cannot fetch metrics from a member"),
         }
     }

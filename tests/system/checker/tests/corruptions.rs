@@ -18,8 +18,8 @@ use crate::support::seeds::{scale, seeds};
 type Corruption = fn(&mut Run, &mut SmallRng) -> bool;
 
 /// A random one of the places where a corruption fits.
-fn choose<T: Copy>(places: &[T], random: &mut SmallRng) -> Option<T> {
-    (!places.is_empty()).then(|| places[random.random_range(0..places.len())])
+fn choose<T: Copy>(candidates: &[T], random: &mut SmallRng) -> Option<T> {
+    (!candidates.is_empty()).then(|| candidates[random.random_range(0..candidates.len())])
 }
 
 #[test]

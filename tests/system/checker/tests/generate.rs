@@ -217,8 +217,8 @@ impl Cluster {
     }
 
     fn record(&mut self, schedule: &Schedule, request: Request) {
-        let answer = schedule.effect_ns.map(|at_ns| self.apply(at_ns, &request));
-        let outcome = match (schedule.outcome, answer) {
+        let applied = schedule.effect_ns.map(|at_ns| self.apply(at_ns, &request));
+        let outcome = match (schedule.outcome, applied) {
             (ScheduledOutcome::Failed, _) => Outcome::Failed,
             (ScheduledOutcome::Ok, Some((revision, response))) => Outcome::Ok { revision, response },
             _ => Outcome::Unknown,

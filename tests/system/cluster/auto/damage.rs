@@ -9,7 +9,7 @@ use decklog::wire::etcdserverpb as pb;
 use decklog::wire::etcdserverpb::kv_client::KvClient;
 
 use super::{FAST, Hosts};
-use crate::cluster::members::{channel, retry_until_answered};
+use crate::cluster::members::{channel, retry_until_ok};
 use crate::support::bad_disk;
 use crate::support::libraries::library_or_skip;
 use crate::support::small_disk::SmallDisk;
@@ -30,7 +30,7 @@ impl Hosts {
         flip(&self.file(host, name), 1);
     }
 
-    async fn stop_in_order(&mut self, host: usize) {
+    async fn stop_cleanly(&mut self, host: usize) {
         self.signal(&[host], "TERM");
         self.processes[host].take().expect("it runs").ended().await.expect("it stops");
     }
@@ -40,7 +40,7 @@ impl Hosts {
         let put =
             pb::PutRequest { key: "first".into(), value: vec![7; 16 << 10].into(), ..Default::default() };
         for _ in 0..100 {
-            retry_until_answered(async || kv.put(put.clone()).await).await;
+            retry_until_ok(async || kv.put(put.clone()).await).await;
         }
     }
 
@@ -48,7 +48,7 @@ impl Hosts {
         self.members(0).await.1.iter().map(|member| member.id).collect()
     }
 
-    fn old_data(&self, host: usize, id: u64) -> PathBuf {
+    fn set_aside_dir(&self, host: usize, id: u64) -> PathBuf {
         self.file(host, &format!("removed-{id:016x}"))
     }
 
@@ -84,8 +84,8 @@ fn flip(path: &Path, offset: u64) {
 }
 
 #[tokio::test]
-async fn a_damaged_log_heals_until_the_disk_keeps_failing() {
-    let mut hosts = Hosts::founded(3, &[FAST]).await;
+async fn a_damaged_wal_is_repaired_until_the_disk_keeps_failing() {
+    let mut hosts = Hosts::bootstrapped(3, &[FAST]).await;
     let faults: [fn(&Path); 3] = [
         |segment| flip(segment, 1),
         |segment| {
@@ -100,7 +100,7 @@ async fn a_damaged_log_heals_until_the_disk_keeps_failing() {
         hosts.start_until_ready(&[2]).await;
         hosts.check(&[0, 1, 2], &["first"]).await;
         assert_ne!(hosts.ids().await[2], id, "an id that may have lost a vote is not used again");
-        assert!(hosts.old_data(2, id).join("store").exists());
+        assert!(hosts.set_aside_dir(2, id).join("store").exists());
     }
     let ids = hosts.ids().await;
     hosts.damage(2, SEGMENT);
@@ -110,19 +110,19 @@ async fn a_damaged_log_heals_until_the_disk_keeps_failing() {
 }
 
 #[tokio::test]
-async fn two_damaged_logs_wait_for_an_operator() {
-    let mut hosts = Hosts::founded(3, &[FAST]).await;
+async fn two_damaged_wals_wait_for_an_operator() {
+    let mut hosts = Hosts::bootstrapped(3, &[FAST]).await;
     hosts.kill(&[0]);
     [1, 2].into_iter().for_each(|host| hosts.damage(host, SEGMENT));
     let before = fs::read(hosts.file(1, SEGMENT)).expect("the segment exists");
     hosts.start(&[0, 1, 2]);
     hosts.until_waiting(1, NEEDS_LEADER).await;
-    let code = hosts.code(0, "m-2 cannot read its data").await;
+    let code = hosts.recovery_flag(0, "m-2 cannot read its data").await;
     assert!(fs::read(hosts.file(1, SEGMENT)).is_ok_and(|now| now == before));
     hosts.add_flag(&code);
     hosts.start(&[0]);
     // Nothing proves that the survivor has all the writes of a log that cannot be read.
-    hosts.until_waiting(1, super::split_brain::STOPPED).await;
+    hosts.until_waiting(1, super::split_brain::FENCED).await;
     hosts.lose_data(&[1, 2]);
     hosts.start(&[1, 2]);
     hosts.until_ready(&[0, 1, 2]).await;
@@ -131,7 +131,7 @@ async fn two_damaged_logs_wait_for_an_operator() {
 
 #[tokio::test]
 async fn one_intact_member_heals_two_others() {
-    let mut hosts = Hosts::founded(3, &[]).await;
+    let mut hosts = Hosts::bootstrapped(3, &[]).await;
     let ids = hosts.ids().await;
     hosts.kill(&[0]);
     hosts.damage(1, "store/CURRENT");
@@ -148,11 +148,11 @@ async fn one_intact_member_heals_two_others() {
 
 /// With a vote of m-2, m-1 would lead in the same term again, and without the second key.
 #[tokio::test]
-async fn an_outdated_log_does_not_vote_again() {
-    let mut hosts = Hosts::founded(3, &[FAST]).await;
+async fn a_member_with_an_outdated_wal_does_not_vote_again() {
+    let mut hosts = Hosts::bootstrapped(3, &[FAST]).await;
     hosts.forget_a_vote(&["wal", "store"]).await;
     hosts.kill(&[0]);
-    assert!(hosts.refusal(2, &["--initial-cluster-state=existing"]).await.contains(LACKS_VOTE));
+    assert!(hosts.start_until_failure(2, &["--initial-cluster-state=existing"]).await.contains(LACKS_VOTE));
     hosts.start(&[1, 2]);
     hosts.until_waiting(2, LACKS_VOTE).await;
     hosts.start(&[0]);
@@ -161,8 +161,8 @@ async fn an_outdated_log_does_not_vote_again() {
 }
 
 #[tokio::test]
-async fn others_remember_the_vote_of_an_old_directory() {
-    let mut hosts = Hosts::founded(3, &[FAST]).await;
+async fn peers_remember_a_vote_that_an_old_directory_lacks() {
+    let mut hosts = Hosts::bootstrapped(3, &[FAST]).await;
     hosts.forget_a_vote(&[""]).await;
     // A member that still tries to confirm its leader answers late, and a restart does not wait long.
     hosts.until_waiting(0, "no majority").await;
@@ -175,8 +175,8 @@ async fn others_remember_the_vote_of_an_old_directory() {
 
 #[tokio::test]
 async fn an_old_directory_that_lacks_entries_heals() {
-    let mut hosts = Hosts::founded(3, &[FAST]).await;
-    hosts.stop_in_order(2).await;
+    let mut hosts = Hosts::bootstrapped(3, &[FAST]).await;
+    hosts.stop_cleanly(2).await;
     let old = hosts.copy_of(2);
     hosts.start_until_ready(&[2]).await;
     hosts.put(2, "second").await;
@@ -188,14 +188,14 @@ async fn an_old_directory_that_lacks_entries_heals() {
 
 #[tokio::test]
 async fn unreadable_files_heal() {
-    let folder = tempfile::tempdir().expect("a temporary directory");
-    let Some(library) = library_or_skip("unreadable_files_heal", "bad_disk", folder.path()) else { return };
-    let mut hosts = Hosts::founded(3, &[FAST]).await;
-    let home = hosts.launches[2].folder.path();
-    bad_disk::begin(home, "unreadable-if-sticky", "data");
-    hosts.launches[2].variables = bad_disk::variables(&library, home);
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let Some(library) = library_or_skip("unreadable_files_heal", "bad_disk", dir.path()) else { return };
+    let mut hosts = Hosts::bootstrapped(3, &[FAST]).await;
+    let host_dir = hosts.launches[2].folder.path();
+    bad_disk::inject(host_dir, "unreadable-if-sticky", "data");
+    hosts.launches[2].variables = bad_disk::variables(&library, host_dir);
     for (name, repair) in [(DATABASE, "restored the lost store"), (SEGMENT, "will rejoin with a new ID")] {
-        hosts.stop_in_order(2).await;
+        hosts.stop_cleanly(2).await;
         fs::set_permissions(hosts.file(2, name), Permissions::from_mode(0o1600)).expect("the file exists");
         hosts.start_until_ready(&[2]).await;
         hosts.until_logged(2, repair).await;
@@ -206,9 +206,9 @@ async fn unreadable_files_heal() {
 /// A start does not read these values, so the running member finds the damage.
 #[tokio::test]
 async fn a_running_member_repairs_its_store() {
-    let mut hosts = Hosts::founded(3, &[FAST]).await;
+    let mut hosts = Hosts::bootstrapped(3, &[FAST]).await;
     hosts.fill_a_block_file().await;
-    hosts.stop_in_order(2).await;
+    hosts.stop_cleanly(2).await;
     flip(&hosts.file(2, "store/blocks-0/1"), 8 << 10);
     hosts.start(&[2]);
     hosts.until_logged(2, "restarting to repair it").await;
@@ -218,13 +218,13 @@ async fn a_running_member_repairs_its_store() {
 }
 
 #[tokio::test]
-async fn a_passing_fault_of_all_needs_no_repair() {
-    let mut hosts = Hosts::founded(3, &[FAST]).await;
+async fn a_transient_fault_on_all_members_needs_no_repair() {
+    let mut hosts = Hosts::bootstrapped(3, &[FAST]).await;
     hosts.fill_a_block_file().await;
     hosts.check(&[0, 1, 2], &["first"]).await;
     let files = [0, 1, 2].map(|host| hosts.file(host, "store/blocks-0/1"));
     for host in 0..3 {
-        hosts.stop_in_order(host).await;
+        hosts.stop_cleanly(host).await;
     }
     for (host, file) in files.iter().enumerate() {
         flip(file, 8 << 10);
@@ -238,14 +238,14 @@ async fn a_passing_fault_of_all_needs_no_repair() {
 }
 
 #[tokio::test]
-async fn damaged_data_makes_room_for_its_repair() {
+async fn damaged_data_is_deleted_if_its_repair_needs_the_space() {
     let mut hosts = Hosts::new(3, 3, &[FAST]);
     let Some(disk) = SmallDisk::mount("room for a repair", &hosts.launches[2].data_dir(), 200) else {
         return;
     };
     hosts.start_until_ready(&[0, 1, 2]).await;
     hosts.put(0, "first").await;
-    let old_member = hosts.old_data(2, hosts.ids().await[2]);
+    let old_member = hosts.set_aside_dir(2, hosts.ids().await[2]);
     for (name, aside) in [("store/CURRENT", hosts.file(2, "store.lost-1")), (SEGMENT, old_member)] {
         hosts.damage(2, name);
         // This file takes the room of a large store.
@@ -259,8 +259,8 @@ async fn damaged_data_makes_room_for_its_repair() {
 }
 
 #[tokio::test]
-async fn lost_notes_need_the_word_of_the_others() {
-    let mut hosts = Hosts::founded(3, &[FAST]).await;
+async fn a_member_without_persisted_state_waits_for_its_peers() {
+    let mut hosts = Hosts::bootstrapped(3, &[FAST]).await;
     let ids = hosts.ids().await;
     hosts.kill(&[1, 2]);
     // The id gets another digit.
@@ -281,7 +281,7 @@ async fn a_single_member_stops_with_the_remedy() {
     hosts.start_until_ready(&[0]).await;
     for name in ["store/CURRENT", SEGMENT] {
         hosts.damage(0, name);
-        let log = hosts.refusal(0, &[]).await;
+        let log = hosts.start_until_failure(0, &[]).await;
         assert!(log.lines().last().is_some_and(|line| line.contains("restore a snapshot")), "{log}");
     }
 }

@@ -9,7 +9,7 @@ use decklog::wire::etcdserverpb::cluster_client::ClusterClient;
 use super::{FAST, Hosts};
 use crate::cluster::elections::is_interrupted;
 use crate::cluster::members::channel;
-use crate::cluster::releases::released_program;
+use crate::cluster::releases::released_binary;
 use crate::support::captured::CapturedProcess;
 use crate::support::server::{Server, decklog_program};
 use crate::support::small_disk::SmallDisk;
@@ -31,16 +31,15 @@ impl Hosts {
         added.await.expect("the learner is added").id
     }
 
-    pub(super) fn resize(&self, words: &str) {
+    pub(super) fn resize(&self, args: &str) {
         let mut command = Command::new(decklog_program());
-        command.arg("resize").args(words.split(' ')).args(["--endpoints", &self.launches[0].client_url()]);
+        command.arg("resize").args(args.split(' ')).args(["--endpoints", &self.launches[0].client_url()]);
         let output = CapturedProcess::run(&mut command, "", LIMIT).expect("the command ends");
         assert_eq!(output.code, Some(0), "{}{}", output.stderr_text(), self.logs());
     }
 
-    fn set_aside(&self, host: usize, folder: &str) -> usize {
-        let entries =
-            fs::read_dir(self.launches[host].folder.path().join(folder)).expect("the folder exists");
+    fn count_set_aside(&self, host: usize, dir: &str) -> usize {
+        let entries = fs::read_dir(self.launches[host].folder.path().join(dir)).expect("the folder exists");
         entries.flatten().filter(|entry| entry.file_name().to_string_lossy().starts_with("removed-")).count()
     }
 }
@@ -48,7 +47,7 @@ impl Hosts {
 /// With the default flags, and with a member that is down at first.
 #[tokio::test]
 async fn a_member_without_data_gets_a_new_id() {
-    let mut hosts = Hosts::founded(3, &[]).await;
+    let mut hosts = Hosts::bootstrapped(3, &[]).await;
     let (_, before) = hosts.members(0).await;
     hosts.kill(&[2]);
     hosts.lose_data(&[0]);
@@ -64,7 +63,7 @@ async fn a_member_without_data_gets_a_new_id() {
 
 #[tokio::test]
 async fn a_dead_learner_does_not_block_several_joiners() {
-    let mut hosts = Hosts::founded(6, &[FAST]).await;
+    let mut hosts = Hosts::bootstrapped(6, &[FAST]).await;
     hosts.add_learner(5).await;
     // The patience with a learner is ten election timeouts.
     hosts.add_flag("--election-timeout=500");
@@ -75,8 +74,8 @@ async fn a_dead_learner_does_not_block_several_joiners() {
 }
 
 #[tokio::test]
-async fn a_learner_stays_one_if_told_to_and_the_log_says_how_to_make_room() {
-    let mut hosts = Hosts::founded(4, &[FAST]).await;
+async fn a_permanent_learner_blocks_a_rejoin_and_the_log_gives_the_remedy() {
+    let mut hosts = Hosts::bootstrapped(4, &[FAST]).await;
     let id = hosts.add_learner(3).await;
     hosts.launches[3].more_flags.push("--promote-when-ready=false".to_owned());
     hosts.start(&[3]);
@@ -100,8 +99,8 @@ async fn a_learner_stays_one_if_told_to_and_the_log_says_how_to_make_room() {
 }
 
 #[tokio::test]
-async fn added_members_keep_their_id_and_namesakes_wait() {
-    let mut hosts = Hosts::founded(5, &[FAST]).await;
+async fn added_members_keep_their_id_and_duplicate_names_wait() {
+    let mut hosts = Hosts::bootstrapped(5, &[FAST]).await;
     let id = hosts.add_learner(3).await;
     hosts.start_until_ready(&[3]).await;
     assert_eq!(hosts.members(0).await.1[3].id, id);
@@ -117,7 +116,7 @@ async fn added_members_keep_their_id_and_namesakes_wait() {
 }
 
 #[tokio::test]
-async fn unwanted_members_idle_until_they_are_wanted() {
+async fn surplus_members_idle_until_the_cluster_grows() {
     let mut hosts = Hosts::new(3, 3, &[FAST]);
     hosts.launches[1].more_flags.push("--wal-dir=log-disk".to_owned());
     hosts.start_until_ready(&[0, 1, 2]).await;
@@ -128,13 +127,13 @@ async fn unwanted_members_idle_until_they_are_wanted() {
     hosts.start(&[2]);
     for host in [1, 2] {
         hosts.until_waiting(host, "the cluster size is 1").await;
-        assert!(hosts.has_member(host) && hosts.set_aside(host, "data/member") == 0);
+        assert!(hosts.has_member(host) && hosts.count_set_aside(host, "data/member") == 0);
     }
     hosts.put(0, "second").await;
     hosts.resize("3");
     hosts.until_ready(&[0, 1, 2]).await;
     hosts.check(&[0, 1, 2], &["first", "second"]).await;
-    assert_eq!([hosts.set_aside(1, "data/member"), hosts.set_aside(1, "log-disk")], [1, 1]);
+    assert_eq!([hosts.count_set_aside(1, "data/member"), hosts.count_set_aside(1, "log-disk")], [1, 1]);
 
     // The data of removed members is a reason not to begin empty.
     hosts.resize("1");
@@ -151,7 +150,7 @@ async fn unwanted_members_idle_until_they_are_wanted() {
 
 #[tokio::test]
 async fn only_two_sets_of_old_data_are_kept() {
-    let mut hosts = Hosts::founded(3, &[FAST]).await;
+    let mut hosts = Hosts::bootstrapped(3, &[FAST]).await;
     let mut client = ClusterClient::new(channel(&hosts.launches[0].client_url()));
     for removals in 1..=3 {
         let request = pb::MemberRemoveRequest { id: hosts.members(0).await.1[2].id };
@@ -165,13 +164,13 @@ async fn only_two_sets_of_old_data_are_kept() {
         })
         .await;
         hosts.until_ready(&[2]).await;
-        assert_eq!(hosts.set_aside(2, "data/member"), removals.min(2));
+        assert_eq!(hosts.count_set_aside(2, "data/member"), removals.min(2));
     }
     hosts.check(&[0, 1, 2], &["first"]).await;
 }
 
 #[tokio::test]
-async fn old_data_makes_room_unless_it_has_lost_writes() {
+async fn old_data_is_deleted_for_space_unless_it_may_hold_lost_writes() {
     let mut hosts = Hosts::new(3, 3, &[FAST]);
     let Some(_disk) = SmallDisk::mount("room for a member", &hosts.launches[1].data_dir(), 256) else {
         return;
@@ -187,7 +186,7 @@ async fn old_data_makes_room_unless_it_has_lost_writes() {
     hosts.resize("3 --wait=removals");
     hosts.until_waiting(1, "move removed-0000000000000007 elsewhere").await;
     hosts.until_ready(&[2]).await;
-    assert_eq!(hosts.set_aside(1, "data/member"), 1);
+    assert_eq!(hosts.count_set_aside(1, "data/member"), 1);
     fs::remove_dir_all(unknown).expect("it was kept");
     hosts.until_ready(&[1]).await;
     hosts.check(&[0, 1, 2], &["first"]).await;
@@ -196,8 +195,8 @@ async fn old_data_makes_room_unless_it_has_lost_writes() {
 /// The others cannot say what they hold, but they list their members.
 #[tokio::test]
 async fn members_of_an_earlier_release_are_joined() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let Some(old) = released_program("db0c534", folder.path()) else { return };
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let Some(old) = released_binary("db0c534", dir.path()) else { return };
     let mut hosts = Hosts::new(3, 3, &[FAST]);
     let with_auto = hosts.launches[0].clone();
     for launch in &mut hosts.launches {

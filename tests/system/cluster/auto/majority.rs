@@ -1,6 +1,6 @@
 //! A lost majority: the members wait, and the code in their logs works once.
 
-use super::split_brain::STOPPED;
+use super::split_brain::FENCED;
 use super::{FAST, Hosts};
 
 /// The flag in the advice of a member.
@@ -11,7 +11,7 @@ pub(super) fn flag_in(advice: &str) -> String {
 
 #[tokio::test]
 async fn the_survivor_continues_alone_once() {
-    let mut hosts = Hosts::founded(3, &[FAST]).await;
+    let mut hosts = Hosts::bootstrapped(3, &[FAST]).await;
     hosts.check(&[0, 1, 2], &["first"]).await;
     hosts.lose_data(&[0, 2]);
     hosts.start(&[0, 2]);
@@ -39,8 +39,8 @@ async fn the_survivor_continues_alone_once() {
 }
 
 #[tokio::test]
-async fn members_that_were_given_up_return() {
-    let mut hosts = Hosts::founded(3, &[FAST]).await;
+async fn members_dropped_by_a_recovery_rejoin() {
+    let mut hosts = Hosts::bootstrapped(3, &[FAST]).await;
     hosts.kill(&[1, 2]);
     let flag = flag_in(&hosts.until_waiting(0, "m-2 does not respond").await);
     hosts.add_flag(&flag);
@@ -53,7 +53,7 @@ async fn members_that_were_given_up_return() {
 
 #[tokio::test]
 async fn a_code_is_ignored_when_the_majority_is_back() {
-    let mut hosts = Hosts::founded(3, &[FAST]).await;
+    let mut hosts = Hosts::bootstrapped(3, &[FAST]).await;
     let before = hosts.members(0).await;
     hosts.kill(&[1, 2]);
     let flag = flag_in(&hosts.until_waiting(0, "m-2 does not respond").await);
@@ -88,7 +88,7 @@ async fn members_that_the_survivor_never_knew_return() {
     // The survivor could not remove their new ids. Together they are a majority of the old cluster.
     hosts.start(&[1, 2, 3]);
     // The survivor lacks a write that this member has acknowledged, so only an operator gives its data up.
-    hosts.until_waiting(1, STOPPED).await;
+    hosts.until_waiting(1, FENCED).await;
     hosts.lose_data(&[1, 2, 3]);
     hosts.start_until_ready(&[1, 2, 3]).await;
     hosts.check(&[0, 1, 2, 3], &["first", "second"]).await;
@@ -96,7 +96,7 @@ async fn members_that_the_survivor_never_knew_return() {
 
 #[tokio::test]
 async fn a_running_member_learns_that_it_was_forgotten() {
-    let mut hosts = Hosts::founded(4, &[FAST]).await;
+    let mut hosts = Hosts::bootstrapped(4, &[FAST]).await;
     hosts.kill(&[0]);
     hosts.start_until_ready(&[3]).await;
     hosts.kill(&[1, 2]);
@@ -109,7 +109,7 @@ async fn a_running_member_learns_that_it_was_forgotten() {
     hosts.put(0, "second").await;
     hosts.signal(&[3], "CONT");
     // Its data came in a snapshot of entries that the survivor lacks, and any of those could be a write.
-    hosts.until_waiting(3, STOPPED).await;
+    hosts.until_waiting(3, FENCED).await;
     hosts.lose_data(&[3]);
     hosts.start_until_ready(&[3]).await;
     hosts.check(&[0, 3], &["first", "second"]).await;

@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use super::split_brain::STOPPED;
+use super::split_brain::FENCED;
 use crate::cluster::doctor::{ctl, decklog};
 use crate::cluster::members::{Cluster, Options};
 use crate::cluster::network::Link;
 
 #[tokio::test]
-async fn a_member_restored_alone_awaits_distant_founders() {
+async fn a_member_restored_alone_waits_for_distant_initial_members() {
     let mut cluster = Cluster::start_with(3, Options::with_flags(&["--initial-cluster-state=auto"])).await;
     cluster.transfer_leadership_to(0).await;
-    let file = cluster.folder(0).join("saved.db").display().to_string();
+    let file = cluster.work_dir(0).join("saved.db").display().to_string();
     ctl(&cluster.urls()[0], &format!("snapshot save {file}")).await;
     cluster.kill(2);
     cluster.delete_data(2);
@@ -22,10 +22,10 @@ async fn a_member_restored_alone_awaits_distant_founders() {
         decklog(&format!("snapshot restore {file} --data-dir={} {flags}", directory.display())).await;
     assert_eq!(restored.code, Some(0), "{restored:?}");
 
-    for founder in [0, 1] {
-        cluster.network.set(2, founder, Link { delay: Duration::from_millis(300), ..Link::default() });
+    for peer in [0, 1] {
+        cluster.network.set(2, peer, Link { delay: Duration::from_millis(300), ..Link::default() });
     }
     let _process = cluster.spawn(2);
-    cluster.wait_for_log(2, STOPPED).await;
+    cluster.wait_for_log(2, FENCED).await;
     assert!(!cluster.log(2).contains("ready to serve client requests"), "{}", cluster.log(2));
 }

@@ -9,21 +9,22 @@ use crate::support::captured::CapturedProcess;
 use crate::support::server::decklog_program;
 use crate::support::until::{LIMIT, until};
 
-fn output(words: &[&str]) -> (Option<i32>, String) {
-    let output = CapturedProcess::run(Command::new(decklog_program()).args(words), "", LIMIT);
+fn run_decklog(args: &[&str]) -> (Option<i32>, String) {
+    let output = CapturedProcess::run(Command::new(decklog_program()).args(args), "", LIMIT);
     let output = output.expect("the command ends");
     (output.code, output.stdout_text())
 }
 
 async fn until_saved(backup: &Path, timeline: &str, keys: usize) {
-    let words = ["restore", "--dry-run", "--timeline", timeline, "--from", backup.to_str().expect("UTF-8")];
-    until("the backup has the keys", async || output(&words).1.contains(&format!("keys: {keys}"))).await;
+    let args = ["restore", "--dry-run", "--timeline", timeline, "--from", backup.to_str().expect("UTF-8")];
+    until("the backup has the keys", async || run_decklog(&args).1.contains(&format!("keys: {keys}"))).await;
 }
 
 #[tokio::test]
 async fn the_newest_point_is_restored_only_on_request() {
     let backup = tempfile::tempdir().expect("a temporary folder");
-    let mut hosts = Hosts::founded(3, &[FAST, &format!("--backup-to={}", backup.path().display())]).await;
+    let mut hosts =
+        Hosts::bootstrapped(3, &[FAST, &format!("--backup-to={}", backup.path().display())]).await;
     until_saved(backup.path(), "1", 1).await;
     hosts.lose_data(&[0, 1, 2]);
     hosts.launches[0].more_flags.push("--restore-from-backup".to_owned());
@@ -52,8 +53,8 @@ async fn the_newest_point_is_restored_only_on_request() {
 
 #[tokio::test]
 async fn an_unusable_backup_never_leads_to_an_empty_cluster() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let (backup, moved) = (folder.path().join("backup"), folder.path().join("moved"));
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let (backup, moved) = (dir.path().join("backup"), dir.path().join("moved"));
     let mut hosts =
         Hosts::new(1, 1, &["--restore-from-backup", &format!("--backup-to={}", backup.display())]);
     hosts.start_until_ready(&[0]).await;
@@ -68,25 +69,25 @@ async fn an_unusable_backup_never_leads_to_an_empty_cluster() {
 
     // The operator may restore by hand instead, but not while the member runs.
     let (launch, from) = (hosts.launches[0].clone(), format!("--from={}", moved.display()));
-    let (place, peer) = (format!("--data-dir={}", launch.data_dir().display()), launch.peer_url());
-    let (list, own) =
+    let (data_dir, peer) = (format!("--data-dir={}", launch.data_dir().display()), launch.peer_url());
+    let (list, advertise) =
         (format!("--initial-cluster=m-0={peer}"), format!("--initial-advertise-peer-urls={peer}"));
-    let words = ["restore", &from, &place, "--name=m-0", &list, &own];
-    assert_eq!(output(&words).0, Some(1));
+    let args = ["restore", &from, &data_dir, "--name=m-0", &list, &advertise];
+    assert_eq!(run_decklog(&args).0, Some(1));
     hosts.kill(&[0]);
-    assert_eq!(output(&words).0, Some(0));
+    assert_eq!(run_decklog(&args).0, Some(0));
     fs::remove_file(&backup).expect("the file is removed");
     hosts.start_until_ready(&[0]).await;
     hosts.check(&[0], &["first"]).await;
 }
 
 #[tokio::test]
-async fn three_founders_begin_from_one_snapshot() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let file = folder.path().join("a.db").display().to_string();
-    let mut hosts = Hosts::founded(3, &[FAST]).await;
+async fn three_initial_members_restore_from_one_snapshot() {
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let file = dir.path().join("a.db").display().to_string();
+    let mut hosts = Hosts::bootstrapped(3, &[FAST]).await;
     let endpoint = format!("--endpoints={}", hosts.launches[0].client_url());
-    assert_eq!(output(&["ctl", &endpoint, "snapshot", "save", &file]).0, Some(0));
+    assert_eq!(run_decklog(&["ctl", &endpoint, "snapshot", "save", &file]).0, Some(0));
     hosts.lose_data(&[0, 1, 2]);
     hosts.add_flag(&format!("--restore-from={file}"));
     hosts.start_until_ready(&[0, 1, 2]).await;
@@ -100,15 +101,15 @@ async fn an_interrupted_restore_never_ends_in_an_empty_cluster() {
     hosts.put(0, "first").await;
     let file = hosts.launches[0].folder.path().join("a.db").display().to_string();
     let endpoint = format!("--endpoints={}", hosts.launches[0].client_url());
-    assert_eq!(output(&["ctl", &endpoint, "snapshot", "save", &file]).0, Some(0));
+    assert_eq!(run_decklog(&["ctl", &endpoint, "snapshot", "save", &file]).0, Some(0));
     hosts.lose_data(&[0]);
     hosts.add_flag(&format!("--restore-from={file}"));
     hosts.start_until_ready(&[0]).await;
 
     // When a start has discarded an unfinished restore, only the notes are left.
-    let (restored, home) = (hosts.unmount(0), hosts.launches[0].data_dir().join("member"));
-    fs::create_dir_all(&home).expect("the folder is created");
-    fs::copy(restored.join("member/auto.json"), home.join("auto.json")).expect("it has notes");
+    let (restored, member_dir) = (hosts.unmount(0), hosts.launches[0].data_dir().join("member"));
+    fs::create_dir_all(&member_dir).expect("the folder is created");
+    fs::copy(restored.join("member/auto.json"), member_dir.join("auto.json")).expect("it has notes");
     let flag = hosts.launches[0].more_flags.pop().expect("it has the flag");
     hosts.start(&[0]);
     hosts.until_waiting(0, "a restore into this data directory was interrupted").await;

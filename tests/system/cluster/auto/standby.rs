@@ -9,15 +9,15 @@ use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
-use super::split_brain::STOPPED;
+use super::split_brain::FENCED;
 use super::{FAST, Hosts};
 use crate::cluster::members::{Cluster, Options, channel};
 use crate::cluster::membership::{add_despite_elections, list_members};
 use crate::cluster::network::Link;
-use crate::cluster::releases::released_program;
+use crate::cluster::releases::released_binary;
 use crate::cluster::resize::expect;
 use crate::cluster::tls::{authority, certificates, use_https};
-use crate::kubernetes::{Api, CONFIG_MAPS, config_map, version_of};
+use crate::kubernetes::{ApiServer, CONFIG_MAPS, config_map, version_of};
 use crate::support::certificates::{Authority, CertificateOptions};
 use crate::support::peers::peer_or_skip;
 use crate::support::server::decklog_program;
@@ -74,13 +74,13 @@ impl Hosts {
     }
 
     /// Reads the log first, because `/readyz` blocks until the standby has noticed the loss.
-    async fn code_of_standby(&mut self) -> String {
+    async fn standby_recovery_flag(&mut self) -> String {
         self.until_logged(STANDBY, ADVICE).await;
-        self.code(STANDBY, ADVICE).await
+        self.recovery_flag(STANDBY, ADVICE).await
     }
 
     async fn fail_over(&mut self) {
-        let code = self.code_of_standby().await;
+        let code = self.standby_recovery_flag().await;
         self.launches[STANDBY].more_flags.extend(["--standby=false".to_owned(), code]);
         self.start_until_ready(&[STANDBY]).await;
     }
@@ -91,9 +91,10 @@ impl Hosts {
         for launch in &mut self.launches {
             let [client, peer] =
                 [launch.client_port, launch.peer_port].map(|it| format!("https://127.0.0.1:{it}"));
-            let founders = launch.flag("--initial-cluster").expect("it is set").replace("http:", "https:");
+            let initial_cluster =
+                launch.flag("--initial-cluster").expect("it is set").replace("http:", "https:");
             launch.more_flags.extend(certificates(authority).into_iter().chain([
-                format!("--initial-cluster={founders}"),
+                format!("--initial-cluster={initial_cluster}"),
                 format!("--listen-peer-urls={peer}"),
                 format!("--initial-advertise-peer-urls={peer}"),
                 format!("--listen-client-urls={client}"),
@@ -110,9 +111,9 @@ impl Hosts {
 }
 
 /// The checksum of each file.
-fn files_in(path: &Path) -> BTreeMap<PathBuf, u32> {
+fn file_checksums(path: &Path) -> BTreeMap<PathBuf, u32> {
     match fs::read_dir(path) {
-        Ok(entries) => entries.flatten().flat_map(|entry| files_in(&entry.path())).collect(),
+        Ok(entries) => entries.flatten().flat_map(|entry| file_checksums(&entry.path())).collect(),
         Err(_is_file) => [(path.to_owned(), crc32c::crc32c(&fs::read(path).expect("it is readable")))].into(),
     }
 }
@@ -123,14 +124,14 @@ async fn a_standby_never_bootstraps() {
     for (state, cause) in
         [("new", "--initial-cluster-state is new"), ("auto", "--initial-cluster lists this member")]
     {
-        let log = hosts.refusal(0, &[&format!("--initial-cluster-state={state}")]).await;
+        let log = hosts.start_until_failure(0, &[&format!("--initial-cluster-state={state}")]).await;
         assert!(log.contains(&format!("--standby cannot bootstrap a cluster, but {cause}")), "{log}");
         assert!(!hosts.launches[0].data_dir().exists());
     }
 }
 
 #[tokio::test]
-async fn a_standby_does_not_take_the_place_of_a_voter() {
+async fn a_standby_does_not_join_at_the_url_of_a_voter() {
     let mut hosts = Hosts::new(4, 1, &[FAST]);
     let all: Vec<_> = (0..4).map(|host| format!("m-{host}={}", hosts.launches[host].peer_url())).collect();
     let list = format!("--initial-cluster={}", all.join(","));
@@ -149,7 +150,7 @@ async fn a_standby_does_not_take_the_place_of_a_voter() {
     add_voter(&hosts, 3).await;
     let before = hosts.members(0).await;
     for flags in [&existing[..], &[&existing[..], &["--rejoin"]].concat()] {
-        let log = hosts.refusal(3, flags).await;
+        let log = hosts.start_until_failure(3, flags).await;
         assert!(log.contains(IS_VOTER) && !hosts.launches[3].data_dir().exists(), "{log}");
     }
     hosts.launches[3].more_flags.push("--standby".to_owned());
@@ -159,7 +160,7 @@ async fn a_standby_does_not_take_the_place_of_a_voter() {
 }
 
 #[tokio::test]
-async fn the_wanted_size_and_joining_voters_ignore_a_standby() {
+async fn the_desired_size_and_joining_voters_ignore_a_standby() {
     let mut hosts = Hosts::with_standby();
     hosts.start_until_ready(&[0, 1, 2]).await;
     hosts.resize("3");
@@ -181,8 +182,8 @@ async fn the_wanted_size_and_joining_voters_ignore_a_standby() {
 /// The limit on learners travels in the entry, so a follower that sees an ordinary learner applies the same changes.
 #[tokio::test]
 async fn a_voter_of_0_6_0_has_the_same_member_list() {
-    let folder = tempfile::tempdir().expect("a temporary directory");
-    let Some(released) = released_program("3c17404", folder.path()) else { return };
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let Some(released) = released_binary("3c17404", dir.path()) else { return };
     let mut hosts = Hosts::with_standby();
     hosts.launches[2].program = released;
     // It may still win the first election, which does not wait for this timeout.
@@ -210,22 +211,25 @@ async fn a_code_is_refused_beside_healthy_voters() {
     hosts.start_until_ready(&[0, 1, 2, STANDBY]).await;
     let id = hosts.check_standby().await;
     hosts.signal(&[0, 1, 2], "STOP");
-    let code = hosts.code_of_standby().await;
+    let code = hosts.standby_recovery_flag().await;
     hosts.kill(&[STANDBY]);
     hosts.signal(&[0, 1, 2], "CONT");
     hosts.put(0, "first").await;
 
     let directory = hosts.launches[STANDBY].data_dir();
     // That file records the code as spent.
-    let data =
-        || Vec::from_iter(files_in(&directory).into_iter().filter(|(path, _)| !path.ends_with("auto.json")));
+    let data = || {
+        Vec::from_iter(
+            file_checksums(&directory).into_iter().filter(|(path, _)| !path.ends_with("auto.json")),
+        )
+    };
     let before = data();
-    let log = hosts.refusal(STANDBY, &["--standby=false", &code]).await;
+    let log = hosts.start_until_failure(STANDBY, &["--standby=false", &code]).await;
     assert!(log.contains(&format!("--continue-alone {REFUSED}")), "{log}");
     hosts.put(0, "second").await;
     // A supervisor repeats the start, also while the voters are out of reach.
     hosts.kill(&[0, 1, 2]);
-    let log = hosts.refusal(STANDBY, &["--standby=false", &code]).await;
+    let log = hosts.start_until_failure(STANDBY, &["--standby=false", &code]).await;
     assert!(log.contains("code was refused or is outdated"), "{log}");
     assert_eq!(data(), before);
     hosts.start_until_ready(&[0, 1, 2, STANDBY]).await;
@@ -253,20 +257,20 @@ async fn a_forgotten_standby_is_named_as_the_obstacle_to_a_restore() {
 
 #[tokio::test]
 async fn force_is_refused_beside_decklog() {
-    force_beside(decklog_program(), "once without --standby and with --force-new-cluster").await;
+    check_force_is_refused(decklog_program(), "once without --standby and with --force-new-cluster").await;
 }
 
 #[tokio::test]
 async fn force_is_refused_beside_etcd() {
     let Some(etcd) = peer_or_skip("force_is_refused_beside_etcd", "etcd") else { return };
-    force_beside(&etcd, "and restore the backup").await;
+    check_force_is_refused(&etcd, "and restore the backup").await;
 }
 
 /// The voters run `program` without `auto`, and with TLS. `advice` is in the standby's log after their loss.
-async fn force_beside(program: &Path, advice: &str) {
-    let (_folder, authority) = authority();
+async fn check_force_is_refused(binary: &Path, advice: &str) {
+    let (_dir, authority) = authority();
     let flags = [certificates(&authority), vec![FAST.to_owned()]].concat();
-    let options = Options { program: program.to_owned(), flags, ..Options::default() };
+    let options = Options { binary: binary.to_owned(), flags, ..Options::default() };
     let mut cluster = Cluster::start_customized(3, options, |_, launch| use_https(launch)).await;
     let (standby, url) = cluster.prepare_member().await;
     let launch = cluster.launch_of_stopped(standby);
@@ -283,9 +287,9 @@ async fn force_beside(program: &Path, advice: &str) {
     cluster.launch(standby).await;
     cluster.kill(standby);
 
-    let before = (files_in(&cluster.data_dir(standby)), list_members(&cluster, 0).await);
+    let before = (file_checksums(&cluster.data_dir(standby)), list_members(&cluster, 0).await);
     cluster.add_flags(standby, &["--standby=false", "--force-new-cluster"]);
-    let is_etcd = program != decklog_program();
+    let is_etcd = binary != decklog_program();
     let refused =
         if is_etcd { "is refused, because this member is a standby of an etcd cluster" } else { REFUSED };
     // If only one voter is in reach, its leader decides.
@@ -299,7 +303,7 @@ async fn force_beside(program: &Path, advice: &str) {
             cluster.put_at(voter, "second", "").await;
         }
     }
-    assert_eq!((files_in(&cluster.data_dir(standby)), list_members(&cluster, 0).await), before);
+    assert_eq!((file_checksums(&cluster.data_dir(standby)), list_members(&cluster, 0).await), before);
 
     cluster.network.heal();
     cluster.remove_flags(standby, 2);
@@ -340,29 +344,29 @@ async fn movable_address(port: watch::Receiver<u16>) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn kubernetes_resumes_after_a_failover() {
-    let programs =
+    let binaries =
         ["kube-apiserver", "kubectl"].map(|name| peer_or_skip("kubernetes_resumes_after_a_failover", name));
-    let [Some(api_server), Some(kubectl)] = &programs else { return };
-    let (_folder, authority) = authority();
+    let [Some(api_server), Some(kubectl)] = &binaries else { return };
+    let (_dir, authority) = authority();
     authority.sign("client", &CertificateOptions::default());
     let mut hosts = Hosts::with_standby();
     hosts.secure(&authority);
     hosts.start_until_ready(&[0, 1, 2, STANDBY]).await;
     let ports: Vec<_> = hosts.launches.iter().map(|launch| launch.client_port).collect();
-    let ctl = async |host: usize, words: &str, code, part: &str| {
+    let ctl = async |host: usize, args: &str, code, part: &str| {
         let [ca, cert, key] = ["ca.crt", "calls.crt", "calls.key"].map(|name| authority.file(name));
         let flags =
             format!("--endpoints=https://127.0.0.1:{} --cacert={ca} --cert={cert} --key={key}", ports[host]);
-        expect(&format!("ctl {words} {flags} --dial-timeout=30s --command-timeout=30s"), code, part).await
+        expect(&format!("ctl {args} {flags} --dial-timeout=30s --command-timeout=30s"), code, part).await
     };
     ctl(0, "user add client --no-password --user=root:secret", 0, "created").await;
     ctl(0, "user grant-role client root --user=root:secret", 0, "granted").await;
     let (address, port) = watch::channel(ports[0]);
-    let api = Api::start_on((api_server, kubectl), &[movable_address(port).await], &authority, &[]);
+    let api = ApiServer::start_on((api_server, kubectl), &[movable_address(port).await], &authority, &[]);
     api.wait_until_ready().await;
     let create = async |name: &str| {
         until("the object is created", async || {
-            matches!(api.ask("POST", CONFIG_MAPS, &config_map(name)).0, 201 | 409)
+            matches!(api.request("POST", CONFIG_MAPS, &config_map(name)).0, 201 | 409)
         })
         .await;
         version_of(&api.get(&format!("{CONFIG_MAPS}/{name}")).1).parse::<i64>().expect("a revision")
@@ -391,7 +395,7 @@ async fn kubernetes_resumes_after_a_failover() {
     // The old site has a write that the standby lacks, so it keeps its data until an operator empties it.
     hosts.start(&[0, 1, 2]);
     for voter in 0..3 {
-        hosts.until_waiting(voter, STOPPED).await;
+        hosts.until_waiting(voter, FENCED).await;
     }
     hosts.lose_data(&[0, 1, 2]);
     hosts

@@ -15,7 +15,7 @@ pub(super) const HOUR: i64 = 3600;
 pub(super) struct Clock(PathBuf);
 
 impl Clock {
-    pub fn of(launch: &mut Launch) -> Option<Self> {
+    pub fn install(launch: &mut Launch) -> Option<Self> {
         let library = library_or_skip("a wrong clock", "clock", launch.folder.path())?;
         let link = launch.folder.path().join("clock");
         launch.variables.push(("LD_PRELOAD".into(), library.into()));
@@ -23,7 +23,7 @@ impl Clock {
         Some(Self(link))
     }
 
-    pub fn set_error(&self, seconds: i64) {
+    pub fn set_offset(&self, seconds: i64) {
         let draft = self.0.with_extension("new");
         symlink(seconds.to_string(), &draft).and_then(|()| fs::rename(&draft, &self.0)).expect("a link");
     }
@@ -31,15 +31,15 @@ impl Clock {
 
 /// Puts the revisions 2 to 6. The clock is an hour ahead for revision 3. Returns the times after 3 and after 5.
 pub(super) async fn write_through_a_jump(backup: &Backup, mut launch: Launch) -> Option<[String; 2]> {
-    let clock = Clock::of(&mut launch)?;
+    let clock = Clock::install(&mut launch)?;
     let is_released = launch.program != crate::support::server::decklog_program();
     let mut server = Server::launch(launch).await;
     assert!(server.wait_for_log(if is_released { "wrote a base" } else { "wrote a full backup" }).await);
     put(&server, "key", "2").await;
-    clock.set_error(HOUR);
+    clock.set_offset(HOUR);
     put(&server, "key", "3").await;
     let during = now();
-    clock.set_error(0);
+    clock.set_offset(0);
     put(&server, "key", "4").await;
     put(&server, "key", "5").await;
     let after = now();
@@ -49,69 +49,72 @@ pub(super) async fn write_through_a_jump(backup: &Backup, mut launch: Launch) ->
 
 #[tokio::test]
 async fn a_short_clock_error_hides_no_later_write() {
-    let backup = Backup::in_folder();
+    let backup = Backup::in_dir();
     let Some([during, after]) = write_through_a_jump(&backup, backup.launch(&[])).await else { return };
-    backup.restore(&["--dry-run", "--time", &after]).await.says(&["Found:  revision 5 "]);
+    backup.restore(&["--dry-run", "--time", &after]).await.succeeds_with(&["Found:  revision 5 "]);
     backup.restore(&["--dry-run", "--time", &during]).await.fails_with(&["one of the revisions 2 to 3;"]);
-    backup.run(&["backup", "changes", "URL"]).await.says(&["(unsure)  revision 3 ", "+00:00  revision 4 "]);
+    backup
+        .run(&["backup", "changes", "URL"])
+        .await
+        .succeeds_with(&["(unsure)  revision 3 ", "+00:00  revision 4 "]);
 }
 
 #[tokio::test]
-async fn a_start_with_a_wrong_clock_is_named() {
-    let backup = Backup::in_folder();
+async fn startup_with_a_wrong_clock_is_reported() {
+    let backup = Backup::in_dir();
     let mut launch = backup.serve(&[]).await.stop().await;
-    let Some(clock) = Clock::of(&mut launch) else { return };
-    clock.set_error(HOUR);
+    let Some(clock) = Clock::install(&mut launch) else { return };
+    clock.set_offset(HOUR);
     let server = Server::launch(launch).await;
     backup.wait_until_saved(1, put(&server, "key", "ahead").await).await;
     let (time, launch) = (now(), server.stop().await);
     backup.restore(&["--dry-run", "--time", &time]).await.fails_with(&["revision 2 at ", "is in the future"]);
-    clock.set_error(0);
+    clock.set_offset(0);
     let server = Server::launch(launch).await;
     backup.wait_until_saved(1, put(&server, "key", "right").await).await;
-    let named = ["a clock was wrong: revision 2 at ", "--revision"];
-    backup.restore(&["--dry-run", "--time", &time]).await.fails_with(&named);
-    backup.verify().await.says(&named);
+    let expected = ["a clock was wrong: revision 2 at ", "--revision"];
+    backup.restore(&["--dry-run", "--time", &time]).await.fails_with(&expected);
+    backup.verify().await.succeeds_with(&expected);
 }
 
 /// Each start with another first key writes a base, and prunes.
 #[tokio::test]
 async fn a_date_far_ahead_prunes_nothing() {
-    let mut backup = Backup::in_folder();
+    let mut backup = Backup::in_dir();
     backup.set_keys(KEY);
     let mut launch = backup.serve(&[]).await.stop().await;
-    let Some(clock) = Clock::of(&mut launch) else { return };
-    for (keys, error) in [([OTHER_KEY, KEY], 0), ([KEY, OTHER_KEY], 30 * 24 * HOUR)] {
+    let Some(clock) = Clock::install(&mut launch) else { return };
+    for (keys, offset) in [([OTHER_KEY, KEY], 0), ([KEY, OTHER_KEY], 30 * 24 * HOUR)] {
         backup.set_keys(keys.join("\n"));
-        clock.set_error(error);
+        clock.set_offset(offset);
         let mut server = Server::launch(launch).await;
         assert!(server.wait_for_log("wrote a full backup").await);
         launch = server.stop().await;
     }
-    backup.run(&["backup", "list", "URL"]).await.says(&["full backups: 3,"]);
+    backup.run(&["backup", "list", "URL"]).await.succeeds_with(&["full backups: 3,"]);
 }
 
 /// The second put follows a segment, so it is rarely saved before the crash.
 #[tokio::test]
 async fn a_crash_does_not_move_writes_in_time() {
-    let backup = Backup::in_folder();
+    let backup = Backup::in_dir();
     let server = backup.serve(&[]).await;
     backup.wait_until_saved(1, put(&server, "key", "saved").await).await;
     put(&server, "key", "unsaved").await;
     let (time, launch) = (now(), server.kill());
     let server = Server::launch(launch).await;
     backup.wait_until_saved(1, put(&server, "key", "later").await).await;
-    let ran = backup.restore(&["--dry-run", "--time", &time]).await;
-    if ran.succeeded {
-        ran.says(&["Found:  revision 3 "]);
-    } else if !ran.text.contains("has a gap at that point") {
-        ran.fails_with(&["one of the revisions 2 to 3;"]);
+    let result = backup.restore(&["--dry-run", "--time", &time]).await;
+    if result.succeeded {
+        result.succeeds_with(&["Found:  revision 3 "]);
+    } else if !result.text.contains("has a gap at that point") {
+        result.fails_with(&["one of the revisions 2 to 3;"]);
     }
 }
 
 #[tokio::test]
 async fn a_time_after_the_end_is_refused() {
-    let backup = Backup::in_folder();
+    let backup = Backup::in_dir();
     let server = backup.serve(&[]).await;
     put(&server, "key", "old").await;
     let mut launch = server.stop().await;

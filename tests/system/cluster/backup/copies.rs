@@ -14,7 +14,7 @@ fn copy(from: &Path, to: &Path) {
 
 #[tokio::test]
 async fn a_copy_and_its_original_keep_their_own_timelines() {
-    let backup = Backup::in_folder();
+    let backup = Backup::in_dir();
     let original = backup.serve(&[]).await;
     put(&original, "k", "both").await;
     let original = original.stop().await;
@@ -23,7 +23,7 @@ async fn a_copy_and_its_original_keep_their_own_timelines() {
     let mut copied = Server::launch(launch).await;
     assert!(copied.wait_for_log("wrote a full backup").await);
     // So far, this may be a move.
-    backup.restore(&["--dry-run"]).await.says(&["timeline 2,"]);
+    backup.restore(&["--dry-run"]).await.succeeds_with(&["timeline 2,"]);
     let original = Server::launch(original).await;
     backup.wait_until_saved(1, put(&original, "k", "original").await).await;
     let copied = Server::launch(copied.stop().await).await;
@@ -34,16 +34,16 @@ async fn a_copy_and_its_original_keep_their_own_timelines() {
 }
 
 #[tokio::test]
-async fn a_moved_leader_leaves_the_timeline_to_the_others() {
-    let backup = Backup::in_folder();
+async fn a_leader_with_a_moved_directory_starts_no_timeline() {
+    let backup = Backup::in_dir();
     let mut cluster =
-        Cluster::start_customized(3, Options::default(), |_, launch| backup.switch_on(launch)).await;
+        Cluster::start_customized(3, Options::default(), |_, launch| backup.enable(launch)).await;
     let moved = cluster.leader().await;
     backup.wait_until_saved(1, cluster.put_at(moved, "k", "1").await).await;
     cluster.stop(moved).await;
-    let place = cluster.launch_of_stopped(moved).data_dir();
-    fs::rename(&place, place.with_extension("old")).expect("the directory exists");
-    copy(&place.with_extension("old"), &place);
+    let data_dir = cluster.launch_of_stopped(moved).data_dir();
+    fs::rename(&data_dir, data_dir.with_extension("old")).expect("the directory exists");
+    copy(&data_dir.with_extension("old"), &data_dir);
     cluster.launch(moved).await;
     cluster.transfer_leadership_to(moved).await;
     backup.wait_until_saved(1, cluster.put_at(moved, "k", "2").await).await;
@@ -52,25 +52,25 @@ async fn a_moved_leader_leaves_the_timeline_to_the_others() {
 
 /// As after a forced start, the member keeps its identity, and lacks the last saved write.
 #[tokio::test]
-async fn a_raised_revision_begins_a_descendant_timeline() {
-    let backup = Backup::in_folder();
+async fn a_bumped_revision_starts_a_descendant_timeline() {
+    let backup = Backup::in_dir();
     let server = backup.serve(&[]).await;
     put(&server, "k", "kept").await;
     let endpoint = format!("--endpoints={}", server.launch.client_url());
-    backup.run(&["ctl", &endpoint, "snapshot", "save", "a.db"]).await.says(&[]);
+    backup.run(&["ctl", &endpoint, "snapshot", "save", "a.db"]).await.succeeds_with(&[]);
     put(&server, "k", "given up").await;
     let launch = server.stop().await;
     let (args, identity) = (launch.args(), launch.data_dir().join("member/decklog.json"));
-    let own = fs::read(&identity).expect("the identity exists");
+    let saved_identity = fs::read(&identity).expect("the identity exists");
     fs::remove_dir_all(launch.data_dir()).expect("the directory exists");
-    let mut words =
+    let mut restore_args =
         vec!["utl", "snapshot", "restore", "a.db", "--bump-revision=1000000000", "--mark-compacted"];
-    let is_of_member =
+    let is_member_flag =
         |arg: &&str| ["--name", "--data-dir", "--initial"].iter().any(|it| arg.starts_with(it));
-    words.extend(args.iter().map(String::as_str).filter(is_of_member));
-    backup.run(&words).await.says(&[]);
-    fs::write(identity, own).expect("the identity is written");
+    restore_args.extend(args.iter().map(String::as_str).filter(is_member_flag));
+    backup.run(&restore_args).await.succeeds_with(&[]);
+    fs::write(identity, saved_identity).expect("the identity is written");
     assert!(Server::launch(launch).await.wait_for_log("wrote a full backup").await);
-    backup.restore(&["--dry-run"]).await.says(&["revision 1000000002 ", "timeline 2,"]);
+    backup.restore(&["--dry-run"]).await.succeeds_with(&["revision 1000000002 ", "timeline 2,"]);
     assert_eq!(backup.restored_state(&[]).await.texts(), ["k=kept"]);
 }

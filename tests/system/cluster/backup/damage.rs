@@ -47,9 +47,9 @@ fn forge(path: &Path, old: &str, new: &str) -> [String; 2] {
 }
 
 /// The ways to spoil an object, each with the word that names it.
-pub(super) fn spoil(backup: &Backup, name: &str, way: &str) {
+pub(super) fn damage_object(backup: &Backup, name: &str, defect: &str) {
     let path = backup.path(name);
-    match way {
+    match defect {
         "missing" => fs::remove_file(path).expect("the object exists"),
         // Even root cannot read a folder as a file.
         "unreadable" => {
@@ -61,58 +61,58 @@ pub(super) fn spoil(backup: &Backup, name: &str, way: &str) {
 }
 
 #[tokio::test]
-async fn a_bad_segment_is_named_with_the_last_point() {
+async fn a_bad_segment_is_reported_with_the_last_restore_point() {
     // The first has the revisions 4 to 6, and a base follows. Only the gap follows the second.
     for (number, last, wanted) in [(5, "3", "--revision=5"), (9, "6", "--revision=8")] {
-        for way in ["missing", "damaged", "swapped"] {
+        for defect in ["missing", "damaged", "swapped"] {
             let (backup, name) = (fixture::unpack("encrypted"), segment(number));
-            spoil(&backup, &name, way);
-            let texts = [&format!("{name} is {way}"), &*format!("{LAST_POINT}{last} ")];
+            damage_object(&backup, &name, defect);
+            let texts = [&format!("{name} is {defect}"), &*format!("{LAST_POINT}{last} ")];
             backup.verify().await.fails_with(&texts).fails_with(&["ok: restored revision 10 "]);
             backup.restore(&[wanted]).await.fails_with(&texts);
             backup
                 .restore(&["--dry-run", "--revision", last])
                 .await
-                .says(&[&format!("Found:  revision {last} ")]);
+                .succeeds_with(&[&format!("Found:  revision {last} ")]);
         }
     }
 }
 
 #[tokio::test]
-async fn list_names_a_missing_segment() {
+async fn list_reports_a_missing_segment() {
     let backup = fixture::unpack("encrypted");
-    spoil(&backup, &segment(5), "missing");
+    damage_object(&backup, &segment(5), "missing");
     let listed = backup.run(&["backup", "list", "URL"]).await;
     listed.fails_with(&[&format!("{} is missing; {LAST_POINT}3 ", segment(5)), "from revision 6 "]);
 }
 
 #[tokio::test]
-async fn a_bad_end_is_not_skipped_in_silence() {
+async fn damage_at_the_end_is_not_silently_skipped() {
     for name in [&segment(13), "timeline-1/base/0000000012/000000", "timeline-1/base/0000000012/manifest"] {
         let backup = fixture::unpack("plain");
-        spoil(&backup, name, "damaged");
+        damage_object(&backup, name, "damaged");
         let last = format!("{LAST_POINT}{} ", if name.contains("log") { 9 } else { 8 });
         backup.restore(&[]).await.fails_with(&[&format!("{name} is damaged"), &last]);
         backup.verify().await.fails_with(&[&format!("{name} is damaged")]);
-        assert!(!backup.folder.path().join("default.decklog").exists());
+        assert!(!backup.dir.path().join("default.decklog").exists());
     }
 }
 
 #[tokio::test]
-async fn an_earlier_base_replaces_a_bad_one() {
-    for way in ["missing", "damaged", "swapped"] {
+async fn an_earlier_full_backup_replaces_a_bad_one() {
+    for defect in ["missing", "damaged", "swapped"] {
         let backup = fixture::unpack("encrypted");
         let intact = backup.restored_state(&["--revision=7"]).await;
-        spoil(&backup, PART, way);
-        backup.verify().await.fails_with(&[&format!("{PART} is {way}")]);
+        damage_object(&backup, PART, defect);
+        backup.verify().await.fails_with(&[&format!("{PART} is {defect}")]);
         assert_eq!(backup.restored_state(&["--revision=7"]).await, intact);
     }
 }
 
 #[tokio::test]
-async fn a_base_without_its_manifest_is_named() {
+async fn a_full_backup_without_its_manifest_is_reported() {
     let backup = fixture::unpack("plain");
-    spoil(&backup, "timeline-1/base/0000000012/manifest", "missing");
+    damage_object(&backup, "timeline-1/base/0000000012/manifest", "missing");
     let texts = ["timeline-1/base/0000000012/manifest is missing", "FAULT: no base follows the gap"];
     backup.verify().await.fails_with(&texts);
     backup.run(&["backup", "list", "URL"]).await.fails_with(&texts);
@@ -121,21 +121,21 @@ async fn a_base_without_its_manifest_is_named() {
 
 /// An interrupted copy of the backup leaves this.
 #[tokio::test]
-async fn a_lost_log_is_a_fault() {
+async fn a_lost_change_log_is_a_fault() {
     let backup = fixture::unpack("plain");
     fs::remove_dir_all(backup.path("timeline-1/log")).expect("the log exists");
     let text = format!("{} is missing; {LAST_POINT}9 ", segment(12));
     backup.verify().await.fails_with(&[&text]);
     backup.restore(&[]).await.fails_with(&[&text]);
-    backup.restore(&["--dry-run", "--revision=9"]).await.says(&["Found:  revision 9 "]);
+    backup.restore(&["--dry-run", "--revision=9"]).await.succeeds_with(&["Found:  revision 9 "]);
 }
 
 /// A pipe in the place of a part holds `verify` while the test prunes.
 #[tokio::test]
 async fn pruning_during_verify_is_no_fault() {
     let backup = fixture::unpack("plain");
-    let bases = fs::read_dir(backup.path("timeline-1/base")).expect("the folder exists");
-    let oldest = bases.map(|base| base.expect("a folder").path()).min().expect("a base");
+    let full_backups = fs::read_dir(backup.path("timeline-1/base")).expect("the folder exists");
+    let oldest = full_backups.map(|entry| entry.expect("a folder").path()).min().expect("a base");
     let (manifest, held) = (oldest.join("manifest"), backup.path(PART));
     let content = fs::read(&held).expect("the part exists");
     fs::remove_file(&held).expect("the part exists");
@@ -147,13 +147,17 @@ async fn pruning_during_verify_is_no_fault() {
         [manifest].iter().chain(&old_segments).try_for_each(fs::remove_file)?;
         pipe.write_all(&content)
     });
-    backup.verify().await.says(&["was pruned during verification", "ok: restored revision 10 ", "intact"]);
+    backup.verify().await.succeeds_with(&[
+        "was pruned during verification",
+        "ok: restored revision 10 ",
+        "intact",
+    ]);
     pruning.join().expect("the thread ends").expect("the files exist");
 }
 
 #[tokio::test]
-async fn a_new_base_mends_a_damaged_log() {
-    let backup = Backup::in_folder();
+async fn a_new_full_backup_bypasses_a_damaged_change_log() {
+    let backup = Backup::in_dir();
     let mut server = backup.serve(&[]).await;
     // A restart finds the first damage, and a request follows the second.
     for is_restarted in [true, false] {
@@ -169,7 +173,7 @@ async fn a_new_base_mends_a_damaged_log() {
             backup
                 .run(&["backup", "request-base", "URL"])
                 .await
-                .says(&["Requested a full backup of timeline 1."]);
+                .succeeds_with(&["Requested a full backup of timeline 1."]);
         }
         until("the present can be restored", async || backup.restore(&["--dry-run"]).await.succeeded).await;
     }
@@ -197,9 +201,9 @@ async fn forged_objects_are_refused() {
 async fn verify_finds_a_log_with_a_wrong_value() {
     let backup = fixture::unpack("plain");
     let mut digests = rewrite(&backup.path(&segment(5)), |object| {
-        let head: usize = object.split_inclusive(|byte| *byte == b'\n').take(2).map(<[u8]>::len).sum();
-        let content = replaced(&zstd::decode_all(&object[head..]).expect("a frame"), "yes", "yep");
-        [&object[..head], &zstd::encode_all(&*content, 1).expect("compressed")].concat()
+        let header_len: usize = object.split_inclusive(|byte| *byte == b'\n').take(2).map(<[u8]>::len).sum();
+        let content = replaced(&zstd::decode_all(&object[header_len..]).expect("a frame"), "yes", "yep");
+        [&object[..header_len], &zstd::encode_all(&*content, 1).expect("compressed")].concat()
     });
     for number in 6..=13 {
         digests = forge(&backup.path(&segment(number)), &digests[0], &digests[1]);
@@ -215,7 +219,10 @@ async fn verify_finds_a_log_with_a_wrong_value() {
 async fn only_the_right_key_opens_a_backup() {
     let mut backup = fixture::unpack("encrypted");
     backup.variables.clear();
-    backup.run(&["backup", "list", "URL"]).await.says(&["to   revision 10 ", "key 6930a35726d81108"]);
+    backup
+        .run(&["backup", "list", "URL"])
+        .await
+        .succeeds_with(&["to   revision 10 ", "key 6930a35726d81108"]);
     let no_key = ["is encrypted with the key 6930a35726d81108: provide that key with --backup-key-file"];
     backup.restore(&[]).await.fails_with(&no_key);
     backup.run(&["backup", "changes", "URL"]).await.fails_with(&no_key);
@@ -224,6 +231,6 @@ async fn only_the_right_key_opens_a_backup() {
     backup.run(&["backup", "list", "URL"]).await.fails_with(&wrong_key);
     backup.verify().await.fails_with(&wrong_key).fails_with(&["nothing before it can be restored"]);
     backup.restore(&[]).await.fails_with(&wrong_key);
-    backup.url = backup.folder.path().join("plain").display().to_string();
+    backup.url = backup.dir.path().join("plain").display().to_string();
     backup.restore(&[]).await.fails_with(&["is not encrypted, but a key was provided"]);
 }

@@ -23,20 +23,20 @@ use std::process::Command;
 
 use super::{Backup, KEY, State};
 
-const BINARY: &str = r"bin\xff\n=\x00\x01";
+const NON_TEXT_PAIR: &str = r"bin\xff\n=\x00\x01";
 
 /// Unpacks one of the backups.
 pub(super) fn unpack(name: &str) -> Backup {
-    let mut backup = Backup::in_folder();
+    let mut backup = Backup::in_dir();
     let file = match name {
         "with-times" => "format-1-times",
         "chain" | "chain-with-origins" => "format-1-chains",
         _ => "format-1",
     };
     let archive = format!("{}/tests/system/cluster/backup/{file}.tar.gz", env!("CARGO_MANIFEST_DIR"));
-    let unpacked = Command::new("tar").args(["-xzf", &archive]).current_dir(backup.folder.path()).status();
+    let unpacked = Command::new("tar").args(["-xzf", &archive]).current_dir(backup.dir.path()).status();
     assert!(unpacked.expect("tar starts").success());
-    backup.url = backup.folder.path().join(name).display().to_string();
+    backup.url = backup.dir.path().join(name).display().to_string();
     if name == "encrypted" {
         backup.set_keys(KEY);
     }
@@ -46,7 +46,7 @@ pub(super) fn unpack(name: &str) -> Backup {
 #[tokio::test]
 async fn backups_in_format_1_open() {
     for backup in ["plain", "encrypted"].map(unpack) {
-        backup.verify().await.says(&[
+        backup.verify().await.succeeds_with(&[
             "to   revision 8 ",
             "GAP",
             "from revision 9 ",
@@ -54,7 +54,7 @@ async fn backups_in_format_1_open() {
             "intact",
         ]);
         let state = backup.restored_state(&["--revision=5"]).await;
-        assert_eq!(state.texts(), ["a=2", BINARY, "leased=yes"]);
+        assert_eq!(state.texts(), ["a=2", NON_TEXT_PAIR, "leased=yes"]);
         let pair = &state.pairs[0];
         assert_eq!(
             (pair.create_revision, pair.mod_revision, pair.version, state.pairs[2].lease),
@@ -63,15 +63,15 @@ async fn backups_in_format_1_open() {
         let users = vec![("alice".to_owned(), vec!["reader".to_owned()])];
         assert_eq!(state, State { leases: vec![(7, 9000)], users: users.clone(), ..state.clone() });
         let newest = backup.restored_state(&[]).await;
-        assert_eq!(newest.texts(), ["b=1", BINARY, "c=1", "d=1"]);
+        assert_eq!(newest.texts(), ["b=1", NON_TEXT_PAIR, "c=1", "d=1"]);
         assert_eq!((newest.leases, newest.users), (Vec::new(), users));
     }
 }
 
 #[tokio::test]
-async fn unsure_times_of_format_1_are_read() {
+async fn unreliable_times_of_format_1_are_read() {
     let backup = unpack("with-times");
-    backup.verify().await.says(&["intact"]);
+    backup.verify().await.succeeds_with(&["intact"]);
     assert_eq!(backup.restored_state(&["--revision=2"]).await.texts(), ["a=1"]);
     backup
         .restore(&["--dry-run", "--time=2026-12-26T17:44:30Z"])
@@ -84,8 +84,12 @@ async fn unsure_times_of_format_1_are_read() {
 async fn changes_are_listed_with_their_times() {
     let backup = unpack("encrypted");
     let listed = backup.run(&["backup", "changes", "URL", "--prefix=a", "--prefix=bin", "--prefix=d"]).await;
-    let lines: Vec<&str> =
-        listed.says(&[]).text.lines().map(|line| line.rsplit("+00:00  ").next().unwrap_or(line)).collect();
+    let lines: Vec<&str> = listed
+        .succeeds_with(&[])
+        .text
+        .lines()
+        .map(|line| line.rsplit("+00:00  ").next().unwrap_or(line))
+        .collect();
     let expected = [
         "revision 2  created  a",
         r"revision 3  created  bin\xff\n",
@@ -96,9 +100,9 @@ async fn changes_are_listed_with_their_times() {
     ];
     assert_eq!(lines, expected);
     let time = listed.text.lines().nth(2).and_then(|line| line.split_once("  ")).expect("a time").0;
-    backup.restore(&["--dry-run", "--time", time]).await.says(&["Found:  revision 5 "]);
+    backup.restore(&["--dry-run", "--time", time]).await.succeeds_with(&["Found:  revision 5 "]);
     let later = backup.run(&["backup", "changes", "URL", "--since", time]).await;
-    assert!(later.says(&[]).text.starts_with(&format!("{time}  revision 5 ")), "{}", later.text);
+    assert!(later.succeeds_with(&[]).text.starts_with(&format!("{time}  revision 5 ")), "{}", later.text);
 }
 
 #[tokio::test]

@@ -7,20 +7,20 @@ use crate::support::server::{Launch, Server};
 /// The member without the key even leads.
 #[tokio::test]
 async fn members_without_the_key_write_nothing() {
-    let (mut backup, mut other) = (Backup::in_folder(), Backup::in_folder());
+    let (mut backup, mut other) = (Backup::in_dir(), Backup::in_dir());
     backup.set_keys(KEY);
     other.set_keys(OTHER_KEY);
-    let switch_on = |member: usize, launch: &mut Launch| {
+    let enable_backup = |member: usize, launch: &mut Launch| {
         if member == 0 {
-            backup.switch_on(launch);
+            backup.enable(launch);
         }
     };
-    let mut cluster = Cluster::start_customized(3, Options::default(), switch_on).await;
+    let mut cluster = Cluster::start_customized(3, Options::default(), enable_backup).await;
     cluster.transfer_leadership_to(0).await;
     backup.wait_until_saved(1, cluster.put_at(0, "key", "1").await).await;
     for (member, variables) in [(1, Vec::new()), (2, other.variables.clone())] {
         cluster.stop(member).await;
-        backup.switch_on(cluster.launch_of_stopped(member));
+        backup.enable(cluster.launch_of_stopped(member));
         cluster.launch_of_stopped(member).variables = variables;
         cluster.launch(member).await;
         cluster
@@ -32,15 +32,15 @@ async fn members_without_the_key_write_nothing() {
     drop(cluster);
     let verified = backup.verify().await;
     assert!(
-        !verified.says(&["full backups: 1,", "last full backup: ", "intact"]).text.contains("GAP"),
+        !verified.succeeds_with(&["full backups: 1,", "last full backup: ", "intact"]).text.contains("GAP"),
         "{}",
         verified.text
     );
 }
 
 #[tokio::test]
-async fn a_lost_key_file_never_ends_the_encryption() {
-    let mut backup = Backup::in_folder();
+async fn a_lost_key_file_never_disables_encryption() {
+    let mut backup = Backup::in_dir();
     backup.set_keys(KEY);
     let mut launch = backup.serve(&[]).await.stop().await;
     let text = "encrypted with the key 6930a35726d81108, which this member lacks";
@@ -57,7 +57,7 @@ async fn a_lost_key_file_never_ends_the_encryption() {
 
 #[tokio::test]
 async fn a_backup_that_got_a_key_verifies() {
-    let mut backup = Backup::in_folder();
+    let mut backup = Backup::in_dir();
     let server = backup.serve(&[]).await;
     put(&server, "key", "plain").await;
     let mut launch = server.stop().await;
@@ -66,6 +66,6 @@ async fn a_backup_that_got_a_key_verifies() {
     let mut server = Server::launch(launch).await;
     assert!(server.wait_for_log("wrote a full backup").await);
     backup.wait_until_saved(1, put(&server, "key", "secret").await).await;
-    backup.verify().await.says(&["are not encrypted; restore them without the key file", "intact"]);
+    backup.verify().await.succeeds_with(&["are not encrypted; restore them without the key file", "intact"]);
     assert_eq!(backup.restored_state(&[]).await.texts(), ["key=secret"]);
 }

@@ -15,28 +15,28 @@ use crate::support::until::until;
 const FAILURES: &str = "decklog_backup_failures_total";
 
 /// Puts a file in the place of the backup, so that even root cannot write there.
-fn take_away(backup: &Backup) {
-    fs::rename(&backup.url, backup.folder.path().join("away")).expect("the backup exists");
+fn break_target(backup: &Backup) {
+    fs::rename(&backup.url, backup.dir.path().join("away")).expect("the backup exists");
     fs::write(&backup.url, "").expect("the file can be written");
 }
 
-fn bring_back(backup: &Backup) {
+fn repair_target(backup: &Backup) {
     fs::remove_file(&backup.url).expect("the file exists");
-    fs::rename(backup.folder.path().join("away"), &backup.url).expect("the backup was moved");
+    fs::rename(backup.dir.path().join("away"), &backup.url).expect("the backup was moved");
 }
 
 #[tokio::test]
 async fn an_outage_is_reported_and_leaves_no_gap() {
-    let backup = Backup::in_folder();
+    let backup = Backup::in_dir();
     let mut server = backup.serve(&[]).await;
-    take_away(&backup);
+    break_target(&backup);
     let during = put(&server, "during", "1").await;
     assert!(
         server.wait_for_log("Not a directory").await && server.wait_for_log("the backup is behind").await
     );
     assert!(server.metric(UNSAVED) >= 10.0 && server.metric(FAILURES) > 0.0);
     put(&server, "later", "1").await;
-    bring_back(&backup);
+    repair_target(&backup);
     assert!(server.wait_for_log("the backup has caught up").await);
     assert_eq!((server.metric(UNSAVED), server.metric(GAPS)), (0.0, 0.0));
     assert_eq!(backup.restored_state(&["--revision", &during.to_string()]).await.texts(), ["during=1"]);
@@ -45,19 +45,19 @@ async fn an_outage_is_reported_and_leaves_no_gap() {
 /// The writes exceed the buffer of this memory limit, so the server must drop some.
 #[tokio::test]
 async fn a_long_outage_leaves_a_gap() {
-    let backup = Backup::in_folder();
+    let backup = Backup::in_dir();
     let server = backup.serve(&["--memory-limit=1GiB"]).await;
     let before = put(&server, "key", "before").await;
     backup.wait_until_saved(1, before).await;
-    take_away(&backup);
+    break_target(&backup);
     for _ in 0..70 {
         put(&server, "key", vec![b'x'; 1 << 20]).await;
     }
     let after = put(&server, "key", "after").await;
-    bring_back(&backup);
+    repair_target(&backup);
     backup.wait_until_saved(1, after).await;
     assert_eq!(server.metric(GAPS), 1.0);
-    backup.verify().await.says(&[&format!("to   revision {before} "), "GAP", "intact"]);
+    backup.verify().await.succeeds_with(&[&format!("to   revision {before} "), "GAP", "intact"]);
     let last = format!("the last restore point before it is revision {before} ");
     backup.restore(&["--revision", &(before + 1).to_string()]).await.fails_with(&["has a gap", &last]);
     assert_eq!(backup.restored_state(&[]).await.texts(), ["key=after"]);
@@ -65,7 +65,7 @@ async fn a_long_outage_leaves_a_gap() {
 
 #[tokio::test]
 async fn a_full_target_does_not_stop_the_server() {
-    let backup = Backup::in_folder();
+    let backup = Backup::in_dir();
     let Some(disk) = SmallDisk::mount("a full target of the backup", backup.url.as_ref(), 8) else { return };
     let mut server = backup.serve(&[]).await;
     disk.fill();
@@ -74,15 +74,15 @@ async fn a_full_target_does_not_stop_the_server() {
     put(&server, "large", value).await;
     assert!(server.wait_for_log("No space left on device").await);
     let last = put(&server, "later", "1").await;
-    disk.make_room();
+    disk.free_space();
     backup.wait_until_saved(1, last).await;
     assert_eq!(backup.restored_state(&[]).await, state_of(&server).await);
-    assert!(!backup.verify().await.says(&["intact"]).text.contains("GAP"));
+    assert!(!backup.verify().await.succeeds_with(&["intact"]).text.contains("GAP"));
 }
 
 #[tokio::test]
-async fn an_emptied_folder_gets_a_new_base_on_request() {
-    let backup = Backup::in_folder();
+async fn a_deleted_target_gets_a_new_full_backup_on_request() {
+    let backup = Backup::in_dir();
     let mut server = backup.serve(&[]).await;
     backup.wait_until_saved(1, put(&server, "first", "1").await).await;
     fs::remove_dir_all(&backup.url).expect("the backup exists");
@@ -98,8 +98,8 @@ async fn an_emptied_folder_gets_a_new_base_on_request() {
 /// The folder of a share that is not mounted is empty.
 #[tokio::test]
 async fn a_member_waits_for_the_mount_of_its_backup() {
-    let backup = Backup::in_folder();
-    let (launch, away) = (backup.serve(&[]).await.stop().await, backup.folder.path().join("away"));
+    let backup = Backup::in_dir();
+    let (launch, away) = (backup.serve(&[]).await.stop().await, backup.dir.path().join("away"));
     fs::rename(&backup.url, &away).and_then(|()| fs::create_dir(&backup.url)).expect("the backup exists");
     let mut server = Server::launch(launch).await;
     let during = put(&server, "during", "1").await;
@@ -112,24 +112,24 @@ async fn a_member_waits_for_the_mount_of_its_backup() {
 /// New credentials need such a restart.
 #[tokio::test]
 async fn clean_restarts_during_an_outage_leave_no_gap() {
-    let backup = Backup::in_folder();
+    let backup = Backup::in_dir();
     let mut server = backup.serve(&[]).await;
-    take_away(&backup);
+    break_target(&backup);
     for value in ["1", "2"] {
         put(&server, "key", value).await;
         let launch = server.stop().await;
         assert!(launch.log().contains("keeps them for its next start"));
         server = Server::launch(launch).await;
     }
-    bring_back(&backup);
+    repair_target(&backup);
     backup.wait_until_saved(1, put(&server, "key", "3").await).await;
-    assert!(!backup.verify().await.says(&["intact"]).text.contains("GAP"));
+    assert!(!backup.verify().await.succeeds_with(&["intact"]).text.contains("GAP"));
     assert_eq!(backup.restored_state(&["--revision=2"]).await.texts(), ["key=1"]);
 }
 
 #[tokio::test]
-async fn an_early_stop_leaves_a_base_or_a_warning() {
-    let backup = Backup::in_folder();
+async fn an_early_shutdown_leaves_a_full_backup_or_a_warning() {
+    let backup = Backup::in_dir();
     let mut server = Server::launch(backup.launch(&[])).await;
     assert!(server.wait_for_log("started a backup timeline").await);
     let has_warned = server.stop().await.log().contains("stopping before a full backup exists");
@@ -139,7 +139,7 @@ async fn an_early_stop_leaves_a_base_or_a_warning() {
 /// With this limit, the buffer has 5 MiB. The deletion has 6 MB.
 #[tokio::test]
 async fn a_large_deletion_leaves_no_gap() {
-    let backup = Backup::in_folder();
+    let backup = Backup::in_dir();
     let server = backup.serve(&["--memory-limit=256MiB"]).await;
     let mut before = 0;
     for number in 0..60 {
@@ -152,12 +152,12 @@ async fn a_large_deletion_leaves_no_gap() {
     KvClient::new(server.channel.clone()).delete_range(request).await.expect("the keys are deleted");
     backup.wait_until_saved(1, before + 1).await;
     assert_eq!(server.metric(GAPS), 0.0);
-    backup.restore(&["--dry-run", "--revision", &before.to_string()]).await.says(&["keys: 60"]);
+    backup.restore(&["--dry-run", "--revision", &before.to_string()]).await.succeeds_with(&["keys: 60"]);
 }
 
 /// The socket takes connections, and never answers.
 #[tokio::test]
-async fn a_silent_target_blocks_neither_start_nor_stop() {
+async fn a_silent_target_blocks_neither_startup_nor_shutdown() {
     let silent = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let backup = s3::backup_at(&format!("http://{}", silent.local_addr().expect("an address")));
     let server = Server::launch(backup.launch(&[])).await;
@@ -170,8 +170,8 @@ async fn a_silent_target_blocks_neither_start_nor_stop() {
 }
 
 #[tokio::test]
-async fn a_stop_before_the_first_base_warns() {
-    let backup = Backup::in_folder();
+async fn a_shutdown_before_the_first_full_backup_warns() {
+    let backup = Backup::in_dir();
     let server = Server::launch(backup.launch(&[])).await;
     put(&server, "key", "value").await;
     let log = server.stop().await.log();

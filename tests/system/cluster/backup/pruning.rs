@@ -9,7 +9,7 @@ use crate::support::small_disk::SmallDisk;
 use crate::support::until::until;
 
 /// Each start with another first key writes a base. Returns the backup with the newest revision.
-async fn with_three_bases(mut backup: Backup) -> (Backup, Server, i64) {
+async fn with_three_full_backups(mut backup: Backup) -> (Backup, Server, i64) {
     backup.set_keys(KEY);
     let mut server = backup.serve(&[]).await;
     for keys in [[OTHER_KEY, KEY], [KEY, OTHER_KEY]] {
@@ -21,17 +21,17 @@ async fn with_three_bases(mut backup: Backup) -> (Backup, Server, i64) {
     }
     let newest = put(&server, "newest", "").await;
     backup.wait_until_saved(1, newest).await;
-    backup.verify().await.says(&["from revision 1 ", "full backups: 3,"]);
+    backup.verify().await.succeeds_with(&["from revision 1 ", "full backups: 3,"]);
     (backup, server, newest)
 }
 
 #[tokio::test]
-async fn a_folder_keeps_only_the_wanted_time() {
-    check_pruning(Backup::in_folder()).await;
+async fn a_directory_keeps_only_the_retention_period() {
+    check_pruning(Backup::in_dir()).await;
 }
 
 pub(super) async fn check_pruning(backup: Backup) {
-    let (backup, server, newest) = with_three_bases(backup).await;
+    let (backup, server, newest) = with_three_full_backups(backup).await;
     let mut launch = server.stop().await;
     launch.more_flags.push("--backup-keep=1s".to_owned());
     let server = Server::launch(launch).await;
@@ -41,16 +41,16 @@ pub(super) async fn check_pruning(backup: Backup) {
     })
     .await;
     server.stop().await;
-    backup.verify().await.says(&["intact"]);
+    backup.verify().await.succeeds_with(&["intact"]);
     backup.restore(&["--revision=2"]).await.fails_with(&["that is too early"]);
     assert_eq!(backup.restored_state(&[]).await.pairs.len(), 3);
 }
 
 #[tokio::test]
-async fn pruning_makes_room_on_a_full_target() {
-    let backup = Backup::in_folder();
+async fn pruning_frees_space_on_a_full_target() {
+    let backup = Backup::in_dir();
     let Some(disk) = SmallDisk::mount("pruning a full target", backup.url.as_ref(), 8) else { return };
-    let (backup, server, _) = with_three_bases(backup).await;
+    let (backup, server, _) = with_three_full_backups(backup).await;
     let mut launch = server.stop().await;
     disk.fill();
     launch.more_flags.push("--backup-keep=1s".to_owned());
@@ -63,8 +63,8 @@ async fn pruning_makes_room_on_a_full_target() {
 /// Each start removes one more file, and is killed before the next.
 #[tokio::test]
 async fn a_crash_while_pruning_loses_nothing() {
-    let (backup, server, newest) = with_three_bases(Backup::in_folder()).await;
-    let Some(library) = library_or_skip("a crash while pruning", "removals", backup.folder.path()) else {
+    let (backup, server, newest) = with_three_full_backups(Backup::in_dir()).await;
+    let Some(library) = library_or_skip("a crash while pruning", "removals", backup.dir.path()) else {
         return;
     };
     let mut launch = server.stop().await;
@@ -80,20 +80,19 @@ async fn a_crash_while_pruning_loses_nothing() {
             "{}",
             launch.log()
         );
-        backup.verify().await.says(&["intact"]);
-        backup.restore(&["--dry-run", "--revision", &newest.to_string()]).await.says(&["keys: 3"]);
+        backup.verify().await.succeeds_with(&["intact"]);
+        backup.restore(&["--dry-run", "--revision", &newest.to_string()]).await.succeeds_with(&["keys: 3"]);
         crashes += 1;
     }
-    let bases = fs::read_dir(backup.path("timeline-1/base")).expect("the folder exists").count();
-    assert!(crashes >= 5, "only {crashes} crashes left {bases} bases");
+    let full_backups = fs::read_dir(backup.path("timeline-1/base")).expect("the folder exists").count();
+    assert!(crashes >= 5, "only {crashes} crashes left {full_backups} bases");
     assert_eq!(backup.restored_state(&["--revision", &newest.to_string()]).await.pairs.len(), 3);
 }
 
 #[tokio::test]
-async fn a_share_that_syncs_no_folders_is_pruned() {
-    let (backup, server, _) = with_three_bases(Backup::in_folder()).await;
-    let Some(library) = library_or_skip("a share that syncs no folders", "share", backup.folder.path())
-    else {
+async fn a_share_without_directory_fsync_is_pruned() {
+    let (backup, server, _) = with_three_full_backups(Backup::in_dir()).await;
+    let Some(library) = library_or_skip("a share that syncs no folders", "share", backup.dir.path()) else {
         return;
     };
     let mut launch = server.stop().await;

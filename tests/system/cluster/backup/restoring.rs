@@ -13,7 +13,7 @@ use crate::support::server::{Launch, Server, decklog_program};
 
 #[tokio::test]
 async fn a_time_has_exactly_the_acknowledged_writes() {
-    let backup = Backup::in_folder();
+    let backup = Backup::in_dir();
     let server = backup.serve(&[]).await;
     let mut times = Vec::new();
     for value in ["1", "2", "3"] {
@@ -25,7 +25,7 @@ async fn a_time_has_exactly_the_acknowledged_writes() {
     for (value, time) in times {
         assert_eq!(backup.restored_state(&["--time", &time]).await.texts(), [format!("key={value}")]);
     }
-    backup.restore(&["--dry-run"]).await.says(&["revision 5 ", "this is the latest restore point"]);
+    backup.restore(&["--dry-run"]).await.succeeds_with(&["revision 5 ", "this is the latest restore point"]);
     backup.restore(&["--time=10 minutes ago"]).await.fails_with(&["too early; the oldest restore point"]);
     backup.restore(&["--revision=6"]).await.fails_with(&["the backup ends with revision 5 "]);
 }
@@ -56,8 +56,8 @@ async fn times_are_read_as_people_type_them() {
         ("1800000000", "2027-01-15 09:00:00.000000 +01:00"),
         ("@1800000000.123456789", "2027-01-15 09:00:00.123456 +01:00"),
     ] {
-        let ran = backup.restore(&["--dry-run", "--time", typed]).await;
-        assert!(ran.between("Wanted: ", "\n").contains(understood), "{typed}: {}", ran.text);
+        let result = backup.restore(&["--dry-run", "--time", typed]).await;
+        assert!(result.between("Wanted: ", "\n").contains(understood), "{typed}: {}", result.text);
     }
     for typed in [
         "yesterday",
@@ -80,9 +80,9 @@ async fn times_are_read_as_people_type_them() {
 /// The members are restored one after another, while the first ones already write to the same backup.
 #[tokio::test]
 async fn a_cluster_is_restored_to_an_earlier_revision() {
-    let backup = Backup::in_folder();
+    let backup = Backup::in_dir();
     let mut cluster =
-        Cluster::start_customized(3, Options::default(), |_, launch| backup.switch_on(launch)).await;
+        Cluster::start_customized(3, Options::default(), |_, launch| backup.enable(launch)).await;
     backup.wait_until_saved(1, 1).await;
     let good = cluster.put_at(0, "key", "good").await;
     let bad = cluster.put_at(0, "key", "bad").await;
@@ -94,8 +94,8 @@ async fn a_cluster_is_restored_to_an_earlier_revision() {
     backup.restore_member(cluster.launch_of_stopped(0), &[&revision]).await.fails_with(&["not empty"]);
     (0..3).for_each(|member| cluster.delete_data(member));
     let first = backup.restore_member(cluster.launch_of_stopped(0), &[&revision]).await;
-    let point = first.says(&["It continues at revision 2000000000."]).between("Point:  ", ";");
-    backup.restore_member(cluster.launch_of_stopped(1), &[&revision]).await.says(&[point]);
+    let point = first.succeeds_with(&["It continues at revision 2000000000."]).between("Point:  ", ";");
+    backup.restore_member(cluster.launch_of_stopped(1), &[&revision]).await.succeeds_with(&[point]);
     cluster.launch_members(&[0, 1]).await;
     let new = cluster.put_at(0, "new", "1").await;
     assert!(new > 2_000_000_000);
@@ -105,7 +105,7 @@ async fn a_cluster_is_restored_to_an_earlier_revision() {
         &format!("to join the cluster of timeline 2: --point {point}"),
         "for a new cluster: --point ",
     ]);
-    backup.restore_member(cluster.launch_of_stopped(2), &["--point", point]).await.says(&[point]);
+    backup.restore_member(cluster.launch_of_stopped(2), &["--point", point]).await.succeeds_with(&[point]);
     cluster.launch(2).await;
     cluster.wait_until_equal().await;
     let old = pairs_at(&channel(&cluster.urls()[2]), bad).await.expect_err("old revisions are compacted");
@@ -116,42 +116,42 @@ async fn a_cluster_is_restored_to_an_earlier_revision() {
     assert_eq!(put(&again, "next", "").await, 4_000_000_001);
     assert_eq!(backup.restored_state(&[&format!("--revision={bad}")]).await.texts(), ["key=bad"]);
     let bumped = backup.restore(&["--dry-run", "--timeline=2", "--bump-revision=1500000000"]).await;
-    bumped.says(&["at revision 6000000000."]);
+    bumped.succeeds_with(&["at revision 6000000000."]);
 
     // Timeline 2 began at another moment, so this restore has only one meaning.
     cluster.kill(2);
     cluster.delete_data(2);
     let other = backup.restore_member(cluster.launch_of_stopped(2), &[&format!("--revision={bad}")]).await;
-    other.says(&["Restored "]);
+    other.succeeds_with(&["Restored "]);
 }
 
 #[tokio::test]
-async fn members_of_different_moments_have_different_clusters() {
+async fn different_restore_points_give_different_cluster_ids() {
     let (backup, launch) = (fixture::unpack("plain"), Launch::new(decklog_program(), &[]));
     let mut ids = Vec::new();
     for revision in ["--revision=4", "--revision=5"] {
-        backup.restore_member(&launch, &[revision]).await.says(&["Restored "]);
+        backup.restore_member(&launch, &[revision]).await.succeeds_with(&["Restored "]);
         let server = Server::launch(launch.clone()).await;
-        let answer = KvClient::new(server.channel.clone())
+        let response = KvClient::new(server.channel.clone())
             .range(pb::RangeRequest { key: "a".into(), ..Default::default() })
             .await;
-        ids.push(answer.expect("an answer").into_inner().header.expect("a header").cluster_id);
+        ids.push(response.expect("an answer").into_inner().header.expect("a header").cluster_id);
         fs::remove_dir_all(server.stop().await.data_dir()).expect("the directory exists");
     }
     assert_ne!(ids[0], ids[1]);
 }
 
 #[tokio::test]
-async fn etcd_starts_from_a_moment() {
-    let programs = ["etcd", "etcdutl"].map(|name| peer_or_skip("etcd_starts_from_a_moment", name));
-    let [Some(etcd), Some(etcdutl)] = programs else { return };
+async fn etcd_starts_from_a_restore_point() {
+    let binaries = ["etcd", "etcdutl"].map(|name| peer_or_skip("etcd_starts_from_a_restore_point", name));
+    let [Some(etcd), Some(etcdutl)] = binaries else { return };
     let backup = fixture::unpack("encrypted");
     let flags = ["--revision=5", "--to-snapshot=moment.db"];
-    backup.restore(&flags).await.says(&["Wrote moment.db"]);
+    backup.restore(&flags).await.succeeds_with(&["Wrote moment.db"]);
     backup.restore(&flags).await.fails_with(&["moment.db already exists"]);
     let launch = Launch::new(&etcd, &[]);
     let mut command = Command::new(etcdutl);
-    command.args(["snapshot", "restore"]).arg(backup.folder.path().join("moment.db"));
+    command.args(["snapshot", "restore"]).arg(backup.dir.path().join("moment.db"));
     let restored = command
         .args(launch.args().iter().filter(|arg| !arg.contains("listen") && !arg.contains("client")))
         .output();
@@ -164,7 +164,7 @@ async fn etcd_starts_from_a_moment() {
 #[tokio::test]
 async fn a_dry_run_and_a_mistake_write_nothing() {
     let backup = fixture::unpack("plain");
-    backup.restore(&["--dry-run"]).await.says(&["Found:  revision 10 ", "Nothing was written"]);
+    backup.restore(&["--dry-run"]).await.succeeds_with(&["Found:  revision 10 ", "Nothing was written"]);
     backup.restore(&["--dry-run", "--name=stranger"]).await.fails_with(&["stranger"]);
     backup.restore(&["--prefix=a"]).await.fails_with(&["--into"]);
     backup.restore(&["--into=127.0.0.1:1"]).await.fails_with(&["--prefix"]);
@@ -172,7 +172,7 @@ async fn a_dry_run_and_a_mistake_write_nothing() {
     backup.restore(&["--to-snapshot=no/such/folder"]).await.fails_with(&["no/such/folder: No such file"]);
     backup.restore(&["--timeline=2"]).await.fails_with(&["has no timeline 2"]);
     backup.run(&["backup", "list", "elsewhere"]).await.fails_with(&["there is no backup in elsewhere"]);
-    assert_eq!(fs::read_dir(backup.folder.path()).expect("the folder exists").count(), 2);
+    assert_eq!(fs::read_dir(backup.dir.path()).expect("the folder exists").count(), 2);
 }
 
 #[tokio::test]
@@ -183,18 +183,18 @@ async fn key_files_work_however_they_are_saved() {
     let hex = "F2F2759B4734C90D2606ADA7DEFD12EA8D325EAE615356C973DC374FBA4BE1A1";
     for content in [windows.into_bytes(), utf16, hex.into()] {
         backup.set_keys(content);
-        backup.restore(&["--dry-run"]).await.says(&["Found:"]);
+        backup.restore(&["--dry-run"]).await.succeeds_with(&["Found:"]);
     }
 }
 
 #[tokio::test]
-async fn wrong_settings_stop_the_start() {
+async fn invalid_settings_fail_startup() {
     let refused = async |backup: &Backup, flags: &[&str], text: &str| {
         let launch = backup.launch(flags);
         assert_eq!(launch.spawn().ended().await.and_then(|status| status.code()), Some(1), "{text}");
         assert!(launch.log().contains(text) && !launch.data_dir().exists(), "{text}: {}", launch.log());
     };
-    let mut backup = Backup::in_folder();
+    let mut backup = Backup::in_dir();
     refused(&backup, &["--backup-keep=7"], "it must be a duration such as 36h or 7d").await;
     refused(&backup, &["--backup-key-file=none"], "cannot use the key file none: No such file").await;
     for content in ["", "my password is long enough to seem like a key", "c2hvcnQ="] {
@@ -220,6 +220,6 @@ async fn wrong_settings_stop_the_start() {
 async fn a_fresh_volume_counts_as_empty() {
     let (backup, launch) = (fixture::unpack("plain"), Launch::new(decklog_program(), &[]));
     fs::create_dir_all(launch.data_dir().join("lost+found")).expect("the folder is created");
-    backup.restore_member(&launch, &["--revision=2"]).await.says(&["Restored "]);
+    backup.restore_member(&launch, &["--revision=2"]).await.succeeds_with(&["Restored "]);
     assert_eq!(state_of(&Server::launch(launch).await).await.texts(), ["a=1"]);
 }

@@ -10,7 +10,7 @@ use std::process::Command;
 use serde_json::json;
 use tempfile::TempDir;
 
-use super::{Backup, moments, pruning, put, uploaders};
+use super::{Backup, pruning, put, restore_points, writers};
 use crate::support::captured::CapturedProcess;
 use crate::support::certificates::Authority;
 use crate::support::peers::peer_or_skip;
@@ -40,9 +40,7 @@ pub(super) fn backup_at(endpoint: &str) -> Backup {
         ("AWS_SESSION_TOKEN", ""),
     ];
     let variables = variables.map(|(name, value)| (name.into(), value.into())).into();
-    Backup {
-        url: format!("s3://backups/a b/ü+{}/", rand::random::<u32>()), variables, ..Backup::in_folder()
-    }
+    Backup { url: format!("s3://backups/a b/ü+{}/", rand::random::<u32>()), variables, ..Backup::in_dir() }
 }
 
 impl S3 {
@@ -94,15 +92,15 @@ impl S3 {
 }
 
 #[tokio::test]
-async fn seaweedfs_restores_random_moments() {
-    let Some(s3) = S3::start("seaweedfs_restores_random_moments").await else { return };
-    moments::check_random_moments(s3.backup()).await;
+async fn seaweedfs_restores_random_points() {
+    let Some(s3) = S3::start("seaweedfs_restores_random_points").await else { return };
+    restore_points::check_random_points(s3.backup()).await;
 }
 
 #[tokio::test]
-async fn seaweedfs_takes_two_uploaders_and_is_pruned() {
-    let Some(s3) = S3::start("seaweedfs_takes_two_uploaders_and_is_pruned").await else { return };
-    tokio::join!(uploaders::check_twins(s3.backup()), pruning::check_pruning(s3.backup()));
+async fn seaweedfs_accepts_two_writers_and_is_pruned() {
+    let Some(s3) = S3::start("seaweedfs_accepts_two_writers_and_is_pruned").await else { return };
+    tokio::join!(writers::check_equal_ids(s3.backup()), pruning::check_pruning(s3.backup()));
 }
 
 #[tokio::test]
@@ -135,8 +133,9 @@ async fn a_server_that_overwrites_objects_is_refused() {
                 (&mut stream).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
             let length = head.iter().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
             stream.read_exact(&mut vec![0; length.unwrap_or(0)]).expect("the body");
-            let answer = b"HTTP/1.1 200 OK\r\nETag: \"1\"\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
-            stream.get_mut().write_all(answer).expect("the client waits");
+            let response =
+                b"HTTP/1.1 200 OK\r\nETag: \"1\"\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
+            stream.get_mut().write_all(response).expect("the client waits");
         }
     });
     let mut server = Server::launch(backup.launch(&[])).await;
@@ -161,7 +160,7 @@ async fn bad_container_credentials_fail_only_the_backup() {
     backup.variables.extend(variables.map(|(name, value)| (name.into(), value.into())));
     backup.verify().await.fails_with(&["needs AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"]);
 
-    let token = backup.folder.path().join("token");
+    let token = backup.dir.path().join("token");
     fs::write(&token, "token\n").expect("the file can be written");
     backup.variables.push(("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE".into(), token.into()));
     let mut server = Server::launch(backup.launch(&[])).await;

@@ -7,7 +7,7 @@ use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 use super::*;
 use crate::cluster::doctor::ctl;
 use crate::cluster::standby::{LAG, add_standby, probe, start_voters, write_many};
-use crate::support::folders::copy_tree;
+use crate::support::directories::copy_tree;
 use crate::support::libraries::library_or_skip;
 use crate::support::peers::peer_or_skip;
 use crate::support::scrape::Scrape;
@@ -16,7 +16,7 @@ use crate::support::{bad_disk, http_client};
 
 /// etcd keeps 5,000 entries for a member that lags.
 const MISSED_WRITES: usize = 5500;
-const CUT_LOG_OFTEN: &str = "--snapshot-count=100";
+const TRUNCATE_LOG_OFTEN: &str = "--snapshot-count=100";
 const DIVERGED: &str = "decklog_standby_diverged";
 const SHORT_LOG: &str = "--snapshot-catchup-entries=10";
 
@@ -24,9 +24,9 @@ const SHORT_LOG: &str = "--snapshot-catchup-entries=10";
 async fn a_standby_returns_by_snapshot_and_its_backup_restores_into_etcd() {
     let Some(etcd) = peer_or_skip("the backup of a standby", "etcd") else { return };
     let (backup, (voters, _certificates)) =
-        (Backup::in_folder(), start_voters(&etcd, 1, &[CUT_LOG_OFTEN]).await);
+        (Backup::in_dir(), start_voters(&etcd, 1, &[TRUNCATE_LOG_OFTEN]).await);
     let mut launch = add_standby(&voters[0], &[]).await;
-    backup.switch_on(&mut launch);
+    backup.enable(&mut launch);
     let standby = Server::launch(launch).await;
     backup.wait_until_saved(1, put(&voters[0], "early", "value").await).await;
     let launch = standby.kill();
@@ -37,10 +37,10 @@ async fn a_standby_returns_by_snapshot_and_its_backup_restores_into_etcd() {
     assert!(standby.wait_for_log("receiving a snapshot").await);
     backup.wait_until_saved(1, put(&voters[0], "late", "value").await).await;
     assert_eq!(standby.metric(GAPS), 1.0);
-    backup.run(&["backup", "list", "URL"]).await.says(&["cannot be restored"]);
+    backup.run(&["backup", "list", "URL"]).await.succeeds_with(&["cannot be restored"]);
 
     let restored = backup.restored(&[]).await.stop().await;
-    backup.run(&["export", &restored.data_dir().to_string_lossy()]).await.says(&[]);
+    backup.run(&["export", &restored.data_dir().to_string_lossy()]).await.succeeds_with(&[]);
     let restored = Server::launch(Launch { program: etcd, ..restored }).await;
     assert_eq!(state_of(&restored).await, state_of(&voters[0]).await);
 }
@@ -49,7 +49,7 @@ async fn a_standby_returns_by_snapshot_and_its_backup_restores_into_etcd() {
 async fn a_reattached_standby_continues_its_timeline() {
     let Some(etcd) = peer_or_skip("a reattached standby", "etcd") else { return };
     let (backup, (voters, _certificates)) =
-        (Backup::in_folder(), start_voters(&etcd, 1, &[CUT_LOG_OFTEN]).await);
+        (Backup::in_dir(), start_voters(&etcd, 1, &[TRUNCATE_LOG_OFTEN]).await);
     let (url, standby) = (voters[0].launch.client_url(), attach(&backup, &voters[0], &[]).await);
     backup.wait_until_saved(1, put(&voters[0], "last", "saved").await).await;
     let status = MaintenanceClient::new(standby.channel.clone()).status(pb::StatusRequest {}).await;
@@ -69,16 +69,16 @@ async fn a_reattached_standby_continues_its_timeline() {
 /// Adds a standby, and waits for its first full backup.
 async fn attach(backup: &Backup, voter: &Server, flags: &[&str]) -> Server {
     let mut launch = add_standby(voter, flags).await;
-    backup.switch_on(&mut launch);
+    backup.enable(&mut launch);
     let mut standby = Server::launch(launch).await;
     assert!(standby.wait_for_log("wrote a full backup").await, "{}", standby.launch.log());
     standby
 }
 
 /// Starts the only voter from an old copy of its data, beside a standby with these flags.
-async fn check_reverted_voter(program: &Path, flags: &[&str]) {
-    let (backup, (mut voters, _certificates)) = (Backup::in_folder(), start_voters(program, 1, &[]).await);
-    let (voter, copy) = (voters.remove(0), backup.folder.path().join("copy"));
+async fn check_reverted_voter(binary: &Path, flags: &[&str]) {
+    let (backup, (mut voters, _certificates)) = (Backup::in_dir(), start_voters(binary, 1, &[]).await);
+    let (voter, copy) = (voters.remove(0), backup.dir.path().join("copy"));
     let standby = attach(&backup, &voter, flags).await;
     voter.signal("STOP");
     copy_tree(&voter.launch.data_dir(), &copy);
@@ -99,14 +99,14 @@ async fn check_reverted_voter(program: &Path, flags: &[&str]) {
     assert_eq!([probe(&standby, "/readyz"), probe(&standby, "/livez")], [503, 200]);
     assert!(standby.launch.log().contains("started from an old copy"), "{}", standby.launch.log());
     // No read barrier succeeds, but the standby must still tell why.
-    let mut standby = Server::begin(standby.stop().await);
+    let mut standby = Server::spawn(standby.stop().await);
     assert!(standby.wait_for_log("has stopped its backup").await);
     until("the restarted standby reports its divergence", async || {
         http_client::get(standby.launch.client_port, "/readyz").body.contains("differs from the voters'")
     })
     .await;
     put(&voter, "newer", "value").await;
-    assert_eq!((voter.end(), standby.end()), (None, None));
+    assert_eq!((voter.exit_report(), standby.exit_report()), (None, None));
     assert!(!standby.launch.log().contains("receiving a snapshot"), "{}", standby.launch.log());
     assert_eq!(backup.restored_state(&[]).await.texts(), ["abandoned=last"]);
 }
@@ -133,7 +133,7 @@ async fn a_standby_with_a_long_log_reports_a_reverted_etcd() {
 #[tokio::test]
 async fn a_crash_of_the_only_etcd_is_no_divergence() {
     let Some(etcd) = peer_or_skip("a standby of an etcd that crashes", "etcd") else { return };
-    let (backup, (mut voters, _certificates)) = (Backup::in_folder(), start_voters(&etcd, 1, &[]).await);
+    let (backup, (mut voters, _certificates)) = (Backup::in_dir(), start_voters(&etcd, 1, &[]).await);
     let mut voter = voters.remove(0);
     let standby = attach(&backup, &voter, &[SHORT_LOG]).await;
     for _ in 0..3 {
@@ -149,14 +149,14 @@ async fn a_crash_of_the_only_etcd_is_no_divergence() {
 /// seconds until then.
 async fn seconds_until_failures(fault: &str, failures: f64) -> Option<u64> {
     let etcd = peer_or_skip("a standby with a faulty disk", "etcd")?;
-    let (voters, _certificates) = start_voters(&etcd, 1, &[CUT_LOG_OFTEN]).await;
+    let (voters, _certificates) = start_voters(&etcd, 1, &[TRUNCATE_LOG_OFTEN]).await;
     write_many(&voters[0], MISSED_WRITES, 2000).await;
     let mut launch = add_standby(&voters[0], &[]).await;
-    let folder = launch.folder.clone();
-    let library = library_or_skip("a standby with a faulty disk", "bad_disk", folder.path())?;
-    launch.variables = bad_disk::variables(&library, folder.path());
-    bad_disk::begin(folder.path(), fault, "data/member/received.db");
-    let (began, mut standby) = (Instant::now(), Server::begin(launch));
+    let dir = launch.folder.clone();
+    let library = library_or_skip("a standby with a faulty disk", "bad_disk", dir.path())?;
+    launch.variables = bad_disk::variables(&library, dir.path());
+    bad_disk::inject(dir.path(), fault, "data/member/received.db");
+    let (started, mut standby) = (Instant::now(), Server::spawn(launch));
     let transfers = |name: &str| {
         let scrape = Scrape::parse(&http_client::get(voters[0].launch.client_port, "/metrics").body);
         scrape.all(&format!("etcd_network_snapshot_send_{name}")).values().sum::<f64>()
@@ -170,10 +170,10 @@ async fn seconds_until_failures(fault: &str, failures: f64) -> Option<u64> {
         transfers("failures") >= failures && transfers("inflights_total") == 0.0
     })
     .await;
-    let seconds = began.elapsed().as_secs();
+    let seconds = started.elapsed().as_secs();
     // An open transfer would block this.
     ctl(&voters[0].launch.client_url(), "defrag").await;
-    bad_disk::end(folder.path());
+    bad_disk::clear(dir.path());
     standby.wait_until_it_serves().await;
     until("the standby has caught up", async || standby.metric(LAG) < 1.0).await;
     Some(seconds)
@@ -187,7 +187,7 @@ async fn a_full_standby_pauses_between_snapshots() {
 }
 
 #[tokio::test]
-async fn a_standby_with_a_hanging_disk_ends_its_snapshot() {
+async fn a_standby_with_a_stalled_disk_aborts_its_snapshot() {
     let Some(seconds) = seconds_until_failures("hanging", 1.0).await else { return };
     assert!(seconds >= 30, "the transfer ended after {seconds} s");
 }

@@ -9,7 +9,7 @@ use crate::support::server::{Server, decklog_program};
 
 #[tokio::test]
 async fn keys_come_back_as_new_writes() {
-    let backup = Backup::in_folder();
+    let backup = Backup::in_dir();
     let server = backup.serve(&[]).await;
     let (mut kv, mut leases) =
         (KvClient::new(server.channel.clone()), LeaseClient::new(server.channel.clone()));
@@ -40,23 +40,23 @@ async fn keys_come_back_as_new_writes() {
         "changed, stays        a/changed\ndeleted, to put back  a/deleted\ndeleted, to put back  a/leased\n",
         "new, stays            a/new\nUnchanged keys: 1\n",
     ];
-    undo(&["--dry-run"]).await.says(&difference).says(&["Nothing was written"]);
+    undo(&["--dry-run"]).await.succeeds_with(&difference).succeeds_with(&["Nothing was written"]);
     assert_eq!(state_of(&server).await, before);
 
-    undo(&[]).await.says(&difference).says(&["Keys restored: 2"]);
+    undo(&[]).await.succeeds_with(&difference).succeeds_with(&["Keys restored: 2"]);
     let state = state_of(&server).await;
     assert_eq!(state.texts(), ["a/changed=new", "a/deleted=old", "a/leased=", "a/new=new", "a/same=old"]);
     assert!(state.pairs[1].create_revision > last);
     assert_eq!((state.pairs[2].lease, state.leases), (5, vec![(5, 900)]));
 
-    undo(&["--overwrite"]).await.says(&["changed, to replace   a/changed", "Keys restored: 1"]);
+    undo(&["--overwrite"]).await.succeeds_with(&["changed, to replace   a/changed", "Keys restored: 1"]);
     assert_eq!(state_of(&server).await.texts()[0], "a/changed=old");
-    undo(&["--overwrite"]).await.says(&["Keys restored: 0"]);
+    undo(&["--overwrite"]).await.succeeds_with(&["Keys restored: 0"]);
 }
 
 #[tokio::test]
 async fn a_stopped_backup_overwrites_nothing_by_default() {
-    let backup = Backup::in_folder();
+    let backup = Backup::in_dir();
     let server = backup.serve(&[]).await;
     backup.wait_until_saved(1, put(&server, "key", "old").await).await;
     server.stop().await;
@@ -68,13 +68,13 @@ async fn a_stopped_backup_overwrites_nothing_by_default() {
     undo(&["--prefix=key"]).await.fails_with(&["newer than the end of the backup", "--revision 2"]);
     undo(&["--prefix=kay"]).await.fails_with(&["no key with that prefix"]);
     assert_eq!(state_of(&server).await.texts(), ["key=new"]);
-    undo(&["--prefix=key", "--revision=2"]).await.says(&["Keys restored: 1"]);
+    undo(&["--prefix=key", "--revision=2"]).await.succeeds_with(&["Keys restored: 1"]);
 }
 
 /// The comparison reads the cluster in pages.
 #[tokio::test]
 async fn many_keys_come_back() {
-    let backup = Backup::in_folder();
+    let backup = Backup::in_dir();
     let server = backup.serve(&[]).await;
     let puts = (0..1200).map(|number| put(&server, format!("{number:04}"), "value"));
     let good = futures_util::future::join_all(puts).await.into_iter().max().expect("some puts");
@@ -83,14 +83,14 @@ async fn many_keys_come_back() {
     KvClient::new(server.channel.clone()).delete_range(request).await.expect("deleted");
     backup.wait_until_saved(1, good).await;
     let flags = ["--revision", &good.to_string(), "--prefix=", "--into", &server.launch.client_url()];
-    backup.restore(&flags).await.says(&["Unchanged keys: 1100", "Keys restored: 100"]);
+    backup.restore(&flags).await.succeeds_with(&["Unchanged keys: 1100", "Keys restored: 100"]);
     assert_eq!(state_of(&server).await.texts(), before);
 }
 
 /// The condition of a write adds to its size, so a value that once fitted is too large.
 #[tokio::test]
 async fn a_refused_key_stops_no_other() {
-    let backup = Backup::in_folder();
+    let backup = Backup::in_dir();
     let server = backup.serve(&["--max-request-bytes=10000"]).await;
     let (mut kv, mut leases) =
         (KvClient::new(server.channel.clone()), LeaseClient::new(server.channel.clone()));
@@ -122,7 +122,7 @@ async fn a_refused_key_stops_no_other() {
 /// A snapshot that was meant for one prefix would have all secrets.
 #[tokio::test]
 async fn other_outputs_refuse_the_flags_of_an_undo() {
-    let backup = Backup::in_folder();
+    let backup = Backup::in_dir();
     for output in ["--data-dir=out", "--to-snapshot=out", "--name=out"] {
         for flag in [
             "--prefix=a/",
@@ -139,8 +139,8 @@ async fn other_outputs_refuse_the_flags_of_an_undo() {
 }
 
 #[tokio::test]
-async fn an_undo_without_keys_fails_and_names_a_revision() {
-    let backup = Backup::in_folder();
+async fn an_undo_without_keys_fails_and_suggests_a_revision() {
+    let backup = Backup::in_dir();
     let server = backup.serve(&[]).await;
     put(&server, "/shop/a", "value").await;
     let request = pb::DeleteRangeRequest { key: "/shop/a".into(), ..Default::default() };
@@ -152,18 +152,18 @@ async fn an_undo_without_keys_fails_and_names_a_revision() {
     undo(&["--prefix=/shop/", "--revision=3"]).await.fails_with(&["--revision 2."]);
     undo(&["--only=/shop/a"]).await.fails_with(&["no such key", "--revision 2."]);
     undo(&["--namespace=shop"]).await.fails_with(&["no namespace \"shop\""]);
-    undo(&["--only=/shop/a", "--revision=2", "--dry-run"]).await.says(&["Keys to restore: 1"]);
+    undo(&["--only=/shop/a", "--revision=2", "--dry-run"]).await.succeeds_with(&["Keys to restore: 1"]);
     undo(&["--prefix=/shop/*", "--revision=2"]).await.fails_with(&["do not support wildcards"]);
     undo(&["--prefix=/shop/", "--prefix=/ship/", "--revision=2"])
         .await
-        .says(&["prefix /ship/", "Keys restored: 1"]);
-    undo(&["--prefix=/shop/", "--revision=2"]).await.says(&["Keys restored: 0"]);
+        .succeeds_with(&["prefix /ship/", "Keys restored: 1"]);
+    undo(&["--prefix=/shop/", "--revision=2"]).await.succeeds_with(&["Keys restored: 0"]);
 }
 
 #[tokio::test]
-async fn the_named_revision_precedes_the_deletion_timestamp() {
+async fn the_suggested_revision_precedes_the_deletion_timestamp() {
     const KEY: &str = "/registry/namespaces/shop";
-    let backup = Backup::in_folder();
+    let backup = Backup::in_dir();
     let server = backup.serve(&[]).await;
     put(&server, KEY, r#"{"metadata":{}}"#).await;
     put(&server, "other", "value").await;
@@ -178,18 +178,18 @@ async fn the_named_revision_precedes_the_deletion_timestamp() {
     undo(&["--only", KEY]).await.fails_with(&["--revision 3."]);
     undo(&["--namespace=shop"]).await.fails_with(&["--revision 3."]);
     undo(&["--only", KEY, "--revision=5"]).await.fails_with(&["Keys restored: 0", "try --revision 3\n"]);
-    undo(&["--only", KEY, "--revision=3"]).await.says(&["Keys restored: 1"]);
+    undo(&["--only", KEY, "--revision=3"]).await.succeeds_with(&["Keys restored: 1"]);
 }
 
 #[tokio::test]
 async fn a_time_after_a_recovery_needs_no_timeline() {
-    let backup = Backup::in_folder();
+    let backup = Backup::in_dir();
     let mut launch = backup.launch(&[]);
     let mut times = Vec::new();
     for timeline in 1..=3 {
         if timeline > 1 {
             std::fs::remove_dir_all(launch.data_dir()).expect("the data exists");
-            backup.restore_member(&launch, &[]).await.says(&["Restored "]);
+            backup.restore_member(&launch, &[]).await.succeeds_with(&["Restored "]);
         }
         let server = Server::launch(launch).await;
         backup.wait_until_saved(timeline, put(&server, "key", "good").await).await;
@@ -201,13 +201,13 @@ async fn a_time_after_a_recovery_needs_no_timeline() {
         backup
             .restore(&["--time", time, "--dry-run"])
             .await
-            .says(&[&format!(", timeline {timeline}, keys: 1")]);
+            .succeeds_with(&[&format!(", timeline {timeline}, keys: 1")]);
     }
 
     // A cluster that began empty has replaced none of them.
-    let stranger = backup.serve(&[]).await;
-    backup.wait_until_saved(4, put(&stranger, "key", "other").await).await;
+    let unrelated = backup.serve(&[]).await;
+    backup.wait_until_saved(4, put(&unrelated, "key", "other").await).await;
     let time = chrono::Utc::now().to_rfc3339();
-    backup.wait_until_saved(4, put(&stranger, "key", "later").await).await;
+    backup.wait_until_saved(4, put(&unrelated, "key", "later").await).await;
     backup.restore(&["--time", &time, "--dry-run"]).await.fails_with(&["choose one with --timeline"]);
 }

@@ -4,22 +4,22 @@ use std::path::PathBuf;
 
 use super::{Backup, KEY, clocks};
 use crate::cluster::members::{Cluster, Options};
-use crate::cluster::releases::released_program;
+use crate::cluster::releases::released_binary;
 use crate::support::server::{Launch, decklog_program};
 
-fn old_program(backup: &Backup) -> Option<PathBuf> {
-    released_program("db0c534", backup.folder.path())
+fn old_binary(backup: &Backup) -> Option<PathBuf> {
+    released_binary("db0c534", backup.dir.path())
 }
 
 #[tokio::test]
 async fn old_and_new_members_share_a_timeline() {
-    let mut backup = Backup::in_folder();
-    let Some(old) = old_program(&backup) else { return };
+    let mut backup = Backup::in_dir();
+    let Some(old) = old_binary(&backup) else { return };
     backup.set_keys(KEY);
-    let options = Options { program: old.clone(), ..Options::default() };
-    let mut cluster = Cluster::start_customized(3, options, |_, launch| backup.switch_on(launch)).await;
+    let options = Options { binary: old.clone(), ..Options::default() };
+    let mut cluster = Cluster::start_customized(3, options, |_, launch| backup.enable(launch)).await;
     backup.wait_until_saved(1, cluster.put_at(0, "first", "").await).await;
-    cluster.replace_program(0, decklog_program()).await;
+    cluster.replace_binary(0, decklog_program()).await;
     let mut times = Vec::new();
     for leader in [0, 1, 0] {
         cluster.transfer_leadership_to(leader).await;
@@ -27,33 +27,36 @@ async fn old_and_new_members_share_a_timeline() {
         backup.wait_until_saved(1, cluster.put_at(leader, "key", "after").await).await;
     }
     drop(cluster);
-    for program in [decklog_program(), &old] {
-        let verified = backup.run_program(program, &["backup", "verify", "URL"]).await;
-        let text = &verified.says(&["intact"]).text;
+    for binary in [decklog_program(), &old] {
+        let verified = backup.run_binary(binary, &["backup", "verify", "URL"]).await;
+        let text = &verified.succeeds_with(&["intact"]).text;
         assert!(!text.contains("GAP") && !text.contains("timeline 2"), "{text}");
         // A follower that writes the segment has applied the put a little after the leader has answered.
         for (revision, time) in &times {
-            let ran =
-                backup.run_program(program, &["restore", "--from", "URL", "--dry-run", "--time", time]).await;
+            let result =
+                backup.run_binary(binary, &["restore", "--from", "URL", "--dry-run", "--time", time]).await;
             // On a busy machine, a follower cannot vouch for its times.
-            if ran.text.contains("have no sure times") || ran.text.contains("have unreliable timestamps") {
+            if result.text.contains("have no sure times")
+                || result.text.contains("have unreliable timestamps")
+            {
                 continue;
             }
-            let found: i64 = ran.says(&[]).between("Found:  revision ", " ").parse().expect("a number");
-            assert!((revision - 1..=*revision).contains(&found), "{revision}: {}", ran.text);
+            let found: i64 =
+                result.succeeds_with(&[]).between("Found:  revision ", " ").parse().expect("a number");
+            assert!((revision - 1..=*revision).contains(&found), "{revision}: {}", result.text);
         }
     }
 }
 
 /// That release wrote the wrong time without a mark.
 #[tokio::test]
-async fn a_wrong_clock_in_an_old_backup_is_named() {
-    let backup = Backup::in_folder();
-    let Some(program) = old_program(&backup) else { return };
-    let launch = Launch { program, ..backup.launch(&[]) };
+async fn a_wrong_clock_in_an_old_backup_is_reported() {
+    let backup = Backup::in_dir();
+    let Some(binary) = old_binary(&backup) else { return };
+    let launch = Launch { program: binary, ..backup.launch(&[]) };
     let Some([_, after]) = clocks::write_through_a_jump(&backup, launch).await else { return };
-    let named = ["a clock was wrong: revision 3 at ", "is followed by revision 4 at "];
-    backup.restore(&["--dry-run", "--time", &after]).await.fails_with(&named);
-    backup.verify().await.says(&named);
+    let expected = ["a clock was wrong: revision 3 at ", "is followed by revision 4 at "];
+    backup.restore(&["--dry-run", "--time", &after]).await.fails_with(&expected);
+    backup.verify().await.succeeds_with(&expected);
     assert_eq!(backup.restored_state(&["--revision=5"]).await.texts(), ["key=5"]);
 }

@@ -21,7 +21,7 @@ use crate::cluster::recorder::{Caller, Recorder};
 const MAX_PAUSE_MS: u64 = 8;
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(20);
 /// The greatest distance of reads of the past from the newest revision.
-const MAX_DISTANCE: i64 = 300;
+const MAX_REVISIONS_BACK: i64 = 300;
 
 pub struct KvLoad {
     pub caller: Caller,
@@ -35,7 +35,7 @@ pub struct KvLoad {
 
 impl KvLoad {
     pub async fn run(mut self) {
-        while !self.recorder.is_over() {
+        while !self.recorder.is_stopped() {
             let pause = match self.send_request().await {
                 Ok(()) => Duration::from_millis(self.random.random_range(0..MAX_PAUSE_MS)),
                 Err(_recorded) => PAUSE_AFTER_FAILURE,
@@ -78,9 +78,9 @@ impl KvLoad {
     async fn get(&mut self) -> Result<(), Status> {
         let key = self.key();
         let request = pb::RangeRequest { key: key.clone().into(), ..pb::RangeRequest::default() };
-        let answer = self.recorder.record(self.caller, (&request).into(), self.kv.range(request)).await?;
+        let response = self.recorder.record(self.caller, (&request).into(), self.kv.range(request)).await?;
         let found =
-            answer.kvs.first().map_or(0, |pair| pair.decode().expect("the pair is valid").mod_revision);
+            response.kvs.first().map_or(0, |pair| pair.decode().expect("the pair is valid").mod_revision);
         self.seen_revisions.insert(key, found);
         Ok(())
     }
@@ -96,7 +96,7 @@ impl KvLoad {
         };
         if self.random.random_range(0..4) == 0 {
             let newest = self.recorder.acknowledged();
-            request.revision = self.random.random_range((newest - MAX_DISTANCE).max(1)..=newest);
+            request.revision = self.random.random_range((newest - MAX_REVISIONS_BACK).max(1)..=newest);
             // A member that is behind may not have this revision yet.
             request.serializable = false;
         }
@@ -124,9 +124,9 @@ impl KvLoad {
             success: vec![op(Op::RequestPut(put))],
             failure: vec![op(Op::RequestRange(get))],
         };
-        let answer = self.recorder.record(self.caller, (&request).into(), self.kv.txn(request)).await?;
-        if answer.succeeded {
-            self.seen_revisions.insert(key, answer.header.expect("the response has a header").revision);
+        let response = self.recorder.record(self.caller, (&request).into(), self.kv.txn(request)).await?;
+        if response.succeeded {
+            self.seen_revisions.insert(key, response.header.expect("the response has a header").revision);
         }
         Ok(())
     }

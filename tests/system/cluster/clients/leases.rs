@@ -32,7 +32,7 @@ pub struct LeaseLoad {
 impl LeaseLoad {
     pub async fn run(mut self) {
         let mut ids_to_revoke = Vec::new();
-        while !self.recorder.is_over() {
+        while !self.recorder.is_stopped() {
             self.leases_granted += 1;
             let id = i64::try_from(self.caller.client).expect("there are few clients") * 1000
                 + self.leases_granted;
@@ -97,9 +97,9 @@ impl LeaseLoad {
     async fn keep_alive(&mut self, id: i64) -> Result<i64, Status> {
         let requests = tokio_stream::once(pb::LeaseKeepAliveRequest { id });
         let first = async {
-            let mut answers = self.lease.lease_keep_alive(requests).await?.into_inner();
-            let answer = answers.message().await?;
-            answer.map(tonic::Response::new).ok_or_else(|| Status::unavailable("the stream ended"))
+            let mut responses = self.lease.lease_keep_alive(requests).await?.into_inner();
+            let response = responses.message().await?;
+            response.map(tonic::Response::new).ok_or_else(|| Status::unavailable("the stream ended"))
         };
         Ok(self.recorder.record(self.caller, Request::LeaseKeepAlive { id }, first).await?.ttl)
     }

@@ -74,23 +74,23 @@ impl WatchLoad {
             client.watch(ReceiverStream::new(receiver)),
         );
         let opened = opened.await.map_err(|_elapsed| Status::cancelled("the watch took too long to open"))?;
-        let mut answers = opened?.into_inner();
+        let mut responses = opened?.into_inner();
         let mut progress = tokio::time::interval(PROGRESS_INTERVAL);
         let mut last_seen = 0;
         loop {
-            let answer = tokio::select! {
-                answer = answers.message() => answer?,
+            let message = tokio::select! {
+                message = responses.message() => message?,
                 _ = progress.tick() => {
                     // While the request stream is full, the request is dropped. The next tick sends another one.
                     drop(requests.try_send(request(RequestUnion::ProgressRequest(Default::default()))));
                     continue;
                 }
             };
-            let Some(answer) = answer else { return Err(Status::unavailable("the stream ended")) };
-            let response = WatchResponse::new(self.recorder.now_ns(), &answer);
+            let Some(message) = message else { return Err(Status::unavailable("the stream ended")) };
+            let response = WatchResponse::new(self.recorder.now_ns(), &message);
             last_seen = response.delivered_through().unwrap_or(0).max(last_seen);
             session.responses.push(response);
-            if answer.canceled || last_seen >= self.last_revision.load(Ordering::Relaxed) {
+            if message.canceled || last_seen >= self.last_revision.load(Ordering::Relaxed) {
                 return Ok(());
             }
         }

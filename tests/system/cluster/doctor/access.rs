@@ -21,14 +21,14 @@ async fn an_endpoint_that_is_no_etcd_gets_one_line() {
             open.push(socket);
         }
     });
-    for (words, cause) in [
+    for (args, cause) in [
         (format!("{address}"), "does not speak gRPC: check the port"),
         (format!("https://{address}"), "does not speak TLS"),
         (format!("{address},htps://{address}"), "is not a valid http"),
         (format!("{address} --metrics-urls=ftp://{address}"), "is not a valid http"),
         (format!("http://root:classified@{address}"), "use --user"),
     ] {
-        let output = decklog(&format!("doctor --dial-timeout=7s --endpoints={words}")).await;
+        let output = decklog(&format!("doctor --dial-timeout=7s --endpoints={args}")).await;
         let text = output.stdout_text() + &output.stderr_text();
         assert_eq!((output.code, text.lines().count()), (Some(1), 1), "{text}");
         assert!(text.contains(cause) && !text.contains("classified"), "{text}");
@@ -37,12 +37,12 @@ async fn an_endpoint_that_is_no_etcd_gets_one_line() {
 
 #[tokio::test]
 async fn credentials_go_only_to_trusted_members_and_http_needs_none() {
-    join_all(programs().map(async |program| {
-        let (mut cluster, url) = start(&program, 3, room_for_a_learner(&program)).await;
+    join_all(server_binaries().map(async |binary| {
+        let (mut cluster, url) = start(&binary, 3, spare_learner_flags(&binary)).await;
         let learner = add_learner(&mut cluster).await;
         cluster.launch(learner).await;
         finds(&url, &[]).await;
-        turn_on_users(&url).await;
+        enable_auth(&url).await;
         let port = cluster.urls()[1].rsplit(':').next().and_then(|port| port.parse().ok()).expect("a port");
         let calls = || {
             let page = http_client::get(port, "/metrics").body;
@@ -76,12 +76,12 @@ async fn credentials_go_only_to_trusted_members_and_http_needs_none() {
 
 /// As through a tunnel, another program listens at a URL that a member advertises.
 #[tokio::test]
-async fn no_tool_calls_a_stranger_with_credentials() {
-    for program in programs() {
-        let stranger = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-        stranger.set_nonblocking(true).expect("it is a socket");
-        let port = stranger.local_addr().expect("it is bound").port();
-        let options = Options { program, ..Options::with_flags(&["--bcrypt-cost=4"]) };
+async fn no_tool_sends_credentials_to_an_unverified_url() {
+    for binary in server_binaries() {
+        let unrelated = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+        unrelated.set_nonblocking(true).expect("it is a socket");
+        let port = unrelated.local_addr().expect("it is bound").port();
+        let options = Options { binary, ..Options::with_flags(&["--bcrypt-cost=4"]) };
         let cluster = Cluster::start_customized(3, options, |member, launch| {
             launch
                 .more_flags
@@ -89,16 +89,16 @@ async fn no_tool_calls_a_stranger_with_credentials() {
         });
         let cluster = cluster.await;
         let (two, all) = (cluster.urls()[..2].join(","), cluster.urls().join(","));
-        turn_on_users(&two).await;
-        let ask = async |words: &str, endpoints: &str| {
+        enable_auth(&two).await;
+        let run_tool = async |args: &str, endpoints: &str| {
             let output = decklog(&format!(
-                "{words} --user=root:classified --command-timeout=50s --endpoints={endpoints}"
+                "{args} --user=root:classified --command-timeout=50s --endpoints={endpoints}"
             ))
             .await;
             output.stdout_text() + &output.stderr_text()
         };
         for step in ["check", "status", "finish", "back --to=3.5"] {
-            let text = ask(&format!("move {step}"), &two).await;
+            let text = run_tool(&format!("move {step}"), &two).await;
             assert!(
                 text.contains(&format!(
                     "m2 does not respond: http://localhost:{port} does not use verified TLS"
@@ -106,19 +106,19 @@ async fn no_tool_calls_a_stranger_with_credentials() {
                 "{text}"
             );
         }
-        let text = ask("move check", &all).await;
+        let text = run_tool("move check", &all).await;
         assert!(text.contains("authentication is enabled") && !text.contains("does not respond"), "{text}");
-        assert!(ask_console(&two).await.contains("credentials were not sent"));
-        assert!(!ask_console(&all).await.contains("\"error\""));
-        assert!(stranger.accept().is_err(), "a tool has connected to the stranger");
+        assert!(console_members(&two).await.contains("credentials were not sent"));
+        assert!(!console_members(&all).await.contains("\"error\""));
+        assert!(unrelated.accept().is_err(), "a tool has connected to the stranger");
         // Only the user can vouch for such a URL.
-        assert!(!ask("move check --cluster", &cluster.urls()[0]).await.contains("m1 does not respond"));
-        assert!(stranger.accept().is_ok());
+        assert!(!run_tool("move check --cluster", &cluster.urls()[0]).await.contains("m1 does not respond"));
+        assert!(unrelated.accept().is_ok());
     }
 }
 
 /// The answers of the members to `decklog ui`.
-async fn ask_console(endpoints: &str) -> String {
+async fn console_members(endpoints: &str) -> String {
     let mut command = Command::new(decklog_program());
     command.env_clear().args([
         "ui",
@@ -127,7 +127,7 @@ async fn ask_console(endpoints: &str) -> String {
         "--endpoints",
         endpoints,
     ]);
-    let answers = tokio::task::spawn_blocking(move || {
+    let response = tokio::task::spawn_blocking(move || {
         let console = CapturedProcess::spawn(&mut command);
         let text =
             String::from_utf8(console.wait_for_lines(1, LIMIT).expect("it prints a link")).expect("UTF-8");
@@ -140,16 +140,16 @@ async fn ask_console(endpoints: &str) -> String {
         socket.read_to_string(&mut page).expect("it answers");
         page
     });
-    let answers = answers.await.expect("no panic");
-    assert!(answers.contains("\"status\""), "{answers}");
-    answers
+    let response = response.await.expect("no panic");
+    assert!(response.contains("\"status\""), "{response}");
+    response
 }
 
 #[tokio::test]
-async fn metrics_on_another_port_are_skipped_until_it_is_named() {
-    for program in programs() {
+async fn metrics_on_another_port_are_skipped_until_it_is_specified() {
+    for binary in server_binaries() {
         let http = format!("http://127.0.0.1:{}", free_port());
-        let server = Server::start(&program, &[&format!("--listen-client-http-urls={http}")]).await;
+        let server = Server::start(&binary, &[&format!("--listen-client-http-urls={http}")]).await;
         let url = server.launch.client_url();
         finds(&url, &["skipped"]).await.says("Add --metrics-urls");
         assert_eq!(decklog(&format!("doctor --strict --interval=0 --endpoints={url}")).await.code, Some(1));
@@ -158,7 +158,7 @@ async fn metrics_on_another_port_are_skipped_until_it_is_named() {
 }
 
 #[tokio::test]
-async fn members_that_advertise_one_url_are_skipped_until_they_are_named() {
+async fn members_that_advertise_one_url_are_skipped_until_listed() {
     let (mut cluster, url) = start(decklog_program(), 3, &[]).await;
     restart(&mut cluster, 1, &[&format!("--advertise-client-urls={url}")]).await;
     finds(&url, &["skipped"]).await.says("Add its address");
@@ -168,8 +168,8 @@ async fn members_that_advertise_one_url_are_skipped_until_they_are_named() {
 /// The members listen on loopback. They only advertise another address, which nobody calls.
 #[tokio::test]
 async fn missing_protections_are_found() {
-    for program in programs() {
-        let mut launch = Launch::new(&program, &["--bcrypt-cost=4"]);
+    for binary in server_binaries() {
+        let mut launch = Launch::new(&binary, &["--bcrypt-cost=4"]);
         let url = launch.client_url();
         launch.more_flags.extend([
             format!("--advertise-client-urls=http://0.0.0.0:{}", launch.client_port),
@@ -181,7 +181,7 @@ async fn missing_protections_are_found() {
             .await
             .says("peer URL does not use TLS")
             .says("client URL does not use TLS");
-        turn_on_users(&url).await;
+        enable_auth(&url).await;
         assert!(
             !finds(&format!("{url} --user=root:classified"), &["warning security"]).await.has("nor a login")
         );
@@ -190,8 +190,8 @@ async fn missing_protections_are_found() {
 
 #[tokio::test]
 async fn old_and_optional_certificates_are_found() {
-    for program in programs() {
-        let mut launch = Launch::new(&program, &[]);
+    for binary in server_binaries() {
+        let mut launch = Launch::new(&binary, &[]);
         let authority = Authority::new(launch.folder.path());
         let sign =
             |name, to| authority.sign(name, &CertificateOptions { from: -9, to, ..Default::default() });
@@ -203,11 +203,11 @@ async fn old_and_optional_certificates_are_found() {
             "--key-file=server.key".to_owned(),
         ]);
         let [ca, cert, key] = ["ca.crt", "client.crt", "client.key"].map(|name| authority.file(name));
-        let words = format!("{url} --cacert={ca} --cert={cert} --key={key}");
+        let args = format!("{url} --cacert={ca} --cert={cert} --key={key}");
         sign("server", 3);
         sign("client", 5);
         let process = launch.spawn();
-        finds(&words, &["warning certificate", "warning security"])
+        finds(&args, &["warning certificate", "warning security"])
             .await
             .says("in 3.0 days")
             .says("--cert expires in 5.0 days");
@@ -217,13 +217,13 @@ async fn old_and_optional_certificates_are_found() {
         sign("client", 365);
         launch.more_flags.extend(["--client-cert-auth".to_owned(), format!("--trusted-ca-file={ca}")]);
         let process = launch.spawn();
-        finds(&words, &[]).await;
+        finds(&args, &[]).await;
         drop(process);
 
         sign("server", -1);
         let _process = launch.spawn();
         until("the expired certificate is named", async || {
-            decklog(&format!("doctor --endpoints={words}"))
+            decklog(&format!("doctor --endpoints={args}"))
                 .await
                 .stderr_text()
                 .contains("certificate has expired")
@@ -235,9 +235,9 @@ async fn old_and_optional_certificates_are_found() {
 /// etcd has no metric for its certificates, so the doctor judges the chain that it shows.
 #[tokio::test]
 async fn a_ca_that_expires_first_is_reported() {
-    for program in programs() {
-        let mut launch = Launch::new(&program, &[]);
-        let authority = Authority::ending_in(launch.folder.path(), 6);
+    for binary in server_binaries() {
+        let mut launch = Launch::new(&binary, &[]);
+        let authority = Authority::expiring_in(launch.folder.path(), 6);
         ["server", "client"].iter().for_each(|name| authority.sign(name, &CertificateOptions::default()));
         let url = format!("https://127.0.0.1:{}", launch.client_port);
         launch.more_flags.extend(["listen", "advertise"].map(|flag| format!("--{flag}-client-urls={url}")));
@@ -246,12 +246,12 @@ async fn a_ca_that_expires_first_is_reported() {
         launch.more_flags.extend(files.split(' ').map(str::to_owned));
         let [ca, cert, key] = ["ca.crt", "client.crt", "client.key"].map(|name| authority.file(name));
         let _process = launch.spawn();
-        let is_decklog = program == decklog_program();
+        let is_decklog = binary == decklog_program();
         // The finding about `cert-file` comes from the metric.
-        let own =
+        let expected =
             if is_decklog { "in cert-file expires in 6.0 days" } else { "for clients expires in 6.0 days" };
         until_report(&format!("{url} --cacert={ca} --cert={cert} --key={key}"), |report| {
-            report.has_only(&["warning certificate"]) && report.has(own)
+            report.has_only(&["warning certificate"]) && report.has(expected)
         })
         .await
         .says("--cert expires in 6.0 days")
@@ -261,7 +261,7 @@ async fn a_ca_that_expires_first_is_reported() {
 }
 
 #[tokio::test]
-async fn a_member_with_a_wrong_certificate_is_not_called_down() {
+async fn a_member_with_a_wrong_certificate_is_not_reported_as_down() {
     let good = Server::start(decklog_program(), &[]).await;
     let mut launch = Launch::new(decklog_program(), &["--cert-file=server.crt", "--key-file=server.key"]);
     let authority = Authority::new(launch.folder.path());
@@ -271,9 +271,9 @@ async fn a_member_with_a_wrong_certificate_is_not_called_down() {
     let _process = launch.spawn();
     let endpoints = format!("{},{url}", good.launch.client_url());
     let trusting = format!("{endpoints} --cacert={}", authority.file("ca.crt"));
-    for (words, remedy) in
+    for (args, remedy) in
         [(trusting, "Add that name to its certificate"), (endpoints, "Compare its TLS flags")]
     {
-        assert!(!until_report(&words, |report| report.has(remedy)).await.has("Start it"));
+        assert!(!until_report(&args, |report| report.has(remedy)).await.has("Start it"));
     }
 }

@@ -14,14 +14,14 @@ fn cut(cluster: &Cluster, one: usize, other: usize) {
 
 #[tokio::test]
 async fn a_member_that_restarts_without_a_quorum_is_explained() {
-    join_all(programs().map(async |program| {
-        let (mut cluster, url) = start(&program, 3, &[]).await;
+    join_all(server_binaries().map(async |binary| {
+        let (mut cluster, url) = start(&binary, 3, &[]).await;
         (0..3).for_each(|member| cluster.kill(member));
         let metrics = format!("http://127.0.0.1:{}", free_port());
         cluster.add_flags(0, &[&format!("--listen-metrics-urls={metrics}")]);
         let _survivor = cluster.spawn(0);
         let report = finds(&url, &["problem unreachable", "skipped"]).await.says("docs/quorum-loss.md");
-        if program == decklog_program() {
+        if binary == decklog_program() {
             report.says("its /readyz reports");
         } else {
             report.says("only after it has reached a quorum").says("certificates").says("--metrics-urls");
@@ -37,8 +37,8 @@ async fn a_member_that_restarts_without_a_quorum_is_explained() {
 
 #[tokio::test]
 async fn a_member_that_is_cut_off_gets_one_finding_also_after_a_restart() {
-    join_all(programs().map(async |program| {
-        let (mut cluster, url) = start(&program, 3, &[]).await;
+    join_all(server_binaries().map(async |binary| {
+        let (mut cluster, url) = start(&binary, 3, &[]).await;
         cluster.transfer_leadership_to(0).await;
         (0..2).for_each(|other| cut(&cluster, other, 2));
         cluster.put_at(0, "key", "value").await;
@@ -48,7 +48,7 @@ async fn a_member_that_is_cut_off_gets_one_finding_also_after_a_restart() {
             .says("Other members are serving, so check the network");
         cluster.kill(2);
         let _member = cluster.spawn(2);
-        let waits = if program == decklog_program() {
+        let waits = if binary == decklog_program() {
             "its /readyz reports"
         } else {
             "The member accepts connections"
@@ -65,8 +65,8 @@ async fn a_member_that_is_cut_off_gets_one_finding_also_after_a_restart() {
 
 #[tokio::test]
 async fn a_failed_join_gets_a_remedy_that_needs_no_quorum() {
-    join_all(programs().map(async |program| {
-        let (mut cluster, url) = start(&program, 1, &[]).await;
+    join_all(server_binaries().map(async |binary| {
+        let (mut cluster, url) = start(&binary, 1, &[]).await;
         let failed_join = async |peer_url: &str| {
             ctl(&url, &format!("member add m1 --peer-urls={peer_url}")).await;
             let report = until_report(&url, |report| {
@@ -90,7 +90,7 @@ async fn a_failed_join_gets_a_remedy_that_needs_no_quorum() {
         finds(&url, &[]).await;
 
         add(&mut cluster, false).await;
-        finds(&url, &["problem quorum"]).await.follow(&url, "etcdctl member remove").await;
+        finds(&url, &["problem quorum"]).await.run_remedy(&url, "etcdctl member remove").await;
         finds(&url, &[]).await;
     }))
     .await;
@@ -98,11 +98,11 @@ async fn a_failed_join_gets_a_remedy_that_needs_no_quorum() {
 
 #[tokio::test]
 async fn a_broken_link_between_followers_is_found() {
-    join_all(programs().map(async |program| {
-        let (mut cluster, url) = start(&program, 3, &[STEADY]).await;
+    join_all(server_binaries().map(async |binary| {
+        let (mut cluster, url) = start(&binary, 3, &[STEADY]).await;
         cluster.transfer_leadership_to(0).await;
         cut(&cluster, 1, 2);
-        if program != decklog_program() {
+        if binary != decklog_program() {
             // etcd may count a connection until it is closed.
             restart(&mut cluster, 2, &[]).await;
         }
@@ -116,11 +116,11 @@ async fn a_broken_link_between_followers_is_found() {
 
 #[tokio::test]
 async fn a_lost_quorum_is_not_blamed_on_the_password() {
-    join_all(programs().map(async |program| {
-        let is_decklog = program == decklog_program();
+    join_all(server_binaries().map(async |binary| {
+        let is_decklog = binary == decklog_program();
         let flags = if is_decklog { &["--initial-cluster-state=auto"][..] } else { &[] };
-        let (mut cluster, url) = start(&program, 3, flags).await;
-        turn_on_users(&url).await;
+        let (mut cluster, url) = start(&binary, 3, flags).await;
+        enable_auth(&url).await;
         let all = format!("{} --user=root:classified", cluster.urls().join(","));
         (1..3).for_each(|member| cluster.kill(member));
         let report = until_report(&all, |report| {
@@ -139,9 +139,9 @@ async fn a_lost_quorum_is_not_blamed_on_the_password() {
 /// The members are in containers, or behind a tunnel. So their URLs lead nowhere, or to an unrelated cluster.
 #[tokio::test]
 async fn urls_that_do_not_work_from_here_are_no_problem() {
-    for program in programs() {
-        let stranger = Server::start(&program, &[]).await;
-        let shared = format!("http://0.0.0.0:{}", stranger.launch.client_port);
+    for binary in server_binaries() {
+        let unrelated = Server::start(&binary, &[]).await;
+        let shared = format!("http://0.0.0.0:{}", unrelated.launch.client_port);
         let closed = || format!("http://127.0.0.1:{}", free_port());
         let cases = [
             [shared.clone(), shared.clone(), shared.clone()],
@@ -149,7 +149,7 @@ async fn urls_that_do_not_work_from_here_are_no_problem() {
             [(); 3].map(|()| closed()),
         ];
         for urls in cases {
-            let options = Options { program: program.clone(), ..Options::default() };
+            let options = Options { binary: binary.clone(), ..Options::default() };
             let cluster = Cluster::start_customized(3, options, |member, launch| {
                 launch.more_flags.push(format!("--advertise-client-urls={}", urls[member]));
             });
@@ -167,9 +167,9 @@ async fn urls_that_do_not_work_from_here_are_no_problem() {
 
 #[tokio::test]
 async fn a_member_that_is_down_is_found_through_a_tunnel() {
-    for program in programs() {
+    for binary in server_binaries() {
         let mut cluster =
-            Cluster::start_customized(3, Options { program, ..Options::default() }, |_, launch| {
+            Cluster::start_customized(3, Options { binary, ..Options::default() }, |_, launch| {
                 launch.more_flags.push(format!("--advertise-client-urls=http://127.0.0.1:{}", free_port()));
             })
             .await;

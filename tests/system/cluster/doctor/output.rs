@@ -74,10 +74,10 @@ async fn the_certificates_of_the_host_are_suggested_and_never_used_unasked() {
         ("k3s", "var/lib/rancher/k3s/server/tls/etcd", rancher),
         ("RKE2", "var/lib/rancher/rke2/server/tls/etcd", rancher),
     ];
-    for program in programs() {
-        let mut launch = Launch::new(&program, &[]);
-        let (folder, address) = (launch.folder.clone(), format!("127.0.0.1:{}", launch.client_port));
-        let (root, authority) = (folder.path(), Authority::new(folder.path()));
+    for binary in server_binaries() {
+        let mut launch = Launch::new(&binary, &[]);
+        let (dir, address) = (launch.folder.clone(), format!("127.0.0.1:{}", launch.client_port));
+        let (root, authority) = (dir.path(), Authority::new(dir.path()));
         ["etc", "var/lib"].iter().for_each(|path| fs::create_dir_all(root.join(path)).expect("a new folder"));
         if on_host(root, "true").await.code != Some(0) {
             return skip_on_this_machine("the certificates of the host", "it cannot have mounts of its own");
@@ -93,12 +93,12 @@ async fn the_certificates_of_the_host_are_suggested_and_never_used_unasked() {
         launch.more_flags.push(format!("--listen-metrics-urls={metrics}"));
         let _process = launch.spawn();
         let files = ["ca.crt", "client.crt", "client.key"].map(|name| authority.file(name));
-        let own = format!("{address} --cacert={} --cert={} --key={}", files[0], files[1], files[2]);
-        finds(&own, &[]).await;
-        ctl(&own, "put key value").await;
+        let tls_args = format!("{address} --cacert={} --cert={} --key={}", files[0], files[1], files[2]);
+        finds(&tls_args, &[]).await;
+        ctl(&tls_args, "put key value").await;
 
         let tool =
-            |words: &str| format!("{} {}", decklog_program().display(), words.replace("ADDRESS", &address));
+            |args: &str| format!("{} {}", decklog_program().display(), args.replace("ADDRESS", &address));
         let doctor = "doctor --interval=0 --endpoints ADDRESS";
         assert_eq!(on_host(root, &tool(doctor)).await.stderr_text().lines().count(), 1);
         let others = [
@@ -113,8 +113,8 @@ async fn the_certificates_of_the_host_are_suggested_and_never_used_unasked() {
             for (from, to) in files.iter().zip(names) {
                 fs::copy(from, root.join(path).join(to)).expect("the file is copied");
             }
-            for words in [doctor].iter().chain(others.iter().filter(|_| name == "kubeadm")) {
-                let refused = on_host(root, &tool(words)).await;
+            for args in [doctor].iter().chain(others.iter().filter(|_| name == "kubeadm")) {
+                let refused = on_host(root, &tool(args)).await;
                 let text = refused.stderr_text();
                 assert!(
                     refused.code == Some(1) && text.contains(&format!("Found {name} etcd certificates")),
@@ -132,7 +132,7 @@ async fn the_certificates_of_the_host_are_suggested_and_never_used_unasked() {
                 let has_connected = followed.code == Some(0)
                     || text.contains("three voters")
                     || text.contains("on a snapshot");
-                assert!(has_connected && !text.contains("etcd certificates"), "{words}: {followed:?}");
+                assert!(has_connected && !text.contains("etcd certificates"), "{args}: {followed:?}");
             }
             fs::remove_dir_all(root.join(path)).expect("the folder is removed");
         }
@@ -145,7 +145,7 @@ async fn du_refers_etcd_to_a_snapshot() {
     let server = Server::start(&etcd, &["--bcrypt-cost=4"]).await;
     let url = server.launch.client_url();
     ctl(&url, "put /it's/large/key value").await;
-    turn_on_users(&url).await;
+    enable_auth(&url).await;
     let refused = decklog(&format!("du /it's/ --endpoints={url} --user=root:classified")).await.stderr_text();
     assert!(!refused.contains("classified"), "{refused}");
     let commands: Vec<_> = refused.lines().skip(1).collect();

@@ -19,17 +19,17 @@ async fn fill(cluster: &Cluster, key: impl Fn(usize) -> String) -> i64 {
 
 #[tokio::test]
 async fn each_cause_of_a_full_store_has_its_own_remedy() {
-    for program in programs() {
-        let is_etcd = program != decklog_program();
+    for binary in server_binaries() {
+        let is_etcd = binary != decklog_program();
         // etcd's file grows in steps, which could raise the alarm. So the quota is lowered only after the writes.
         let (small, large) = (["--quota-backend-bytes=4000000"], ["--quota-backend-bytes=100000000"]);
-        let (mut cluster, url) = start(&program, 1, &[]).await;
+        let (mut cluster, url) = start(&binary, 1, &[]).await;
         fill(&cluster, |_| "key".to_owned()).await;
         restart(&mut cluster, 0, &small).await;
         let report = finds(&url, &[if is_etcd { "warning space" } else { "warning history" }]).await;
         assert_eq!(report.has("defrag"), is_etcd);
         assert_eq!(decklog(&format!("doctor --strict --interval=0 --endpoints={url}")).await.code, Some(1));
-        report.follow(&url, "etcdctl").await;
+        report.run_remedy(&url, "etcdctl").await;
         finds(&url, &[]).await;
 
         if is_etcd {
@@ -38,7 +38,7 @@ async fn each_cause_of_a_full_store_has_its_own_remedy() {
             ctl(&url, &format!("compaction --physical {revision}")).await;
             // etcd counts the freed pages only after further writes, or a start.
             restart(&mut cluster, 0, &small).await;
-            finds(&url, &["warning space"]).await.says("is in use").follow(&url, "etcdctl defrag").await;
+            finds(&url, &["warning space"]).await.says("is in use").run_remedy(&url, "etcdctl defrag").await;
             finds(&url, &[]).await;
         }
 
@@ -56,22 +56,22 @@ async fn each_cause_of_a_full_store_has_its_own_remedy() {
         let report =
             finds(&url, &["problem alarm"]).await.says("NOSPACE").says("raise --quota-backend-bytes");
         assert!(!report.has("classified") && report.has("compaction --physical") == is_etcd, "{}", report.0);
-        assert!(report.follow(&url, "decklog").await.contains("/classified/"));
+        assert!(report.run_remedy(&url, "decklog").await.contains("/classified/"));
         restart(&mut cluster, 0, &large).await;
-        finds(&url, &["problem alarm"]).await.follow(&url, "etcdctl alarm disarm").await;
+        finds(&url, &["problem alarm"]).await.run_remedy(&url, "etcdctl alarm disarm").await;
         finds(&url, &[]).await;
     }
 }
 
 #[tokio::test]
 async fn a_slow_disk_is_found() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let Some(library) = library_or_skip("a_slow_disk_is_found", "bad_disk", folder.path()) else { return };
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let Some(library) = library_or_skip("a_slow_disk_is_found", "bad_disk", dir.path()) else { return };
     let cluster = Cluster::start_customized(1, Options::default(), |_, launch| {
         launch.variables = bad_disk::variables(&library, launch.folder.path());
     })
     .await;
-    bad_disk::begin(cluster.folder(0), "slow-sync", "data");
+    bad_disk::inject(cluster.work_dir(0), "slow-sync", "data");
     for _ in 0..12 {
         cluster.put_at(0, "key", "value").await;
     }
@@ -80,8 +80,8 @@ async fn a_slow_disk_is_found() {
 
 #[tokio::test]
 async fn a_failing_backup_is_found() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let (target, away) = (folder.path().join("target"), folder.path().join("away"));
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let (target, away) = (dir.path().join("target"), dir.path().join("away"));
     fs::create_dir(&target).expect("the folder is made");
     let (cluster, url) = start(decklog_program(), 1, &[&format!("--backup-to={}", target.display())]).await;
     fs::write(&away, "").expect("the file is written");
@@ -153,13 +153,13 @@ async fn a_full_store_without_metrics_gets_a_remedy_that_works() {
     .await;
     let report =
         finds(&url, &["problem alarm", "skipped"]).await.says("compaction --physical").says("defrag");
-    report.follow(&url, "etcdctl").await;
+    report.run_remedy(&url, "etcdctl").await;
     ctl(&url, &put).await;
     finds(&url, &["skipped"]).await;
 }
 
 #[tokio::test]
-async fn a_member_that_does_not_flush_is_found() {
+async fn a_member_without_fsync_is_found() {
     let server = Server::start(decklog_program(), &["--unsafe-no-fsync"]).await;
     finds(&server.launch.client_url(), &["warning disk"]).await.says("without --unsafe-no-fsync");
 }

@@ -3,9 +3,9 @@
 use super::*;
 
 /// Returns the cluster, the URL of its first voter, and that of the standby `dr-3`, which is its last member.
-async fn with_standby(program: &Path, voters: usize) -> (Cluster, String, String) {
+async fn with_standby(binary: &Path, voters: usize) -> (Cluster, String, String) {
     let flags = ["--strict-reconfig-check=false", "--bcrypt-cost=4"];
-    let options = Options { program: program.to_owned(), ..Options::with_flags(&flags) };
+    let options = Options { binary: binary.to_owned(), ..Options::with_flags(&flags) };
     let mut cluster = Cluster::start_with(voters, options).await;
     let standby = add_learner(&mut cluster).await;
     let mut peers: Vec<_> =
@@ -20,20 +20,20 @@ async fn with_standby(program: &Path, voters: usize) -> (Cluster, String, String
 }
 
 /// Repeats a command until it has this exit code and prints this text. Returns its output.
-async fn prints(words: &str, code: i32, text: &str) -> String {
+async fn until_output(args: &str, code: i32, text: &str) -> String {
     let mut last = String::new();
     let found = wait_for(async || {
-        let output = decklog(words).await;
+        let output = decklog(args).await;
         last = output.stdout_text() + &output.stderr_text();
         (output.code == Some(code) && last.contains(text)).then(|| output.stdout_text())
     });
-    found.await.unwrap_or_else(|| panic!("{words}: {last}"))
+    found.await.unwrap_or_else(|| panic!("{args}: {last}"))
 }
 
 #[tokio::test]
-async fn a_standby_is_named_with_its_lag_and_hash_and_blocks_no_move() {
-    for program in programs() {
-        let (mut cluster, voter, standby) = with_standby(&program, 3).await;
+async fn a_standby_is_listed_with_its_lag_and_hash_and_blocks_no_migration() {
+    for binary in server_binaries() {
+        let (mut cluster, voter, standby) = with_standby(&binary, 3).await;
         let revision = cluster.put_at(0, "key", "value").await;
         let both = format!("{standby},{voter}");
         finds(&voter, &["skipped"]).await.says("3 members running").says("dr-3 is a standby.");
@@ -45,29 +45,29 @@ async fn a_standby_is_named_with_its_lag_and_hash_and_blocks_no_move() {
         ctl(&voter, &format!("compaction --physical {revision}")).await;
         finds(&format!("{both} --hash"), &[]).await.says("matches");
 
-        let json = prints(&format!("move check -w json --endpoints={both}"), 0, "standby").await;
+        let json = until_output(&format!("move check -w json --endpoints={both}"), 0, "standby").await;
         let members = &serde_json::from_str::<Value>(&json).expect("JSON")["members"];
         assert!(members[3]["lag_seconds"].is_number() && members[3]["diverged"] == false, "{json}");
         assert!(members[3]["hash"].is_number() && members[3]["hash"] == members[0]["hash"], "{json}");
-        let alone = prints(&format!("move status --endpoints={standby}"), 1, "add a voter").await;
+        let alone = until_output(&format!("move status --endpoints={standby}"), 1, "add a voter").await;
         assert!(alone.contains("has a lag of") && alone.contains(&members[0]["hash"].to_string()), "{alone}");
 
         cluster.kill(3);
         finds(&voter, &["warning standby"]).await.says("No voter is connected");
-        prints(&format!("move check --endpoints={both}"), 0, "dr-3 is unreachable").await;
-        prints(&format!("move status --endpoints={voter}"), 0, "The next member may stop").await;
-        prints(&format!("ctl endpoint health --cluster --endpoints={voter}"), 0, "is healthy").await;
+        until_output(&format!("move check --endpoints={both}"), 0, "dr-3 is unreachable").await;
+        until_output(&format!("move status --endpoints={voter}"), 0, "The next member may stop").await;
+        until_output(&format!("ctl endpoint health --cluster --endpoints={voter}"), 0, "is healthy").await;
     }
 }
 
 #[tokio::test]
-async fn a_standby_takes_a_place_only_in_a_mixed_cluster() {
+async fn a_standby_uses_a_learner_slot_only_in_a_mixed_cluster() {
     let (mut cluster, voter, standby) = with_standby(decklog_program(), 3).await;
     let both = format!("{voter},{standby}");
-    prints(&format!("move back --to=3.5 --endpoints={voter}"), 0, "").await;
+    until_output(&format!("move back --to=3.5 --endpoints={voter}"), 0, "").await;
     let report = finds(&both, &["warning quorum"]).await.says("--max-learners allows: dr-3.");
     cluster.kill(3);
-    report.follow(&voter, "decklog move finish").await;
+    report.run_remedy(&voter, "decklog move finish").await;
     cluster.launch(3).await;
     finds(&both, &[]).await;
 }
@@ -76,8 +76,8 @@ async fn a_standby_takes_a_place_only_in_a_mixed_cluster() {
 async fn a_standby_blocks_no_resize_and_shows_its_lag_without_a_login_or_a_voter() {
     let (mut cluster, voter, standby) = with_standby(decklog_program(), 1).await;
     restart(&mut cluster, 0, &["--name=db-0"]).await;
-    prints(&format!("resize 1 --timeout=30s --endpoints={voter}"), 0, "Voters: db-0.").await;
-    turn_on_users(&voter).await;
+    until_output(&format!("resize 1 --timeout=30s --endpoints={voter}"), 0, "Voters: db-0.").await;
+    enable_auth(&voter).await;
     finds(&format!("{standby},{voter} --user=root:classified --hash"), &[]).await.says("matches");
     let alone = format!("{standby} --user=root:classified");
     finds(&alone, &["skipped"]).await.says("with a lag of").says("does not accept logins");
@@ -102,27 +102,27 @@ async fn a_diverged_standby_is_found() {
     cluster.launch(0).await;
     finds(&format!("{both} --hash"), &["problem standby"]).await.says("The standby's hash differs");
     // With one voter, this command fails anyway.
-    prints(&format!("move status --endpoints={both}"), 1, "dr-3 differs").await;
+    until_output(&format!("move status --endpoints={both}"), 1, "dr-3 differs").await;
 
     restart(&mut cluster, 1, &["--corrupt-check-time=100ms"]).await;
     finds(&both, &["problem standby"]).await.says("rejects reads");
     finds(&standby, &["problem standby", "skipped"]).await.says("If its data diverges");
-    prints(&format!("move status --endpoints={standby}"), 1, "differs").await;
+    until_output(&format!("move status --endpoints={standby}"), 1, "differs").await;
     cluster.kill(0);
     until_report(&standby, |report| report.has("Do not fail over")).await;
 }
 
 #[tokio::test]
-async fn a_leader_that_avoids_leading_is_named() {
+async fn a_leader_that_avoids_leading_is_reported() {
     let (mut cluster, url) = start(decklog_program(), 3, &["--avoid-leading"]).await;
     finds(&url, &[]).await.says(", which has --avoid-leading.");
     restart(&mut cluster, 2, &["--avoid-leading=false"]).await;
     // It may hand over before the doctor looks, but only once.
     let report = wait_for(async || {
         cluster.transfer_leadership_to(0).await;
-        Report::of(&url).await.filter(|report| report.has_only(&["warning leader"]))
+        Report::fetch(&url).await.filter(|report| report.has_only(&["warning leader"]))
     });
     let report = report.await.expect("the leader is reported");
-    report.follow(&cluster.urls().join(","), "etcdctl move-leader").await;
+    report.run_remedy(&cluster.urls().join(","), "etcdctl move-leader").await;
     assert!(!finds(&url, &[]).await.has("--avoid-leading"));
 }

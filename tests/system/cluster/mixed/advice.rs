@@ -7,7 +7,7 @@ use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 
 use super::{Mixed, decklog, etcd_3_5_or_skip};
 use crate::cluster::elections::STEADY;
-use crate::cluster::members::{Cluster, Options, channel, retry_until_answered};
+use crate::cluster::members::{Cluster, Options, channel, retry_until_ok};
 use crate::cluster::membership::{add_member, cluster_client};
 use crate::cluster::tls::use_https;
 use crate::support::http_client;
@@ -15,13 +15,13 @@ use crate::support::peers::peer_or_skip;
 use crate::support::until::{until, wait_for};
 
 /// Repeats a command until its outcome is the expected one, with this text.
-async fn expect(endpoints: &[String], words: &str, succeeds: bool, text: &str) {
-    let (line, mut seen) = (format!("{words} --endpoints {}", endpoints.join(",")), (false, String::new()));
+async fn expect(endpoints: &[String], args: &str, succeeds: bool, text: &str) {
+    let (line, mut seen) = (format!("{args} --endpoints {}", endpoints.join(",")), (false, String::new()));
     let outcome = wait_for(async || {
         seen = decklog(&line.split(' ').collect::<Vec<_>>()).await;
         (seen.0 == succeeds && seen.1.contains(text)).then_some(())
     });
-    assert!(outcome.await.is_some(), "decklog {words} does not say {text:?}: {seen:?}");
+    assert!(outcome.await.is_some(), "decklog {args} does not say {text:?}: {seen:?}");
 }
 
 #[tokio::test]
@@ -48,7 +48,7 @@ async fn the_check_finds_v2_data_and_downgrades() {
     let port = mixed.cluster.launch_of_stopped(2).client_port;
     mixed.cluster.launch(2).await;
     expect(&urls, "move check", false, "member m2 serves the v2 API").await;
-    let put = tokio::task::spawn_blocking(move || http_client::ask(port, "PUT", "/v2/keys/old?value=1"));
+    let put = tokio::task::spawn_blocking(move || http_client::send(port, "PUT", "/v2/keys/old?value=1"));
     assert_eq!(put.await.expect("no panic").status, 201);
     expect(&urls, "move check", false, "member m2 has v2 API data, such as \"/old\"").await;
 }
@@ -73,7 +73,7 @@ async fn the_status_compares_the_member_lists() {
 }
 
 #[tokio::test]
-async fn members_with_one_client_url_can_finish() {
+async fn members_with_one_client_url_can_finalize() {
     let cluster = Cluster::start_customized(3, Options::default(), {
         let mut shared = None;
         move |_, launch| {
@@ -88,7 +88,7 @@ async fn members_with_one_client_url_can_finish() {
 }
 
 #[tokio::test]
-async fn the_way_back_names_its_conditions() {
+async fn rollback_reports_its_conditions() {
     let cluster = Cluster::start_with(3, Options::with_flags(&["--bcrypt-cost=4"])).await;
     let urls = cluster.urls();
     for (to, text) in [
@@ -105,14 +105,14 @@ async fn the_way_back_names_its_conditions() {
     expect(urls, "move back --to 3.6", false, "etcd cannot parse the peer URL").await;
     expect(urls, &update, true, "").await;
 
-    for words in ["ctl user add root:root", "ctl user grant-role root root", "ctl auth enable"] {
-        expect(urls, words, true, "").await;
+    for args in ["ctl user add root:root", "ctl user grant-role root root", "ctl auth enable"] {
+        expect(urls, args, true, "").await;
     }
     expect(urls, "move status", false, "user name is empty): add --user root").await;
-    for words in ["move back --to 3.6 --user=root:root", "move status --user=root:root"] {
+    for args in ["move back --to 3.6 --user=root:root", "move status --user=root:root"] {
         expect(
             urls,
-            words,
+            args,
             true,
             "Authentication is enabled, so etcd and Decklog cannot run in a mixed cluster: stop all",
         )
@@ -122,7 +122,7 @@ async fn the_way_back_names_its_conditions() {
 
 /// Small pairs take half as much again in etcd's file.
 #[tokio::test]
-async fn the_way_back_respects_the_quota_of_etcd() {
+async fn rollback_respects_the_quota_of_etcd() {
     let cluster = Cluster::start_with(1, Options::with_flags(&["--quota-backend-bytes=2097152"])).await;
     let (urls, kv) = (cluster.urls(), KvClient::new(channel(&cluster.urls()[0])));
     expect(urls, "move back --to 3.5", true, "Members can now roll back").await;
@@ -132,7 +132,7 @@ async fn the_way_back_respects_the_quota_of_etcd() {
     };
     let txn = pb::TxnRequest { success: (1..=128).map(put).collect(), ..Default::default() };
     for _ in 0..360 {
-        retry_until_answered(async || kv.clone().txn(txn.clone()).await).await;
+        retry_until_ok(async || kv.clone().txn(txn.clone()).await).await;
     }
     expect(urls, "move status", false, "would soon raise NOSPACE").await;
     expect(urls, "move finish", true, "finished").await;

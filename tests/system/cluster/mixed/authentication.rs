@@ -8,9 +8,9 @@ use decklog::wire::etcdserverpb::kv_client::KvClient;
 use tokio::time::timeout;
 use tonic::Request;
 
-use super::{Mixed, decklog, etcd_3_5_or_skip, etcd_as};
+use super::{Mixed, decklog, etcd_3_5_or_skip, etcd_with_version};
 use crate::cluster::elections::STEADY;
-use crate::cluster::members::{channel, retry_until_answered};
+use crate::cluster::members::{channel, retry_until_ok};
 use crate::cluster::membership::add_member;
 use crate::cluster::tls::use_https;
 use crate::support::server::decklog_program;
@@ -26,14 +26,13 @@ impl Root {
     async fn enable_authentication(mixed: &Mixed) -> Self {
         let url = mixed.cluster.urls()[1].clone();
         mixed.cluster.transfer_leadership_to(1).await;
-        for words in ["user add root:root", "user grant-role root root", "auth enable"] {
-            let line = format!("ctl --command-timeout=30s --endpoints {url} {words}");
+        for args in ["user add root:root", "user grant-role root root", "auth enable"] {
+            let line = format!("ctl --command-timeout=30s --endpoints {url} {args}");
             let (succeeded, text) = decklog(&line.split(' ').collect::<Vec<_>>()).await;
-            assert!(succeeded, "{words}: {text}");
+            assert!(succeeded, "{args}: {text}");
         }
         let login = pb::AuthenticateRequest { name: "root".into(), password: "root".into() };
-        let login =
-            retry_until_answered(async || AuthClient::new(channel(&url)).authenticate(login.clone()).await);
+        let login = retry_until_ok(async || AuthClient::new(channel(&url)).authenticate(login.clone()).await);
         Self { token: login.await.into_inner().token, url }
     }
 
@@ -45,8 +44,7 @@ impl Root {
 
     async fn put(&self, bytes: usize) {
         let put = pb::PutRequest { key: "key".into(), value: vec![7; bytes].into(), ..Default::default() };
-        retry_until_answered(async || KvClient::new(channel(&self.url)).put(self.request(put.clone())).await)
-            .await;
+        retry_until_ok(async || KvClient::new(channel(&self.url)).put(self.request(put.clone())).await).await;
     }
 
     async fn disable_authentication(self) {
@@ -70,9 +68,9 @@ async fn a_member_returns_when_authentication_is_disabled() {
     root.put(1).await;
     // A login is a write. It must not succeed, however long the client waits.
     let login = pb::AuthenticateRequest { name: "root".into(), password: "root".into() };
-    let mut ours = AuthClient::new(channel(&mixed.cluster.urls()[0]));
-    let answer = timeout(Duration::from_secs(2), ours.authenticate(login)).await;
-    assert!(!matches!(answer, Ok(Ok(_))), "{answer:?}");
+    let mut at_decklog = AuthClient::new(channel(&mixed.cluster.urls()[0]));
+    let result = timeout(Duration::from_secs(2), at_decklog.authenticate(login)).await;
+    assert!(!matches!(result, Ok(Ok(_))), "{result:?}");
 
     let comparisons = || mixed.cluster.log(0).matches("all members have the same data").count();
     let before = comparisons();
@@ -88,10 +86,13 @@ async fn a_member_returns_when_authentication_is_disabled() {
 #[tokio::test]
 async fn a_new_member_replays_earlier_limits() {
     let Some(etcd) = etcd_3_5_or_skip("the log of an upgraded cluster") else { return };
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let mut mixed =
-        Mixed::start_unchecked(etcd_as(&etcd, "3.4.99", folder.path()), 2, &["--bcrypt-cost=4", STEADY])
-            .await;
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let mut mixed = Mixed::start_unchecked(
+        etcd_with_version(&etcd, "3.4.99", dir.path()),
+        2,
+        &["--bcrypt-cost=4", STEADY],
+    )
+    .await;
     mixed.cluster.wait_for_log(1, "set initial cluster version").await;
     let root = Root::enable_authentication(&mixed).await;
     for _ in 0..16 {

@@ -34,14 +34,14 @@ async fn large_data_is_compared_without_pausing_etcd() {
         cluster.log(0).contains("no member has a different compaction hash")
     })
     .await;
-    let status = mixed.insist("status").await;
+    let status = mixed.retry_move("status").await;
     assert!(status.contains("The data was not compared"), "{status}");
-    assert!(!mixed.ask("finish").await.0);
+    assert!(!mixed.run_move("finish").await.0);
     assert_eq!(hashes(), before);
 
     // At the revision of a compaction, etcd would answer with the kept hash.
     cluster.put_at(1, "small", "").await;
-    let status = mixed.insist("status --hash").await;
+    let status = mixed.retry_move("status --hash").await;
     assert!(!status.contains("not compared"), "{status}");
     assert_ne!(hashes(), before);
 }

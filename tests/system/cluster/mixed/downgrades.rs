@@ -5,12 +5,12 @@ use crate::cluster::elections::STEADY;
 use crate::support::until::until;
 
 /// Repeats `downgrade` at member 1 until the status shows its result. etcd 3.5 applies the request, but never answers.
-async fn downgrade(mixed: &Mixed, words: &[&str], shows_result: impl Fn(bool, &str) -> bool) {
+async fn downgrade(mixed: &Mixed, args: &[&str], shows_result: impl Fn(bool, &str) -> bool) {
     let command = ["ctl", "--endpoints", &mixed.cluster.urls()[1], "--command-timeout=1s", "downgrade"];
-    until(&format!("the status shows the result of {words:?}"), async || {
-        let (_, answer) = decklog(&[&command, words].concat()).await;
-        let (succeeded, text) = mixed.ask("status").await;
-        println!("{answer}{text}");
+    until(&format!("the status shows the result of {args:?}"), async || {
+        let (_, output) = decklog(&[&command, args].concat()).await;
+        let (succeeded, text) = mixed.run_move("status").await;
+        println!("{output}{text}");
         shows_result(succeeded, &text)
     })
     .await;
@@ -43,7 +43,7 @@ async fn a_cancel_restores_the_cluster_version() {
     }
     mixed.cluster.stop(2).await;
     mixed.take_over(2).await;
-    mixed.insist("status").await;
+    mixed.retry_move("status").await;
 }
 
 /// Prevents this bug: Decklog did not see the downgrade in a snapshot. It took that for a cancel, and raised the

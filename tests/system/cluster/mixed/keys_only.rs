@@ -8,35 +8,36 @@ use decklog::wire::{EncodedKeyValue, KeyValue};
 
 use super::Mixed;
 use crate::cluster::leases::grant;
-use crate::cluster::members::{channel, retry_until_answered};
+use crate::cluster::members::{channel, retry_until_ok};
 
 /// The pairs from a range, from a transaction that only reads, and from one that writes.
-async fn answers(url: &str, range: &pb::RangeRequest) -> Vec<Vec<KeyValue>> {
+async fn responses(url: &str, range: &pb::RangeRequest) -> Vec<Vec<KeyValue>> {
     let mut kv = KvClient::new(channel(url));
-    let mut answers = vec![retry_until_answered(async || kv.range(range.clone()).await).await.into_inner()];
+    let mut responses = vec![retry_until_ok(async || kv.range(range.clone()).await).await.into_inner()];
     let read = Request::RequestRange(range.clone());
     let write = Request::RequestPut(pb::PutRequest { key: "other".into(), ..Default::default() });
     for operations in [vec![read.clone()], vec![write, read]] {
         let success = operations.into_iter().map(|it| pb::RequestOp { request: Some(it) }).collect();
         let txn = pb::TxnRequest { success, ..Default::default() };
-        let mut answer = retry_until_answered(async || kv.txn(txn.clone()).await).await.into_inner();
-        let Some(Response::ResponseRange(answer)) = answer.responses.pop().and_then(|it| it.response) else {
+        let mut response = retry_until_ok(async || kv.txn(txn.clone()).await).await.into_inner();
+        let Some(Response::ResponseRange(response)) = response.responses.pop().and_then(|it| it.response)
+        else {
             panic!("the last operation is a range");
         };
-        answers.push(answer);
+        responses.push(response);
     }
     let decode = |pair: &EncodedKeyValue| pair.decode().expect("the pair is valid");
-    answers.iter().map(|answer| answer.kvs.iter().map(decode).collect()).collect()
+    responses.iter().map(|response| response.kvs.iter().map(decode).collect()).collect()
 }
 
 /// Prevents this bug: Decklog left out the leases also next to etcd 3.5 and 3.6.
 #[tokio::test]
-async fn both_programs_give_the_same_leases() {
+async fn etcd_and_decklog_return_the_same_leases() {
     let Some(mut mixed) = Mixed::start("keys-only ranges in a mixed cluster", &[]).await else { return };
     let put = async |mixed: &Mixed, key: &'static str, lease| {
         let put = pb::PutRequest { key: key.into(), value: "v".into(), lease, ..Default::default() };
         let mut kv = KvClient::new(channel(&mixed.cluster.urls()[1]));
-        retry_until_answered(async || kv.put(put.clone()).await).await;
+        retry_until_ok(async || kv.put(put.clone()).await).await;
     };
     put(&mixed, "c", grant(&mixed.cluster, 1, 600).await).await;
     put(&mixed, "b", 0).await;
@@ -46,7 +47,7 @@ async fn both_programs_give_the_same_leases() {
     let range =
         pb::RangeRequest { key: "a".into(), range_end: "d".into(), keys_only: true, ..Default::default() };
     let urls = mixed.cluster.urls();
-    assert_eq!(answers(&urls[0], &range).await, answers(&urls[1], &range).await);
+    assert_eq!(responses(&urls[0], &range).await, responses(&urls[1], &range).await);
 
     // Long ranges take another way than short ones.
     let put =
@@ -54,7 +55,7 @@ async fn both_programs_give_the_same_leases() {
     for first in [0, 100, 200] {
         let success = (first..first + 100).map(|key| pb::RequestOp { request: Some(put(key)) }).collect();
         let txn = pb::TxnRequest { success, ..Default::default() };
-        retry_until_answered(async || KvClient::new(channel(&urls[1])).txn(txn.clone()).await).await;
+        retry_until_ok(async || KvClient::new(channel(&urls[1])).txn(txn.clone()).await).await;
     }
-    assert_eq!(answers(&urls[0], &range).await, answers(&urls[1], &range).await);
+    assert_eq!(responses(&urls[0], &range).await, responses(&urls[1], &range).await);
 }

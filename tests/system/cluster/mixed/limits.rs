@@ -3,7 +3,7 @@
 use decklog::wire::moving::SetMixedRequest;
 use decklog::wire::moving::move_client::MoveClient;
 
-use super::{Mixed, decklog, etcd_3_5_or_skip, etcd_as};
+use super::{Mixed, decklog, etcd_3_5_or_skip, etcd_with_version};
 use crate::cluster::lost_store::put_several;
 use crate::cluster::members::{Acknowledged, channel};
 use crate::cluster::network::Link;
@@ -13,8 +13,8 @@ use crate::support::until::until;
 #[tokio::test]
 async fn an_untested_etcd_needs_the_flag() {
     let Some(etcd) = etcd_3_5_or_skip("an_untested_etcd_needs_the_flag") else { return };
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let mut mixed = Mixed::start_unchecked(etcd_as(&etcd, "3.5.15", folder.path()), 3, &[]).await;
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let mut mixed = Mixed::start_unchecked(etcd_with_version(&etcd, "3.5.15", dir.path()), 3, &[]).await;
     mixed
         .wait_for_refusal("check", &["it runs etcd 3.5.15, but only etcd 3.5.16", "brief downtime instead"])
         .await;
@@ -34,13 +34,13 @@ async fn an_untested_etcd_needs_the_flag() {
     mixed.cluster.transfer_leadership_to(0).await;
     put_several(&mixed.cluster, 1, "with the flag", &mut acknowledged).await;
     mixed.wait_for_refusal("status", &["which runs etcd 3.5.15, because only"]).await;
-    mixed.insist("status --mix-with-untested-etcd").await;
+    mixed.retry_move("status --mix-with-untested-etcd").await;
     mixed.cluster.check(&acknowledged).await;
 }
 
 /// Member 2 stops after the checks of the finish, but before the entry arrives. Member 1 stops after that.
 #[tokio::test]
-async fn an_export_during_the_finish_loses_nothing() {
+async fn an_export_during_finalization_loses_nothing() {
     let Some(mut mixed) = Mixed::start("an export during the finish", &[]).await else { return };
     for member in 0..3 {
         mixed.cluster.stop(member).await;
@@ -52,7 +52,7 @@ async fn an_export_during_the_finish_loses_nothing() {
     until("the move is finished without member 2", async || {
         cluster.network.heal();
         cluster.transfer_leadership_to(0).await;
-        mixed.insist("status").await;
+        mixed.retry_move("status").await;
         (0..2).for_each(|from| cluster.network.set(from, 2, Link { is_blocked: true, ..Link::default() }));
         MoveClient::new(channel(&cluster.urls()[0])).set_mixed(SetMixedRequest::default()).await.is_ok()
     })
@@ -80,5 +80,5 @@ async fn an_export_during_the_finish_loses_nothing() {
 
     mixed.take_over(2).await;
     mixed.cluster.check(&acknowledged).await;
-    assert!(mixed.insist("status").await.contains("The move is finished"));
+    assert!(mixed.retry_move("status").await.contains("The move is finished"));
 }

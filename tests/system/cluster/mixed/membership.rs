@@ -17,12 +17,12 @@ async fn members_of_both_kinds_join_and_leave() {
     mixed.cluster.stop(0).await;
     mixed.take_over(0).await;
     let cluster = &mut mixed.cluster;
-    for (leader, follower, program) in [(1, 0, decklog_program()), (0, 1, &mixed.etcd)] {
+    for (leader, follower, binary) in [(1, 0, decklog_program()), (0, 1, &mixed.etcd)] {
         cluster.transfer_leadership_to(leader).await;
         cluster.put_at(follower, "key", "value").await;
         let (new, url) = cluster.prepare_member().await;
         let launch = cluster.launch_of_stopped(new);
-        launch.program = program.to_owned();
+        launch.program = binary.to_owned();
         use_https(launch);
         add_member(cluster, follower, &url.replace("http", "https"), true)
             .await
@@ -30,9 +30,9 @@ async fn members_of_both_kinds_join_and_leave() {
         cluster.launch(new).await;
         let id = cluster.id(new);
         until("the learner is promoted", async || {
-            let answer =
+            let result =
                 cluster_client(cluster, follower).member_promote(pb::MemberPromoteRequest { id }).await;
-            answer.inspect_err(|status| assert!(status.message().contains("in sync"), "{status}")).is_ok()
+            result.inspect_err(|status| assert!(status.message().contains("in sync"), "{status}")).is_ok()
         })
         .await;
         until("the new member votes", async || !cluster.status(new).await.is_learner).await;
@@ -42,10 +42,10 @@ async fn members_of_both_kinds_join_and_leave() {
     }
     cluster.wait_until_equal().await;
     // Member 0 leads, and the first request removes it through etcd.
-    for (asked, removed) in [(1, 0), (3, 4)] {
-        remove_member(cluster, asked, cluster.id(removed)).await.expect("the member is removed");
-        until("the removed member stops", async || cluster.has_ended(removed)).await;
-        cluster.put_at(asked, "key", "value").await;
+    for (via, removed) in [(1, 0), (3, 4)] {
+        remove_member(cluster, via, cluster.id(removed)).await.expect("the member is removed");
+        until("the removed member stops", async || cluster.has_exited(removed)).await;
+        cluster.put_at(via, "key", "value").await;
     }
     assert_eq!(list_members(cluster, 3).await.len(), 3);
     assert_eq!(list_members(cluster, 3).await, list_members(cluster, 2).await);
@@ -73,8 +73,8 @@ async fn urls_that_etcd_cannot_parse_are_refused() {
     for leader in [0, 1] {
         cluster.transfer_leadership_to(leader).await;
         for url in refused {
-            for asked in [1, 0] {
-                let added = add_member(cluster, asked, url, true).await;
+            for via in [1, 0] {
+                let added = add_member(cluster, via, url, true).await;
                 assert_eq!(added.expect_err(url).message(), INVALID, "{url}");
             }
             let update = pb::MemberUpdateRequest { id: cluster.id(2), peer_ur_ls: vec![url.to_owned()] };

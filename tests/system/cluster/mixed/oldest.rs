@@ -27,7 +27,7 @@ async fn promoted_learners_stay_voters_after_a_snapshot() {
         })
         .await;
     }
-    mixed.insist("check").await;
+    mixed.retry_move("check").await;
     check_snapshots(mixed, 2).await;
 }
 

@@ -41,7 +41,7 @@ impl MixedMember {
     }
 
     /// Sends the head of a request.
-    fn begin(&self, length: usize) -> TcpStream {
+    fn start_post(&self, length: usize) -> TcpStream {
         let mut stream = http_client::connect(self.server.launch.peer_port);
         let head = format!(
             "POST /raft HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\nX-Etcd-Cluster-ID: {}\r\n\
@@ -54,7 +54,7 @@ impl MixedMember {
 
     /// The status of the answer.
     fn post(&self, body: &[u8]) -> io::Result<u16> {
-        let mut stream = self.begin(body.len());
+        let mut stream = self.start_post(body.len());
         stream.write_all(body)?;
         Ok(http_client::read(&mut stream)?.status)
     }
@@ -94,7 +94,7 @@ fn field(number: u32, bytes: &[u8]) -> Vec<u8> {
 
 /// The entries are those of an etcd 3.6 with `--max-learners=2`.
 #[tokio::test]
-async fn a_second_learner_of_etcd_stops_the_member_but_no_rescue() {
+async fn a_second_etcd_learner_stops_the_member_but_rescue_works() {
     for (limit, cause) in [(1, "the unknown member 9"), (2, "it adds a second learner")] {
         let mut member = MixedMember::start_with("--to=3.6", &[&format!("--max-learners={limit}")]).await;
         member.propose_learner(8).await;
@@ -186,10 +186,10 @@ async fn assert_conversion_is_recognized_by(first_request: &'static str) {
 async fn unfinished_requests_share_one_limit() {
     const MEBIBYTES: usize = 260;
     let member = MixedMember::start().await;
-    let piece = vec![0; 1 << 20];
-    let mut open: Vec<_> = (0..3).map(|_| member.begin((MEBIBYTES + 1) << 20)).collect();
+    let chunk = vec![0; 1 << 20];
+    let mut open: Vec<_> = (0..3).map(|_| member.start_post((MEBIBYTES + 1) << 20)).collect();
     for _ in 0..MEBIBYTES {
-        open.retain_mut(|stream| stream.write_all(&piece).is_ok());
+        open.retain_mut(|stream| stream.write_all(&chunk).is_ok());
     }
     assert!((1..3).contains(&open.len()), "{} requests were taken", open.len());
     assert_eq!(member.post(APPEND).expect("the member answers"), 204);

@@ -18,7 +18,7 @@ use crate::support::until::until;
 async fn a_renewal_needs_a_barrier_only_before_a_revocation() {
     let Some(etcd) = peer_or_skip("renewals without a barrier", "etcd") else { return };
     let mut mixed = Mixed::start_unchecked(etcd, 4, &[STEADY]).await;
-    mixed.insist("check").await;
+    mixed.retry_move("check").await;
     mixed.cluster.stop(0).await;
     // The leader keeps its role and its confirmation for long.
     mixed.cluster.add_flags(0, &["--election-timeout=50000"]);

@@ -22,9 +22,9 @@ use crate::support::seeds::seed;
 const LEASE_SECONDS: i64 = 10;
 
 impl Mixed {
-    async fn move_back(&self) {
-        self.insist("finish").await;
-        let version = self.insist(&format!("back --to {}", &etcd_version(&self.etcd)[..3])).await;
+    async fn prepare_rollback(&self) {
+        self.retry_move("finish").await;
+        let version = self.retry_move(&format!("back --to {}", &etcd_version(&self.etcd)[..3])).await;
         assert!(version.contains("One member at a time"), "{version}");
     }
 }
@@ -49,7 +49,7 @@ async fn a_round_trip_under_faults_keeps_etcds_guarantees() {
 pub(super) async fn check_round_trip(mut mixed: Mixed) {
     let seed = seed();
     let mut random = SmallRng::seed_from_u64(seed);
-    let load = Load::begin(&mixed.cluster, seed);
+    let load = Load::start(&mixed.cluster, seed);
     load.recorder.has_etcd.store(true, Ordering::Relaxed);
     let lease = grant(&mixed.cluster, 0, LEASE_SECONDS).await;
     let renewals = tokio::spawn(keep_alive(mixed.cluster.urls().to_vec(), lease));
@@ -60,7 +60,7 @@ pub(super) async fn check_round_trip(mut mixed: Mixed) {
     for (step, (leader, fault)) in steps.enumerate() {
         load.wait_for_writes(50).await;
         if step == 3 {
-            mixed.move_back().await;
+            mixed.prepare_rollback().await;
         }
         let member = step % 3;
         if step % 2 == 0 {
@@ -71,7 +71,7 @@ pub(super) async fn check_round_trip(mut mixed: Mixed) {
         if step < 3 {
             mixed.take_over(member).await
         } else {
-            mixed.give_back(member).await
+            mixed.roll_back(member).await
         }
         mixed.cluster.transfer_leadership_to(leader).await;
         load.wait_for_every_member().await;
@@ -105,13 +105,13 @@ async fn write(urls: Vec<String>, longest: Arc<Mutex<Duration>>) {
 /// The steps of docs/migrating.md, after a rolling restart of etcd alone. Each member leads when it stops.
 /// With `--nocapture`, it shows the longest pause of writes in each round.
 #[tokio::test]
-async fn the_rolling_move_of_the_manual_works() {
+async fn the_rolling_migration_in_the_manual_works() {
     let Some(mut mixed) = Mixed::start("the rolling move", &[]).await else { return };
     let longest = Arc::new(Mutex::new(Duration::ZERO));
     let writer = tokio::spawn(write(mixed.cluster.urls().to_vec(), longest.clone()));
     for (round, decklogs) in [("restart of etcd", 0), ("move to Decklog", 3), ("move back", 0)] {
         if round == "move back" {
-            mixed.move_back().await;
+            mixed.prepare_rollback().await;
         }
         let mut status = String::new();
         for member in 0..3 {
@@ -120,9 +120,9 @@ async fn the_rolling_move_of_the_manual_works() {
             match round {
                 "restart of etcd" => mixed.cluster.launch(member).await,
                 "move to Decklog" => mixed.take_over(member).await,
-                _ => mixed.give_back(member).await,
+                _ => mixed.roll_back(member).await,
             }
-            status = mixed.insist("status").await;
+            status = mixed.retry_move("status").await;
         }
         assert_eq!(status.matches(decklog::version::DECKLOG_VERSION).count(), decklogs, "{status}");
         println!("{round}: longest pause {:?}", std::mem::take(&mut *longest.lock()));

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use super::{etcd_3_5_or_skip, etcd_as};
+use super::{etcd_3_5_or_skip, etcd_with_version};
 use crate::cluster::doctor::{ctl, finds};
 use crate::cluster::elections::STEADY;
 use crate::cluster::members::{Cluster, Options};
@@ -19,7 +19,7 @@ use crate::support::until::{until, wait_for};
 use crate::support::{bad_disk, http_client};
 
 const FAST: &str = "--strict-reconfig-check=false";
-const CUT_LOG_OFTEN: &str = "--snapshot-count=100";
+const TRUNCATE_LOG_OFTEN: &str = "--snapshot-count=100";
 /// etcd keeps 5,000 entries for a member that lags.
 const WRITES_FOR_A_SNAPSHOT: usize = 5500;
 
@@ -28,9 +28,9 @@ async fn until_readyz(port: u16, status: u16, text: &str) {
     let mut last = String::new();
     let found = wait_for(async || {
         std::net::TcpStream::connect(("127.0.0.1", port)).ok()?;
-        let answer = http_client::get(port, "/readyz");
-        last = answer.body;
-        (answer.status == status && last.contains(text)).then_some(())
+        let response = http_client::get(port, "/readyz");
+        last = response.body;
+        (response.status == status && last.contains(text)).then_some(())
     });
     assert!(found.await.is_some(), "/readyz lacks {text:?}: {last}");
 }
@@ -64,7 +64,7 @@ async fn a_leftover_standby_does_not_stop_a_member_that_it_knows_as_removed() {
     let Some(etcd) = peer_or_skip("a leftover standby", "etcd") else { return };
     let mut launches = [(); 2].map(|()| Launch::new(&etcd, &[FAST, STEADY]));
     Launch::form_cluster(&mut launches, "http");
-    let mut voters = launches.map(Server::begin);
+    let mut voters = launches.map(Server::spawn);
     for voter in &mut voters {
         voter.wait_until_it_serves().await;
     }
@@ -77,7 +77,7 @@ async fn a_leftover_standby_does_not_stop_a_member_that_it_knows_as_removed() {
     let list = format!("--initial-cluster={name}={},dr={}", voters[0].launch.peer_url(), launch.peer_url());
     launch.more_flags.push(list);
     let standby = Server::launch(launch).await;
-    let own = id_at(&voters[0], &standby.launch.peer_url());
+    let standby_id = id_at(&voters[0], &standby.launch.peer_url());
     let listed = http_client::get(voters[0].launch.peer_port, "/members");
     let cluster = listed.header("x-etcd-cluster-id").expect("the cluster ID");
     drop(voters);
@@ -87,18 +87,18 @@ async fn a_leftover_standby_does_not_stop_a_member_that_it_knows_as_removed() {
     for line in streams.iter().map(String::as_str).chain(["POST /raft", "POST /raft/snapshot"]) {
         let request = format!(
             "{line} HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\nX-Etcd-Cluster-ID: {cluster}\r\n\
-             X-Server-From: {removed}\r\nX-Raft-To: {own}\r\nContent-Length: 0\r\n\r\n"
+             X-Server-From: {removed}\r\nX-Raft-To: {standby_id}\r\nContent-Length: 0\r\n\r\n"
         );
-        let answer = http_client::raw(standby.launch.peer_port, request.as_bytes()).expect("it responds");
-        assert_eq!((answer.status, answer.body.trim()), (404, "error sender not found"), "{line}");
+        let response = http_client::raw(standby.launch.peer_port, request.as_bytes()).expect("it responds");
+        assert_eq!((response.status, response.body.trim()), (404, "error sender not found"), "{line}");
     }
 }
 
 /// etcd asks its peers in the order of their URLs.
 #[tokio::test]
-async fn a_voter_joins_although_a_full_standby_is_asked_first() {
+async fn a_voter_joins_although_a_full_standby_is_queried_first() {
     let Some(etcd) = peer_or_skip("a full standby", "etcd") else { return };
-    for program in [&*etcd, decklog_program()] {
+    for binary in [&*etcd, decklog_program()] {
         let mut launch = Launch::new(&etcd, &[FAST]);
         let url = format!("http://localhost:{}", launch.peer_port);
         launch
@@ -106,8 +106,8 @@ async fn a_voter_joins_although_a_full_standby_is_asked_first() {
             .extend([format!("--initial-advertise-peer-urls={url}"), format!("--initial-cluster=one={url}")]);
         let voter = Server::launch(launch).await;
         let mut launch = add_standby(&voter, &[]).await;
-        let folder = launch.folder.clone();
-        let Some(disk) = SmallDisk::mount("a full standby", &folder.path().join("small"), 256) else {
+        let dir = launch.folder.clone();
+        let Some(disk) = SmallDisk::mount("a full standby", &dir.path().join("small"), 256) else {
             return;
         };
         launch.more_flags.push(format!("--data-dir={}", disk.path.join("data").display()));
@@ -127,7 +127,7 @@ async fn a_voter_joins_although_a_full_standby_is_asked_first() {
         })
         .await;
 
-        let mut second = add_voter(program, &voter, &standby.launch).await;
+        let mut second = add_voter(binary, &voter, &standby.launch).await;
         let list = second.more_flags.pop().expect("the list is last");
         second.more_flags.push(list.replace(&voter.launch.peer_url(), &url));
         Server::launch(second).await;
@@ -138,7 +138,7 @@ async fn a_voter_joins_although_a_full_standby_is_asked_first() {
 #[tokio::test]
 async fn a_slow_snapshot_from_etcd_is_reported_and_completes() {
     let Some(etcd) = peer_or_skip("a slow snapshot", "etcd") else { return };
-    let options = Options { program: etcd, ..Options::with_flags(&[FAST, STEADY, CUT_LOG_OFTEN]) };
+    let options = Options { binary: etcd, ..Options::with_flags(&[FAST, STEADY, TRUNCATE_LOG_OFTEN]) };
     let mut cluster = Cluster::start_with(1, options).await;
     for _ in 0..WRITES_FOR_A_SNAPSHOT / 100 {
         futures_util::future::join_all((0..100).map(|_| cluster.put_at(0, "key", vec![7; 1000]))).await;
@@ -160,7 +160,7 @@ async fn a_slow_snapshot_from_etcd_is_reported_and_completes() {
 }
 
 #[tokio::test]
-async fn authentication_is_named_while_running_and_at_a_start() {
+async fn authentication_is_reported_while_running_and_at_startup() {
     const CAUSE: &str = "etcd has authentication enabled";
     let Some(etcd) = peer_or_skip("a standby with authentication", "etcd") else { return };
     let voter = Server::start(&etcd, &[FAST, "--bcrypt-cost=4"]).await;
@@ -168,14 +168,14 @@ async fn authentication_is_named_while_running_and_at_a_start() {
     let flag = format!("--listen-metrics-urls=http://127.0.0.1:{probes}");
     let standby = Server::launch(add_standby(&voter, &[&flag]).await).await;
     let (url, port) = (voter.launch.client_url(), standby.launch.client_port);
-    for words in ["user add root:secret", "auth enable"] {
-        ctl(&url, words).await;
+    for args in ["user add root:secret", "auth enable"] {
+        ctl(&url, args).await;
     }
     let doctor = format!("{url},{} --user=root:secret", standby.launch.client_url());
     until_readyz(port, 503, CAUSE).await;
     finds(&doctor, &["problem standby", "skipped"]).await.says(CAUSE);
 
-    let _standby = Server::begin(standby.kill());
+    let _standby = Server::spawn(standby.kill());
     until_readyz(port, 503, CAUSE).await;
     until_readyz(probes, 503, CAUSE).await;
     finds(&doctor, &["problem unreachable", "skipped"]).await.says(CAUSE);
@@ -184,11 +184,11 @@ async fn authentication_is_named_while_running_and_at_a_start() {
 }
 
 #[tokio::test]
-async fn an_unsupported_version_is_named() {
+async fn an_unsupported_version_is_reported() {
     let Some(etcd) = etcd_3_5_or_skip("a standby of an old etcd") else { return };
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let voter = Server::start(&etcd_as(&etcd, "3.5.15", folder.path()), &[FAST]).await;
-    let standby = Server::begin(add_standby(&voter, &[]).await);
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let voter = Server::start(&etcd_with_version(&etcd, "3.5.15", dir.path()), &[FAST]).await;
+    let standby = Server::spawn(add_standby(&voter, &[]).await);
     let cause = "runs etcd 3.5.15, but only etcd 3.5.16 to 3.7 is tested";
     until_readyz(standby.launch.client_port, 503, cause).await;
     let doctor = format!("{},{}", voter.launch.client_url(), standby.launch.client_url());
@@ -198,12 +198,12 @@ async fn an_unsupported_version_is_named() {
 }
 
 #[tokio::test]
-async fn v2_data_in_the_log_or_a_snapshot_is_named_until_it_is_acknowledged() {
+async fn v2_data_in_the_log_or_a_snapshot_is_reported_until_acknowledged() {
     const CAUSE: &str = "clients have written to etcd's v2 API";
     let Some(etcd) = etcd_3_5_or_skip("a standby and v2 data") else { return };
     for writes in [1, WRITES_FOR_A_SNAPSHOT] {
-        let voter = Server::start(&etcd, &[FAST, CUT_LOG_OFTEN, "--enable-v2"]).await;
-        assert_eq!(http_client::ask(voter.launch.client_port, "PUT", "/v2/keys/key?value=1").status, 201);
+        let voter = Server::start(&etcd, &[FAST, TRUNCATE_LOG_OFTEN, "--enable-v2"]).await;
+        assert_eq!(http_client::send(voter.launch.client_port, "PUT", "/v2/keys/key?value=1").status, 201);
         write_many(&voter, writes, 10).await;
         let standby = Server::launch(standby_with_backup(&voter).await).await;
         let port = standby.launch.client_port;
@@ -224,10 +224,10 @@ async fn a_standby_is_not_ready_while_it_cannot_write_the_backup() {
     let Some(etcd) = peer_or_skip("an unwritable target", "etcd") else { return };
     let voter = Server::start(&etcd, &[FAST]).await;
     let mut launch = standby_with_backup(&voter).await;
-    let folder = launch.folder.clone();
-    let Some(library) = library_or_skip("an unwritable target", "bad_disk", folder.path()) else { return };
-    launch.variables = bad_disk::variables(&library, folder.path());
-    bad_disk::begin(folder.path(), "full", "backup");
+    let dir = launch.folder.clone();
+    let Some(library) = library_or_skip("an unwritable target", "bad_disk", dir.path()) else { return };
+    launch.variables = bad_disk::variables(&library, dir.path());
+    bad_disk::inject(dir.path(), "full", "backup");
     let mut standby = Server::launch(launch).await;
     let port = standby.launch.client_port;
     until_readyz(port, 503, "[-]backup failed: the backup cannot be written").await;
@@ -235,7 +235,7 @@ async fn a_standby_is_not_ready_while_it_cannot_write_the_backup() {
         ["/livez", "/readyz?exclude=backup"].map(|path| http_client::get(port, path).status),
         [200; 2]
     );
-    bad_disk::end(folder.path());
+    bad_disk::clear(dir.path());
     assert!(standby.wait_for_log("wrote a full backup").await);
     until_readyz(port, 200, "ok").await;
 }
@@ -248,7 +248,7 @@ async fn a_former_standby_is_not_forced_either() {
     launch.more_flags.push("--standby=false".to_owned());
     let mut launch = Server::launch(launch).await.stop().await;
     launch.more_flags.push("--force-new-cluster".to_owned());
-    let mut forced = Server::begin(launch);
+    let mut forced = Server::spawn(launch);
     assert!(!forced.wait_for_log("ready to serve client requests").await);
     let log = forced.launch.log();
     assert!(log.contains("is refused, because this member is a learner of an etcd cluster"), "{log}");
@@ -261,7 +261,7 @@ async fn a_standby_that_lost_its_data_is_told_to_reattach() {
     let voter = Server::start(&etcd, &[FAST]).await;
     let launch = Server::launch(add_standby(&voter, &[]).await).await.stop().await;
     fs::remove_dir_all(launch.data_dir()).expect("it has a directory");
-    let log = Server::begin(launch).ended().await.1.log();
+    let log = Server::spawn(launch).ended().await.1.log();
     assert!(log.contains("detach and reattach this standby"), "{log}");
 }
 

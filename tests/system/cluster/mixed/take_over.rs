@@ -14,7 +14,7 @@ use crate::support::until::LIMIT;
 const NOBODY: u32 = 65534;
 
 #[tokio::test]
-async fn a_configuration_file_hides_no_take_over() {
+async fn take_over_works_with_a_configuration_file() {
     let Some(etcd) = Etcd::or_skip("a take-over with a configuration file") else { return };
     let mut launch = etcd.launch(&[]);
     let keys = launch.args().into_iter().map(|flag| flag[2..].replacen('=', ": ", 1) + "\n");
@@ -40,26 +40,20 @@ async fn etcd_returns_as_its_own_user() {
     }
     for flags in [&[][..], &["--wal-dir=data/log"]] {
         let launch = etcd.launch(flags);
-        let (folder, data) = (launch.folder.path(), launch.data_dir());
+        let (dir, data) = (launch.folder.path(), launch.data_dir());
         fs::create_dir(&data).expect("the folder is created");
         chown(&data, None, Some(NOBODY)).expect("root may");
-        for (path, mode) in [(folder, 0o755), (&data, 0o770)] {
+        for (path, mode) in [(dir, 0o755), (&data, 0o770)] {
             fs::set_permissions(path, fs::Permissions::from_mode(mode)).expect("the folder exists");
         }
         // Another process writes a copy that every user may run.
         assert!(
-            Command::new("cp")
-                .arg(&etcd.server)
-                .arg(folder.join("etcd"))
-                .status()
-                .expect("cp starts")
-                .success()
+            Command::new("cp").arg(&etcd.server).arg(dir.join("etcd")).status().expect("cp starts").success()
         );
         let run_etcd = |key: &str| {
-            let mut command = Command::new(folder.join("etcd"));
-            let process = CapturedProcess::spawn(
-                command.uid(NOBODY).gid(NOBODY).args(launch.args()).current_dir(folder),
-            );
+            let mut command = Command::new(dir.join("etcd"));
+            let process =
+                CapturedProcess::spawn(command.uid(NOBODY).gid(NOBODY).args(launch.args()).current_dir(dir));
             process.wait_for_stderr("ready to serve client requests", LIMIT).expect("etcd starts");
             etcd.ctl(&launch, &format!("put {key} value"));
             etcd.ctl(&launch, "get --from-key --keys-only a")

@@ -99,13 +99,13 @@ impl Target {
     ) -> Result<Streaming<pb::WatchResponse>, Status> {
         let (mut left, requests) = (watchers.len(), stream::iter(watchers).map(create_request));
         let mut client = WatchClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX);
-        let mut answers = client.watch(requests).await?.into_inner();
+        let mut responses = client.watch(requests).await?.into_inner();
         while left > 0 {
-            let answer = answers.message().await?.expect("the stream is open");
-            assert!(!answer.canceled, "{answer:?}");
-            left -= usize::from(answer.created);
+            let response = responses.message().await?.expect("the stream is open");
+            assert!(!response.canceled, "{response:?}");
+            left -= usize::from(response.created);
         }
-        Ok(answers)
+        Ok(responses)
     }
 
     /// Makes an HTTP request, and returns the end of the answer.
@@ -113,42 +113,42 @@ impl Target {
         let mut socket = TcpStream::connect(("127.0.0.1", self.port)).await?;
         let head = format!("{request} HTTP/1.0\r\nContent-Length: {}\r\n\r\n", body.len());
         socket.write_all((head + body).as_bytes()).await?;
-        let (mut end, mut buffer) = (Vec::new(), vec![0; 1 << 16]);
+        let (mut tail, mut buffer) = (Vec::new(), vec![0; 1 << 16]);
         while let bytes @ 1.. = socket.read(&mut buffer).await? {
-            end.extend_from_slice(&buffer[..bytes]);
-            end.drain(..end.len().saturating_sub(100));
+            tail.extend_from_slice(&buffer[..bytes]);
+            tail.drain(..tail.len().saturating_sub(100));
         }
-        Ok(String::from_utf8_lossy(&end).into_owned())
+        Ok(String::from_utf8_lossy(&tail).into_owned())
     }
 }
 
 /// A flood on a thread of its own. Dropping this closes all its connections at once.
 pub struct RunningFlood {
     target: Target,
-    begin: Option<oneshot::Sender<()>>,
+    start_signal: Option<oneshot::Sender<()>>,
     thread: Option<(oneshot::Sender<()>, JoinHandle<()>)>,
 }
 
 impl RunningFlood {
     pub async fn prepare(flood: &'static Flood, port: u16) -> Self {
-        let ((begin, begun), (end, ended), (tell, told)) =
+        let ((start_tx, start_rx), (stop_tx, stop_rx), (target_tx, target_rx)) =
             (oneshot::channel(), oneshot::channel(), oneshot::channel());
         let run = async move || {
             let channel = channel(&format!("http://127.0.0.1:{port}"));
             let target = Target { port, channel, has_succeeded: Arc::default() };
-            drop(tell.send(target.clone()));
+            drop(target_tx.send(target.clone()));
             tokio::select! {
-                _ = ended => {}
-                () = begun.then(|_| (flood.run)(target)) => {}
+                _ = stop_rx => {}
+                () = start_rx.then(|_| (flood.run)(target)) => {}
             }
         };
         let runtime =
             || tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         let thread = std::thread::spawn(move || runtime().block_on(run()));
         Self {
-            target: told.await.expect("the thread starts"),
-            begin: Some(begin),
-            thread: Some((end, thread)),
+            target: target_rx.await.expect("the thread starts"),
+            start_signal: Some(start_tx),
+            thread: Some((stop_tx, thread)),
         }
     }
 
@@ -156,8 +156,8 @@ impl RunningFlood {
         self.target.channel.clone()
     }
 
-    pub fn begin(&mut self) {
-        self.begin = None;
+    pub fn start(&mut self) {
+        self.start_signal = None;
     }
 
     pub fn has_succeeded(&self) -> bool {
@@ -171,8 +171,8 @@ impl RunningFlood {
 
 impl Drop for RunningFlood {
     fn drop(&mut self) {
-        if let Some((end, thread)) = self.thread.take() {
-            drop(end);
+        if let Some((stop_tx, thread)) = self.thread.take() {
+            drop(stop_tx);
             assert!(thread.join().is_ok() || std::thread::panicking(), "the flood has failed");
         }
     }
@@ -204,7 +204,7 @@ pub fn by_value() -> pb::RangeRequest {
 }
 
 /// A put after compares that read all values.
-fn comparing(compares: usize) -> pb::TxnRequest {
+fn txn_with_compares(compares: usize) -> pb::TxnRequest {
     let compare = pb::Compare {
         result: CompareResult::NotEqual.into(),
         target: CompareTarget::Value.into(),
@@ -233,7 +233,7 @@ async fn lists_in_writes(target: Target) {
 }
 
 async fn wide_compares(target: Target) {
-    target.repeat(200, async || target.kv().txn(comparing(128)).await).await;
+    target.repeat(200, async || target.kv().txn(txn_with_compares(128)).await).await;
 }
 
 async fn lists(target: Target) {
@@ -271,8 +271,8 @@ async fn cancelled_hashes_and_lists(target: Target) {
 async fn json_lists(target: Target) {
     let list = async || {
         // The prefix `data/`.
-        let end = target.http("POST /v3/kv/range", r#"{"key":"ZGF0YS8=","range_end":"ZGF0YTA="}"#).await?;
-        assert!(end.ends_with(&format!(r#"}}],"count":"{KEYS}"}}"#)), "{end}");
+        let tail = target.http("POST /v3/kv/range", r#"{"key":"ZGF0YS8=","range_end":"ZGF0YTA="}"#).await?;
+        assert!(tail.ends_with(&format!(r#"}}],"count":"{KEYS}"}}"#)), "{tail}");
         Ok(())
     };
     target.repeat(10, list).await;
@@ -283,9 +283,9 @@ async fn replays(target: Target) {
     let pb::RangeRequest { key, range_end, .. } = list(KEYS);
     let watcher = pb::WatchCreateRequest { key, range_end, start_revision: FIRST_KEPT, ..Default::default() };
     let replay = async || {
-        let (mut answers, mut bytes) = (target.watch(vec![watcher.clone(); 200]).await?, 0);
+        let (mut responses, mut bytes) = (target.watch(vec![watcher.clone(); 200]).await?, 0);
         while bytes < 10 * MEGABYTE {
-            bytes += answers.message().await?.expect("the stream is open").events.len() * VALUE_BYTES;
+            bytes += responses.message().await?.expect("the stream is open").events.len() * VALUE_BYTES;
         }
         Ok(())
     };
@@ -316,8 +316,8 @@ async fn expanding_requests(target: Target) {
     // Two bytes for each of a million empty operations.
     let operations: Bytes = framed(0, &[0x12, 0].repeat(MEGABYTE));
     let empty = target.repeat(20, async || {
-        let answer = Call::new("/etcdserverpb.KV/Txn", operations.clone());
-        let status = answer.answer(target.port).await.status.expect("a status");
+        let call = Call::new("/etcdserverpb.KV/Txn", operations.clone());
+        let status = call.execute(target.port).await.status.expect("a status");
         assert_eq!(status.1, "etcdserver: too many operations in txn request");
         Ok(())
     });
@@ -358,8 +358,8 @@ async fn half_sent_puts(target: Target) {
 async fn large_events(target: Target) {
     let watcher = pb::WatchCreateRequest { key: "flood".into(), prev_kv: true, ..Default::default() };
     let watch = async || {
-        let mut answers = target.watch(vec![watcher.clone(); 5]).await?;
-        while answers.message().await?.is_some() {
+        let mut responses = target.watch(vec![watcher.clone(); 5]).await?;
+        while responses.message().await?.is_some() {
             target.has_succeeded.store(true, Ordering::Relaxed);
         }
         Ok(())

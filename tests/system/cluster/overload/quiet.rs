@@ -28,13 +28,13 @@ async fn grant(channel: &Channel, ttl: i64) -> i64 {
 
 async fn renew(channel: Channel, id: i64) {
     let (sender, requests) = mpsc::channel(1);
-    let answers = LeaseClient::new(channel).lease_keep_alive(ReceiverStream::new(requests)).await;
-    let (mut answers, mut ticks) =
-        (answers.expect("the renewals begin").into_inner(), interval(RENEWAL_INTERVAL));
+    let responses = LeaseClient::new(channel).lease_keep_alive(ReceiverStream::new(requests)).await;
+    let (mut responses, mut ticks) =
+        (responses.expect("the renewals begin").into_inner(), interval(RENEWAL_INTERVAL));
     loop {
         ticks.tick().await;
         sender.send(pb::LeaseKeepAliveRequest { id }).await.expect("the stream is open");
-        let renewed = answers.message().await.expect("the renewal succeeds");
+        let renewed = responses.message().await.expect("the renewal succeeds");
         assert_eq!(renewed.map(|renewed| renewed.ttl), Some(TTL), "the lease has ended");
     }
 }
@@ -52,7 +52,7 @@ pub struct QuietClient {
 }
 
 impl QuietClient {
-    pub async fn begin(channel: Channel, key: &'static str) -> Self {
+    pub async fn start(channel: Channel, key: &'static str) -> Self {
         let kv = KvClient::new(channel.clone());
         // Detaches the key from the lease of an earlier client, which will expire.
         kv.clone()
@@ -62,24 +62,25 @@ impl QuietClient {
         let create = create_request(pb::WatchCreateRequest { key: key.into(), ..Default::default() });
         let events = WatchClient::new(channel.clone()).watch(stream::iter([create])).await;
         let mut events = events.expect("the watch begins").into_inner();
-        assert!(events.message().await.expect("an answer").is_some_and(|answer| answer.created));
+        assert!(events.message().await.expect("an answer").is_some_and(|response| response.created));
         let (lease, mut renewals) = (grant(&channel, TTL).await, JoinSet::new());
         renewals.spawn(renew(channel, lease));
         Self { kv, key, lease, renewals, events, slowest: Duration::ZERO }
     }
 
     pub async fn work(&mut self) {
-        let began = Instant::now();
+        let started = Instant::now();
         assert!(self.renewals.try_join_next().is_none(), "a renewal has failed");
         let put = pb::PutRequest { key: self.key.into(), lease: self.lease, ..Default::default() };
         let revision =
             self.kv.put(put).await.expect("the put succeeds").get_ref().header.expect("a header").revision;
         let got = self.kv.range(pb::RangeRequest { key: self.key.into(), ..Default::default() }).await;
         assert_eq!(got.expect("the get succeeds").get_ref().count, 1);
-        let answer = self.events.message().await.expect("the watch lasts").expect("an event");
-        let pair = answer.events[0].decode().expect("an event").kv.expect("a pair").decode().expect("a pair");
+        let response = self.events.message().await.expect("the watch lasts").expect("an event");
+        let pair =
+            response.events[0].decode().expect("an event").kv.expect("a pair").decode().expect("a pair");
         assert_eq!(pair.mod_revision, revision);
-        self.slowest = self.slowest.max(began.elapsed());
+        self.slowest = self.slowest.max(started.elapsed());
     }
 }
 
@@ -92,7 +93,7 @@ pub struct Operator {
 }
 
 impl Operator {
-    pub async fn begin(channel: Channel, port: u16, compaction: i64) -> Self {
+    pub async fn start(channel: Channel, port: u16, compaction: i64) -> Self {
         Self { abandoned_lease: grant(&channel, 2).await, channel, port, compaction: Some(compaction) }
     }
 
@@ -100,9 +101,9 @@ impl Operator {
     pub async fn work(&mut self) -> bool {
         for path in ["/livez", "/readyz"] {
             let port = self.port;
-            let answer =
+            let response =
                 tokio::task::spawn_blocking(move || http_client::get(port, path)).await.expect("an answer");
-            assert_eq!(answer.status, 200, "{path}: {}", answer.body);
+            assert_eq!(response.status, 200, "{path}: {}", response.body);
         }
         MaintenanceClient::new(self.channel.clone())
             .alarm(pb::AlarmRequest::default())

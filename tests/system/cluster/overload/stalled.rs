@@ -6,7 +6,7 @@ use tokio::net::TcpStream;
 
 /// Begins calls on a new connection, each with these bytes, and reads no answer. Returns the error with which the
 /// connection ends. `ends` says whether the requests are complete.
-pub async fn stall(port: u16, calls: usize, (path, body): (&str, Bytes), ends: bool) -> String {
+pub async fn stall(port: u16, calls: usize, (path, body): (&str, Bytes), is_complete: bool) -> String {
     let socket = TcpStream::connect(("127.0.0.1", port)).await.expect("the server listens");
     // With a small window for the connection, h2 itself would close it because of unread frames.
     let handshake =
@@ -18,10 +18,10 @@ pub async fn stall(port: u16, calls: usize, (path, body): (&str, Bytes), ends: b
         client = client.ready().await.expect("the connection is open");
         let call = Request::post(format!("http://127.0.0.1:{port}{path}"))
             .header("content-type", "application/grpc");
-        let (answer, mut request) =
+        let (response, mut request) =
             client.send_request(call.body(()).expect("a request"), false).expect("sent");
-        request.send_data(body.clone(), ends).expect("sent");
-        open.push((answer, request));
+        request.send_data(body.clone(), is_complete).expect("sent");
+        open.push((response, request));
     }
     connection.await.expect("no panic").err().map(|error| error.to_string()).unwrap_or_default()
 }

@@ -9,7 +9,7 @@ use decklog::wire::v3lockpb::lock_client::LockClient;
 use futures_util::future::select_all;
 
 use super::super::members::{Cluster, Options, channel};
-use super::{port_of, scrape, stalled, wait_for_empty_pools};
+use super::{client_port, scrape, stalled, wait_for_empty_pools};
 use crate::calls::raw_client::plain;
 use crate::support::http_client;
 use crate::support::until::{LIMIT, until};
@@ -21,7 +21,7 @@ async fn start() -> Cluster {
     Cluster::start_with(1, Options::with_flags(&["--memory-limit=64Mi", "--enable-v2"])).await
 }
 
-fn has_closed_a_reader_of_events(cluster: &Cluster) -> bool {
+fn has_closed_an_event_reader(cluster: &Cluster) -> bool {
     scrape(cluster, 0).value("decklog_memory_closed_connections_total", &[("pool", "events")]) > 0.0
 }
 
@@ -52,7 +52,7 @@ async fn waiting_locks_and_campaigns_count_as_streams() {
 #[tokio::test]
 async fn v2_waits_that_read_nothing_are_closed() {
     let cluster = start().await;
-    let port = port_of(&cluster, 0);
+    let port = client_port(&cluster, 0);
     let body = format!("value={}", "v".repeat(VALUE_BYTES));
     let head = "PUT /v2/keys/dir/key HTTP/1.0\r\nContent-Type: application/x-www-form-urlencoded";
     let put = format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
@@ -67,12 +67,12 @@ async fn v2_waits_that_read_nothing_are_closed() {
     let paused: Vec<_> = (0..4).map(wait).collect();
     let is_closed = async || {
         write();
-        has_closed_a_reader_of_events(&cluster)
+        has_closed_an_event_reader(&cluster)
     };
     until("a client that reads nothing loses its connection", is_closed).await;
     drop(paused);
-    let answer = http_client::get(port, "/v2/keys/dir?wait=true&recursive=true&waitIndex=1");
-    assert!(answer.body.len() > VALUE_BYTES, "{answer:?}");
+    let response = http_client::get(port, "/v2/keys/dir?wait=true&recursive=true&waitIndex=1");
+    assert!(response.body.len() > VALUE_BYTES, "{response:?}");
     wait_for_empty_pools(&cluster).await;
 }
 
@@ -83,11 +83,11 @@ async fn observers_that_read_nothing_are_closed() {
     let campaign = CampaignRequest { name: "name".into(), ..CampaignRequest::default() };
     let leader = election.campaign(campaign).await.expect("elected").into_inner().leader;
     let observe = ("/v3electionpb.Election/Observe", plain(&LeaderRequest { name: "name".into() }));
-    let paused = tokio::spawn(stalled::stall(port_of(&cluster, 0), 20, observe, true));
+    let paused = tokio::spawn(stalled::stall(client_port(&cluster, 0), 20, observe, true));
     let is_closed = async || {
         let proclaim = ProclaimRequest { leader: leader.clone(), value: vec![1; VALUE_BYTES].into() };
         election.proclaim(proclaim).await.expect("proclaimed");
-        has_closed_a_reader_of_events(&cluster)
+        has_closed_an_event_reader(&cluster)
     };
     until("a client that reads nothing loses its connection", is_closed).await;
     paused.await.expect("no panic");

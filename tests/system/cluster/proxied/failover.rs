@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-use crate::cluster::members::{Cluster, Options, channel, retry_until_answered};
+use crate::cluster::members::{Cluster, Options, channel, retry_until_ok};
 use crate::cluster::membership::add_member;
 use crate::cluster::network::Link;
 use crate::support::http_client::get;
@@ -63,7 +63,7 @@ impl Client {
     /// Returns the id of the member that has answered.
     async fn call(&self, call: Call, deadline: Duration) -> Result<u64, Status> {
         let mut kv = KvClient::new(self.channel.clone());
-        let answer = async {
+        let rpc = async {
             Ok::<_, Status>(match call {
                 Call::Put => {
                     let put = pb::PutRequest { key: "k".into(), ..Default::default() };
@@ -84,8 +84,7 @@ impl Client {
                 }
             })
         };
-        let header =
-            timeout(deadline, answer).await.unwrap_or(Err(Status::deadline_exceeded("abandoned")))?;
+        let header = timeout(deadline, rpc).await.unwrap_or(Err(Status::deadline_exceeded("abandoned")))?;
         Ok(header.ok_or_else(|| Status::unknown("no response"))?.member_id)
     }
 
@@ -121,7 +120,7 @@ async fn enable_authentication(channel: Channel) -> String {
         drop(auth.user_add(user.clone()).await);
         drop(auth.user_grant_role(grant.clone()).await);
         drop(auth.auth_enable(pb::AuthEnableRequest {}).await);
-        token = auth.authenticate(login.clone()).await.ok().map(|answer| answer.into_inner().token);
+        token = auth.authenticate(login.clone()).await.ok().map(|response| response.into_inner().token);
         token.is_some()
     })
     .await;
@@ -129,8 +128,8 @@ async fn enable_authentication(channel: Channel) -> String {
 }
 
 /// Each member has a client that writes, one that reads, and one that renews a lease.
-async fn check_partitioned_leader(program: &Path, authentication: Authentication) {
-    let options = Options { program: program.to_owned(), ..Options::with_flags(&["--bcrypt-cost=4"]) };
+async fn check_partitioned_leader(binary: &Path, authentication: Authentication) {
+    let options = Options { binary: binary.to_owned(), ..Options::with_flags(&["--bcrypt-cost=4"]) };
     let cluster = Cluster::start_with(3, options).await;
     let direct = |member: usize| channel(&cluster.urls()[member % 3]);
     let mut leases = LeaseClient::new(direct(0));
@@ -148,7 +147,7 @@ async fn check_partitioned_leader(program: &Path, authentication: Authentication
     let mut clients = Vec::new();
     for call in [Call::Put, Call::Read, Call::Renew].into_iter().flat_map(|call| [call; 3]) {
         let client = Client { channel: proxy.channel(), token: token.clone() };
-        retry_until_answered(async || client.call(Call::Read, LIMIT).await).await;
+        retry_until_ok(async || client.call(Call::Read, LIMIT).await).await;
         clients.push((client, call));
     }
 
@@ -164,9 +163,9 @@ async fn check_partitioned_leader(program: &Path, authentication: Authentication
     let old_leader = cluster.id(leader);
     let reach_majority = clients.iter().map(|(client, call)| async move {
         for attempt in 1..=6 {
-            let answer = client.call(*call, CLIENT_TIMEOUT).await;
-            println!("{call:?}, attempt {attempt}: {answer:?}");
-            if answer.is_ok_and(|member| member != old_leader) {
+            let result = client.call(*call, CLIENT_TIMEOUT).await;
+            println!("{call:?}, attempt {attempt}: {result:?}");
+            if result.is_ok_and(|member| member != old_leader) {
                 return true;
             }
         }

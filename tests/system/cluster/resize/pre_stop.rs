@@ -14,15 +14,15 @@ async fn a_member_that_the_quorum_needs_stops_after_a_pause() {
     cluster.launch(0).await;
     cluster.kill(2);
     cluster.put_at(0, "key", "value").await;
-    let words = format!(
+    let args = format!(
         "resize --chart-pre-stop={} --chart-ready-host=localhost --chart-own-probe={}",
         data_dir.display(),
         cluster.urls()[0]
     );
-    let began = Instant::now();
-    let said = expect(&words, 0, "This member may stop").await;
-    assert!(began.elapsed() >= Duration::from_secs(5), "the Service had no time to drop the pod");
-    assert!(said.contains("--chart-own-probe has no effect"), "{said}");
+    let started = Instant::now();
+    let output = expect(&args, 0, "This member may stop").await;
+    assert!(started.elapsed() >= Duration::from_secs(5), "the Service had no time to drop the pod");
+    assert!(output.contains("--chart-own-probe has no effect"), "{output}");
 }
 
 #[tokio::test]

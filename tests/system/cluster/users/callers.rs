@@ -16,8 +16,8 @@ use prost_reflect::{DescriptorPool, DynamicMessage, MethodDescriptor};
 use tonic::transport::Endpoint;
 
 use super::calls::{self, Call};
-use super::{TIMEOUT, answer_text, log_in, prepare};
-use crate::compat::transport::decode_answer;
+use super::{TIMEOUT, log_in, prepare, response_text};
+use crate::compat::transport::decode_response;
 use crate::support::certificates::{Authority, CertificateOptions};
 use crate::support::peers::peer_or_skip;
 use crate::support::proxy::Proxy;
@@ -91,11 +91,11 @@ struct Session {
 
 impl Session {
     /// The server has only a URL with TLS, because etcd's gateway would otherwise call it without a certificate.
-    async fn start(program: &Path, server_name: &str, certificate: Certificate, token: Token) -> Self {
-        let (folder, authority) = authority();
+    async fn start(binary: &Path, server_name: &str, certificate: Certificate, token: Token) -> Self {
+        let (dir, authority) = authority();
         let flags =
             ["--bcrypt-cost=4", "--unsafe-no-fsync", "--heartbeat-interval=20", "--election-timeout=200"];
-        let mut launch = Launch::new(program, &flags);
+        let mut launch = Launch::new(binary, &flags);
         let url = launch.client_url().replace("http", "https");
         let trust = format!("--trusted-ca-file={}", authority.file("ca.crt"));
         let (name, checks) = match certificate {
@@ -120,14 +120,14 @@ impl Session {
         let mut server = Server { process: launch.spawn(), launch, channel };
         server.wait_until_it_serves().await;
         // etcd serves before it knows the version of its cluster, and refuses downgrades until then.
-        assert!(program == decklog_program() || server.wait_for_log("set initial cluster version").await);
+        assert!(binary == decklog_program() || server.wait_for_log("set initial cluster version").await);
         prepare(&server.channel).await.expect("users and keys are created");
         let token = match token {
             Token::None => String::new(),
             Token::Invalid => "abc.7".to_owned(),
             Token::Of(user) => log_in(&server.channel, user).await.expect("the password is correct"),
         };
-        Self { server, dialer, token, authority, _certificates: folder }
+        Self { server, dialer, token, authority, _certificates: dir }
     }
 
     /// All further gRPC calls pass through a proxy with TLS. The caller shows it the certificate of root.
@@ -150,7 +150,7 @@ impl Session {
         if call.path == RANGE_STREAM && self.server.launch.program != decklog_program() {
             call.path = "/etcdserverpb.KV/Range";
         }
-        answer_text(&self.server.channel, &self.token, &call).await
+        response_text(&self.server.channel, &self.token, &call).await
     }
 
     /// The first answer, in the words of `grpc`. `None` if the gateway does not offer the call.
@@ -165,13 +165,13 @@ impl Session {
             request = request.header(*name, *value);
         }
         let body = Full::new(serde_json::to_vec(&message).expect("it has a JSON form").into());
-        let answer =
+        let response =
             tokio::time::timeout(TIMEOUT, self.first_line(request.body(body).expect("a valid request")));
-        let (status, line) = answer.await.unwrap_or_else(|error| panic!("{}: {error}", call.name));
+        let (status, line) = response.await.unwrap_or_else(|error| panic!("{}: {error}", call.name));
         if !line.is_empty() && !line.starts_with('{') {
             return Some(format!("{status}: {line}"));
         }
-        Some(match decode_answer(method, line.as_bytes()).as_deref() {
+        Some(match decode_response(method, line.as_bytes()).as_deref() {
             Ok([first, ..]) => (call.describe)(first.slice(PREFIX_BYTES..)),
             Ok([]) => "the stream ended".to_owned(),
             Err(status) => format!("{:?}: {}", status.code(), status.message()),
@@ -183,14 +183,14 @@ impl Session {
         let (mut sender, connection) =
             handshake(TokioIo::new(stream.expect("it listens"))).await.expect("HTTP");
         tokio::spawn(connection);
-        let mut answer = sender.send_request(request).await.expect("the server answers");
+        let mut response = sender.send_request(request).await.expect("the server answers");
         let mut text = Vec::new();
         while !text.contains(&b'\n')
-            && let Some(frame) = answer.body_mut().frame().await
+            && let Some(frame) = response.body_mut().frame().await
         {
             text.extend(frame.expect("the body is whole").into_data().unwrap_or_default());
         }
-        (answer.status(), String::from_utf8_lossy(&text).lines().next().unwrap_or_default().to_owned())
+        (response.status(), String::from_utf8_lossy(&text).lines().next().unwrap_or_default().to_owned())
     }
 }
 
@@ -208,18 +208,18 @@ fn every_call(peer_url: &str) -> Vec<Call> {
 }
 
 /// The name of each call with its answer.
-type Answers = Vec<(String, String)>;
+type Responses = Vec<(String, String)>;
 
-fn answer_to<'a>(answers: &'a Answers, call: &str) -> &'a str {
-    &answers.iter().find(|(name, _)| name == call).expect("the call was made").1
+fn response_to<'a>(responses: &'a Responses, call: &str) -> &'a str {
+    &responses.iter().find(|(name, _)| name == call).expect("the call was made").1
 }
 
 /// Makes every call at both programs. Returns Decklog's answers for each of the callers.
 async fn compare(
     etcd: &Path,
     route: Route,
-    ask: impl AsyncFn(&Session, &Call) -> Option<String>,
-) -> Vec<Answers> {
+    send: impl AsyncFn(&Session, &Call) -> Option<String>,
+) -> Vec<Responses> {
     let (mut all, mut differences) = (Vec::new(), Vec::new());
     for (certificate, token, _) in CALLERS {
         // The proxy's own certificate has no name, and identifies nobody.
@@ -230,29 +230,29 @@ async fn compare(
         if route == Route::Proxy && !fits_proxy {
             continue;
         }
-        let answers = async |program: &Path| {
+        let responses = async |binary: &Path| {
             // etcd's gateway calls with the name in the server's certificate. An empty one adds nothing to the caller's.
-            let mut session = Session::start(program, "", certificate, token).await;
-            let has_proxy = route == Route::Proxy && program == decklog_program();
+            let mut session = Session::start(binary, "", certificate, token).await;
+            let has_proxy = route == Route::Proxy && binary == decklog_program();
             let _proxy = if has_proxy { Some(session.add_proxy().await) } else { None };
-            let mut answers = Answers::new();
+            let mut responses = Responses::new();
             for call in every_call(&session.server.launch.peer_url()) {
-                answers.extend(ask(&session, &call).await.map(|answer| (call.name.clone(), answer)));
+                responses.extend(send(&session, &call).await.map(|response| (call.name.clone(), response)));
             }
-            answers
+            responses
         };
-        let (theirs, ours) = tokio::join!(answers(etcd), answers(decklog_program()));
-        for ((name, expected), (_, found)) in theirs.iter().zip(&ours) {
+        let (from_etcd, from_decklog) = tokio::join!(responses(etcd), responses(decklog_program()));
+        for ((name, expected), (_, found)) in from_etcd.iter().zip(&from_decklog) {
             // In 3.5, the status needs root. Since 3.7, it needs the same as the member list.
             let expected =
-                if name == "Status " { answer_to(&theirs, "MemberList ") } else { expected.as_str() };
+                if name == "Status " { response_to(&from_etcd, "MemberList ") } else { expected.as_str() };
             if expected != found && (name == "Status " || !calls::is_intended(name, expected, found)) {
                 differences.push(format!(
                     "{certificate:?}, {token:?}, {name}: etcd {expected:?}, Decklog {found:?}"
                 ));
             }
         }
-        all.push(ours);
+        all.push(from_decklog);
     }
     assert!(differences.is_empty(), "{} answers differ:\n{}", differences.len(), differences.join("\n"));
     all
@@ -265,34 +265,40 @@ fn the_calls_cover_the_protos() {
 }
 
 #[tokio::test]
-async fn grpc_callers_are_judged_as_in_etcd() {
-    let Some(etcd) = peer_or_skip("grpc_callers_are_judged_as_in_etcd", "etcd") else { return };
+async fn grpc_callers_are_authorized_as_in_etcd() {
+    let Some(etcd) = peer_or_skip("grpc_callers_are_authorized_as_in_etcd", "etcd") else { return };
     let all = compare(&etcd, Route::Direct, async |session, call| Some(session.grpc(call).await)).await;
-    for ((certificate, token, expected), answers) in CALLERS.into_iter().zip(&all) {
-        assert_eq!(PROBES.map(|call| answer_to(answers, call)), expected, "{certificate:?}, {token:?}");
+    for ((certificate, token, expected), responses) in CALLERS.into_iter().zip(&all) {
+        assert_eq!(PROBES.map(|call| response_to(responses, call)), expected, "{certificate:?}, {token:?}");
     }
 }
 
 #[tokio::test]
-async fn callers_through_the_proxy_are_judged_as_in_etcd() {
-    let Some(etcd) = peer_or_skip("callers_through_the_proxy_are_judged_as_in_etcd", "etcd") else { return };
+async fn callers_through_the_proxy_are_authorized_as_in_etcd() {
+    let Some(etcd) = peer_or_skip("callers_through_the_proxy_are_authorized_as_in_etcd", "etcd") else {
+        return;
+    };
     let all = compare(&etcd, Route::Proxy, async |session, call| Some(session.grpc(call).await)).await;
-    let may_read: Vec<_> = all.iter().map(|answers| answer_to(answers, PROBES[1])).collect();
+    let may_read: Vec<_> = all.iter().map(|responses| response_to(responses, PROBES[1])).collect();
     assert_eq!(may_read, [NO_USER, INVALID, ALLOWED, ALLOWED, INVALID, ALLOWED]);
 }
 
 #[tokio::test]
-async fn json_callers_are_judged_as_in_etcd() {
-    let Some(etcd) = peer_or_skip("json_callers_are_judged_as_in_etcd", "etcd") else { return };
+async fn json_callers_are_authorized_as_in_etcd() {
+    let Some(etcd) = peer_or_skip("json_callers_are_authorized_as_in_etcd", "etcd") else { return };
     let all = compare(&etcd, Route::Direct, async |session, call| session.json(call, &[]).await).await;
-    for ((certificate, token, expected), answers) in CALLERS.into_iter().zip(&all) {
+    for ((certificate, token, expected), responses) in CALLERS.into_iter().zip(&all) {
         if matches!(certificate, Certificate::Named(name) if !name.is_empty()) {
             assert!(
-                answers.iter().all(|(_, text)| text.starts_with("400 Bad Request: CommonName")),
-                "{answers:?}"
+                responses.iter().all(|(_, text)| text.starts_with("400 Bad Request: CommonName")),
+                "{responses:?}"
             );
         } else {
-            assert_eq!(PROBES.map(|call| answer_to(answers, call)), expected, "{certificate:?}, {token:?}");
+            assert_eq!(
+                PROBES.map(|call| response_to(responses, call)),
+                expected,
+                "{certificate:?}, {token:?}"
+            );
         }
     }
 }
@@ -300,18 +306,21 @@ async fn json_callers_are_judged_as_in_etcd() {
 /// For JSON without a token, etcd takes the name in its own certificate, or none if the request has the header Accept.
 /// Decklog judges the client's certificate in both cases.
 #[tokio::test]
-async fn the_gateway_does_not_lend_the_name_of_the_server() {
-    let Some(etcd) = peer_or_skip("the_gateway_does_not_lend_the_name_of_the_server", "etcd") else { return };
+async fn the_gateway_does_not_authenticate_with_the_server_certificate() {
+    let Some(etcd) = peer_or_skip("the_gateway_does_not_authenticate_with_the_server_certificate", "etcd")
+    else {
+        return;
+    };
     let (calls, nameless) = (every_call(""), [ALLOWED, DENIED, NO_USER]);
-    for (program, answers) in
+    for (binary, responses) in
         [(etcd.as_path(), [[ALLOWED; 3], [NO_USER; 3]]), (decklog_program(), [nameless; 2])]
     {
-        let session = Session::start(program, "root", Certificate::Named(""), Token::None).await;
-        for (accept, answers) in ["", "*/*"].into_iter().zip(answers) {
-            for (name, expected) in PROBES.into_iter().zip(answers) {
+        let session = Session::start(binary, "root", Certificate::Named(""), Token::None).await;
+        for (accept, responses) in ["", "*/*"].into_iter().zip(responses) {
+            for (name, expected) in PROBES.into_iter().zip(responses) {
                 let call = calls.iter().find(|call| call.name == name).expect("a known call");
                 let found = session.json(call, &[("accept", accept)]).await;
-                assert_eq!(found.as_deref(), Some(expected), "{program:?}, Accept {accept:?}, {name}");
+                assert_eq!(found.as_deref(), Some(expected), "{binary:?}, Accept {accept:?}, {name}");
             }
         }
     }

@@ -83,9 +83,9 @@ fn keys() -> Vec<Call> {
     calls
 }
 
-fn describe_watch(answer: Bytes) -> String {
-    let answer = pb::WatchResponse::decode(answer).expect("the watch response is valid");
-    format!("created {}, canceled {}: {}", answer.created, answer.canceled, answer.cancel_reason)
+fn describe_watch(response: Bytes) -> String {
+    let response = pb::WatchResponse::decode(response).expect("the watch response is valid");
+    format!("created {}, canceled {}: {}", response.created, response.canceled, response.cancel_reason)
 }
 
 fn transactions() -> Vec<Call> {

@@ -12,13 +12,13 @@ use decklog::wire::v3lockpb::lock_client::LockClient;
 use super::*;
 use crate::support::server::Launch;
 
-fn programs(test: &str) -> impl Iterator<Item = PathBuf> {
+fn binaries(test: &str) -> impl Iterator<Item = PathBuf> {
     [decklog_program().to_owned()].into_iter().chain(peer_or_skip(test, "etcd"))
 }
 
 /// A server with users, and a token of root.
-async fn with_users(program: &Path, flags: &[&str]) -> (Server, String) {
-    let server = Server::start(program, &[&["--bcrypt-cost=4"], flags].concat()).await;
+async fn with_users(binary: &Path, flags: &[&str]) -> (Server, String) {
+    let server = Server::start(binary, &[&["--bcrypt-cost=4"], flags].concat()).await;
     prepare(&server.channel).await.expect("users and keys are created");
     let root = log_in(&server.channel, "root").await.expect("the password is correct");
     (server, root)
@@ -26,8 +26,8 @@ async fn with_users(program: &Path, flags: &[&str]) -> (Server, String) {
 
 #[tokio::test]
 async fn a_token_ttl_of_zero_means_the_default() {
-    for program in programs("a_token_ttl_of_zero_means_the_default") {
-        let (server, root) = with_users(&program, &["--auth-token-ttl=0"]).await;
+    for binary in binaries("a_token_ttl_of_zero_means_the_default") {
+        let (server, root) = with_users(&binary, &["--auth-token-ttl=0"]).await;
         assert_eq!(read(&server.channel, &root).await.expect("the token is valid"), 1);
     }
 }
@@ -36,8 +36,8 @@ async fn a_token_ttl_of_zero_means_the_default() {
 async fn a_password_can_be_changed_by_its_hash() {
     let hash = bcrypt::hash("new", 4).expect("the password is hashed");
     let base64 = BASE64_STANDARD.encode(&hash);
-    for program in programs("a_password_can_be_changed_by_its_hash") {
-        let (server, root) = with_users(&program, &[]).await;
+    for binary in binaries("a_password_can_be_changed_by_its_hash") {
+        let (server, root) = with_users(&binary, &[]).await;
         let auth = || AuthClient::new(server.channel.clone());
         let change = async |hashed_password| {
             let change = pb::AuthUserChangePasswordRequest {
@@ -60,8 +60,8 @@ async fn a_password_can_be_changed_by_its_hash() {
 
 #[tokio::test]
 async fn a_caller_without_a_login_gets_no_lease() {
-    for program in programs("a_caller_without_a_login_gets_no_lease") {
-        let (server, root) = with_users(&program, &[]).await;
+    for binary in binaries("a_caller_without_a_login_gets_no_lease") {
+        let (server, root) = with_users(&binary, &[]).await;
         let lock = LockRequest { name: "a".into(), lease: 0 };
         LockClient::new(server.channel.clone()).lock(lock).await.expect_err("there is no user");
         let mut elections = ElectionClient::new(server.channel.clone());
@@ -79,10 +79,10 @@ async fn a_caller_without_a_login_gets_no_lease() {
 }
 
 /// The answers to signed tokens from before a change of roles.
-async fn answers_to_old_tokens(program: &Path, key: &Path) -> Vec<(String, String)> {
+async fn responses_to_old_tokens(binary: &Path, key: &Path) -> Vec<(String, String)> {
     // Templates leave unused options empty.
     let jwt = format!("--auth-token=jwt,sign-method=HS256,priv-key={},pub-key=,ttl=", key.display());
-    let (server, root) = with_users(program, &[&jwt]).await;
+    let (server, root) = with_users(binary, &[&jwt]).await;
     let part = log_in(&server.channel, "part").await.expect("the password is correct");
     let change = with_token(pb::AuthRoleAddRequest { name: "new".to_owned() }, &root);
     AuthClient::new(server.channel.clone()).role_add(change).await.expect("root may change this");
@@ -98,24 +98,28 @@ async fn answers_to_old_tokens(program: &Path, key: &Path) -> Vec<(String, Strin
     ];
     let mut calls = calls::all("", &server.launch.peer_url());
     calls.retain(|call| names.iter().any(|name| call.name.contains(name)));
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     for (user, token) in [("root", root), ("part", part)] {
         for call in calls.iter().cloned().chain(calls::ranges().take(1)) {
-            answers
-                .push((format!("{user}: {}", call.name), answer_text(&server.channel, &token, &call).await));
+            responses.push((
+                format!("{user}: {}", call.name),
+                response_text(&server.channel, &token, &call).await,
+            ));
         }
     }
-    answers
+    responses
 }
 
 #[tokio::test]
-async fn old_signed_tokens_have_the_rights_of_etcd() {
-    let Some(etcd) = peer_or_skip("old_signed_tokens_have_the_rights_of_etcd", "etcd") else { return };
+async fn old_signed_tokens_have_the_same_permissions_as_in_etcd() {
+    let Some(etcd) = peer_or_skip("old_signed_tokens_have_the_same_permissions_as_in_etcd", "etcd") else {
+        return;
+    };
     let key = tempfile::NamedTempFile::new().expect("a temporary file");
     std::fs::write(&key, [7; 32]).expect("the key file is written");
     let (expected, found) = tokio::join!(
-        answers_to_old_tokens(&etcd, key.path()),
-        answers_to_old_tokens(decklog_program(), key.path())
+        responses_to_old_tokens(&etcd, key.path()),
+        responses_to_old_tokens(decklog_program(), key.path())
     );
     let differences = expected.iter().zip(&found).filter(|((description, expected), (_, found))| {
         expected != found && !calls::is_intended(description, expected, found)
@@ -125,10 +129,10 @@ async fn old_signed_tokens_have_the_rights_of_etcd() {
 }
 
 #[tokio::test]
-async fn an_empty_secret_is_refused_at_the_start() {
+async fn an_empty_secret_is_refused_at_startup() {
     let key = tempfile::NamedTempFile::new().expect("a temporary file");
     let jwt = format!("--auth-token=jwt,sign-method=HS256,priv-key={}", key.path().display());
-    let (status, launch) = Server::begin(Launch::new(decklog_program(), &[&jwt])).ended().await;
+    let (status, launch) = Server::spawn(Launch::new(decklog_program(), &[&jwt])).ended().await;
     assert!(
         !status.success() && launch.log().contains("has no key for HS256: it is empty"),
         "{}",

@@ -14,7 +14,7 @@ use crate::support::until::until;
 
 /// Ends all tokens of root.
 async fn change_password(endpoint: &Channel) {
-    retry_until_answered(async || {
+    retry_until_ok(async || {
         let token = log_in(endpoint, "root").await?;
         let (name, password) = ("root".to_owned(), PASSWORD.to_owned());
         let change = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
@@ -40,8 +40,7 @@ async fn lagging_follower(flags: &[&str]) -> (Cluster, usize, String) {
     let leader = cluster.leader().await;
     let (follower, endpoint) = ((leader + 1) % 3, channel(&cluster.urls()[leader]));
     prepare(&endpoint).await.expect("users and keys are created");
-    let token =
-        retry_until_answered(async || log_in(&channel(&cluster.urls()[follower]), "root").await).await;
+    let token = retry_until_ok(async || log_in(&channel(&cluster.urls()[follower]), "root").await).await;
     for other in [leader, (leader + 2) % 3] {
         cluster.network.set(other, follower, Link { is_blocked: true, ..Link::default() });
     }
@@ -50,7 +49,7 @@ async fn lagging_follower(flags: &[&str]) -> (Cluster, usize, String) {
 }
 
 #[tokio::test]
-async fn a_lagging_member_cannot_revive_an_ended_token() {
+async fn a_lagging_member_cannot_revive_a_revoked_token() {
     let (cluster, follower, token) = lagging_follower(&["--bcrypt-cost=4", "--auth-token-ttl=8"]).await;
     let url = &cluster.urls()[follower];
     let endpoint = channel(url);
@@ -64,7 +63,7 @@ async fn a_lagging_member_cannot_revive_an_ended_token() {
     for url in cluster.urls() {
         let endpoint = channel(url);
         // After a login, the member has applied all earlier entries.
-        retry_until_answered(async || log_in(&endpoint, "idle").await).await;
+        retry_until_ok(async || log_in(&endpoint, "idle").await).await;
         let put = with_token(pb::PutRequest { key: "a".into(), ..Default::default() }, &token);
         let refused = KvClient::new(endpoint).put(put).await.expect_err("the token has ended");
         assert_eq!(refused.code(), Code::Unauthenticated, "{refused}");
@@ -73,7 +72,7 @@ async fn a_lagging_member_cannot_revive_an_ended_token() {
 
 /// `apply` does not check the revision of the user for these calls.
 #[tokio::test]
-async fn an_ended_token_changes_nothing_through_lagging_members() {
+async fn a_revoked_token_changes_nothing_through_lagging_members() {
     let (cluster, follower, token) = lagging_follower(&["--bcrypt-cost=4", STEADY]).await;
     let endpoint = channel(&cluster.urls()[follower]);
     read_locally(&endpoint, &token).await.expect("the follower still accepts the token");
@@ -81,21 +80,21 @@ async fn an_ended_token_changes_nothing_through_lagging_members() {
         ["LeaseGrant", "Compact", "MemberUpdate", "Alarm", "Downgrade", "UserList", "RoleList", "RoleAdd"];
     let mut calls = calls::all("", &cluster.peer_url(follower));
     calls.retain(|call| paths.iter().any(|path| call.path.ends_with(path)));
-    let answers = calls.iter().map(|call| first_answer_text(&endpoint, &token, call));
+    let responses = calls.iter().map(|call| response_text_once(&endpoint, &token, call));
     let lock = with_token(LockRequest { name: "lock".into(), lease: 0 }, &token);
     let mut locks = LockClient::new(endpoint.clone());
-    let (answers, locked, ()) =
-        tokio::join!(futures_util::future::join_all(answers), locks.lock(lock), async {
+    let (responses, locked, ()) =
+        tokio::join!(futures_util::future::join_all(responses), locks.lock(lock), async {
             // This read follows the calls on their connection.
             read_locally(&endpoint, &token).await.expect("the follower still accepts the token");
             cluster.network.heal();
         });
     locked.expect_err("the token has ended");
-    for (call, answer) in calls.iter().zip(answers) {
-        let is_refused = answer.starts_with("Unauthenticated") || answer.contains("request timed out");
-        assert!(is_refused, "{}: {answer}", call.name);
+    for (call, response) in calls.iter().zip(responses) {
+        let is_refused = response.starts_with("Unauthenticated") || response.contains("request timed out");
+        assert!(is_refused, "{}: {response}", call.name);
     }
-    let leases = retry_until_answered(async || {
+    let leases = retry_until_ok(async || {
         let list = with_token(pb::LeaseLeasesRequest {}, &log_in(&endpoint, "root").await?);
         LeaseClient::new(endpoint.clone()).lease_leases(list).await
     });
@@ -114,12 +113,12 @@ async fn a_token_may_arrive_before_authentication_is_applied() {
     }
     prepare(&at_leader).await.expect("users and keys are created");
     let token = log_in(&at_leader, "part").await.expect("the password is correct");
-    let (answer, ()) = tokio::join!(read(&at_follower, &token), async {
+    let (response, ()) = tokio::join!(read(&at_follower, &token), async {
         // This read follows the other one on their connection.
         read_locally(&at_follower, "").await.expect("the follower still needs no login");
         cluster.network.heal();
     });
-    match answer {
+    match response {
         Ok(count) => assert_eq!(count, 1),
         // Only a very slow machine gets here.
         Err(refused) => assert_eq!(refused.code(), Code::Unavailable, "{refused}"),
@@ -137,11 +136,11 @@ async fn a_token_is_checked_when_the_message_arrives() {
     let mut client = Grpc::new(server.channel.clone());
     client.ready().await.expect("the channel is connected");
     let path = "/etcdserverpb.Lease/LeaseGrant".parse().expect("the path is valid");
-    let (answer, ()) = tokio::join!(client.client_streaming(request, path, RawCodec), async {
+    let (response, ()) = tokio::join!(client.client_streaming(request, path, RawCodec), async {
         change_password(&server.channel).await;
         let grant = pb::LeaseGrantRequest { id: 0, ttl: 600 };
         // The call may be refused already.
         drop({ send }.send(Bytes::from(grant.encode_to_vec())).await);
     });
-    assert_eq!(answer.expect_err("the token has ended").code(), Code::Unauthenticated);
+    assert_eq!(response.expect_err("the token has ended").code(), Code::Unauthenticated);
 }

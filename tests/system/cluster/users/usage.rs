@@ -49,7 +49,7 @@ async fn usage_shows_only_readable_keys() {
 }
 
 #[tokio::test]
-async fn quotas_tell_nothing_about_the_keys_of_others() {
+async fn quotas_reveal_nothing_about_unreadable_keys() {
     let server = Server::start(decklog_program(), &["--bcrypt-cost=4", "--prefix-quota=*/=9kB,o=1MB"]).await;
     prepare(&server.channel).await.expect("users and keys are created");
     let part = log_in(&server.channel, "part").await.expect("the password is correct");

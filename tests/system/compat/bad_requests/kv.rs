@@ -8,7 +8,7 @@ use decklog::wire::etcdserverpb::{
 use tonic::Code::{InvalidArgument, NotFound, OutOfRange, ResourceExhausted, Unimplemented};
 
 use super::{Call, Etcd35, Row};
-use crate::compat::programs::{FIRST_LITERAL_REVISION, Step};
+use crate::compat::sequences::{FIRST_LITERAL_REVISION, Step};
 
 const EMPTY_KEY: &str = "etcdserver: key is not provided";
 const KEY_NOT_FOUND: &str = "etcdserver: key not found";

@@ -4,7 +4,7 @@ use decklog::wire::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest};
 use tonic::Code::{FailedPrecondition, NotFound, OutOfRange, Unimplemented};
 
 use super::{Call, Row};
-use crate::compat::programs::Step;
+use crate::compat::sequences::Step;
 
 const EXISTS: &str = "etcdserver: lease already exists";
 const TTL_TOO_LARGE: &str = "etcdserver: too large lease TTL";

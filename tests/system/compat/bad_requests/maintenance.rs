@@ -5,7 +5,7 @@ use decklog::wire::etcdserverpb::{DowngradeRequest, HashKvRequest, MoveLeaderReq
 use tonic::Code::{FailedPrecondition, InvalidArgument, OutOfRange, Unknown};
 
 use super::{Call, Row};
-use crate::compat::programs::Step;
+use crate::compat::sequences::Step;
 
 const BAD_TRANSFEREE: &str = "etcdserver: bad leader transferee";
 const BAD_VERSION_FORMAT: &str = "etcdserver: wrong downgrade target version format";

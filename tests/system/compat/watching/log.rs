@@ -75,7 +75,7 @@ impl StreamLog {
     }
 
     /// Whether the server must answer a progress request when the store is at `revision`.
-    pub fn answers_progress(&self, revision: i64) -> bool {
+    pub fn expects_progress_response(&self, revision: i64) -> bool {
         self.has_open_watch() && self.open.values().all(|watch| watch.start <= revision)
     }
 

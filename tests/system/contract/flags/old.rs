@@ -46,8 +46,8 @@ fn load(args: &[String], env: &[(String, String)]) -> Outcome {
 
 /// The outcomes of a flag, its variable and its key in a file. Warnings and errors use the returned names.
 fn outcome_of_each_form(name: &str, value: &str) -> Vec<(String, Outcome)> {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let file = folder.path().join("config");
+    let temp_dir = tempfile::tempdir().expect("a temporary folder");
+    let file = temp_dir.path().join("config");
     std::fs::write(&file, format!("{name}: {value}\n")).expect("the file can be written");
     let variable = variable(flags::find(name).unwrap_or_else(|| panic!("{name} is no known flag")));
     vec![
@@ -67,8 +67,8 @@ fn assert_acts_like(old: (&str, &str), new: (&str, &str), successor: &str) {
                 assert_eq!(old_config, new_config, "{old_name}={}", old.1);
                 let new_form =
                     format!("{old_name} is deprecated: use {}", successor.replace(new.0, &new_name));
-                let place = warnings.iter().position(|warning| *warning == new_form);
-                warnings.remove(place.unwrap_or_else(|| panic!("{new_form} is not in {warnings:?}")));
+                let index = warnings.iter().position(|warning| *warning == new_form);
+                warnings.remove(index.unwrap_or_else(|| panic!("{new_form} is not in {warnings:?}")));
                 assert_eq!(warnings.iter().map(|warning| as_new(warning)).collect::<Vec<_>>(), expected);
             }
             (Err(old_error), Err(new_error)) => {

@@ -114,7 +114,7 @@ impl Sample {
     /// Equivalent configuration files: YAML and JSON, with the value as text and in its own type.
     pub fn files(&self) -> Vec<String> {
         let text = |value: &str| Value::from(value);
-        let mut own = match self.flag.kind {
+        let mut values = match self.flag.kind {
             Kind::Unsigned | Kind::Signed => {
                 vec![json!(self.value.parse::<i64>().expect("the sample is a number"))]
             }
@@ -124,9 +124,9 @@ impl Sample {
             Kind::Urls => vec![json!([self.value])],
             Kind::Text | Kind::Unread => Vec::new(),
         };
-        own.push(text(&self.value));
+        values.push(text(&self.value));
         let mut files = Vec::new();
-        for value in own {
+        for value in values {
             let mut map = serde_json::Map::new();
             map.extend(self.companions.iter().map(|(name, value)| ((*name).to_owned(), text(value))));
             map.insert(self.flag.name.to_owned(), value);

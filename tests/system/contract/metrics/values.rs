@@ -83,8 +83,8 @@ async fn metrics_count_each_request() {
         after.value("etcd_debugging_server_watch_send_loop_control_stream_duration_seconds", &[]),
         1.0
     );
-    let answers = after.value("etcd_debugging_server_watch_send_loop_watch_stream_duration_seconds", &[]);
-    assert!(answers >= 1.0, "only {answers} answers with events were counted");
+    let responses = after.value("etcd_debugging_server_watch_send_loop_watch_stream_duration_seconds", &[]);
+    assert!(responses >= 1.0, "only {responses} answers with events were counted");
     drop(watch);
     let closed = async {
         while Scrape::of(&server).await.value("etcd_debugging_mvcc_watcher_total", &[]) > 0.0 {
@@ -99,13 +99,13 @@ async fn metric_values_match_etcd() {
     let Some(etcd) = peer_or_skip("metric_values_match_etcd", "etcd") else { return };
     let etcd = MeasuredServer::start(&etcd, &["--unsafe-no-fsync"]).await;
     let decklog = MeasuredServer::decklog(&[]).await;
-    let ((their_increases, theirs), (our_increases, ours)) =
+    let ((etcd_increases, etcd_scrape), (decklog_increases, decklog_scrape)) =
         tokio::join!(increases(&etcd), increases(&decklog));
-    check_values("etcd", &theirs);
-    check_values("decklog", &ours);
-    assert_eq!(our_increases, their_increases, "increases in decklog, then in etcd");
+    check_values("etcd", &etcd_scrape);
+    check_values("decklog", &decklog_scrape);
+    assert_eq!(decklog_increases, etcd_increases, "increases in decklog, then in etcd");
     for name in SAME_SERIES {
-        assert_eq!(ours.all(name), theirs.all(name), "{name}");
+        assert_eq!(decklog_scrape.all(name), etcd_scrape.all(name), "{name}");
     }
 }
 
@@ -132,7 +132,7 @@ async fn increases(server: &MeasuredServer) -> (Vec<(String, f64)>, Scrape) {
     (increases, after)
 }
 
-fn check_values(program: &str, scrape: &Scrape) {
+fn check_values(server_name: &str, scrape: &Scrape) {
     let mut wrong = Vec::new();
     for (name, expected) in EXPECTED_VALUES {
         let value = scrape.value(name, &[]);
@@ -149,7 +149,7 @@ fn check_values(program: &str, scrape: &Scrape) {
     if ttls != 102.0 {
         wrong.push(format!("the sum of all granted TTLs is {ttls}, not 102"));
     }
-    assert!(wrong.is_empty(), "{program}: {wrong:#?}");
+    assert!(wrong.is_empty(), "{server_name}: {wrong:#?}");
 }
 
 /// Checks the number of requests by kind, as etcd 3.7 counts them.

@@ -31,7 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A watch that stays open until it is dropped.
 pub struct OpenWatch {
     _requests: mpsc::Sender<WatchRequest>,
-    _answers: Streaming<WatchResponse>,
+    _responses: Streaming<WatchResponse>,
 }
 
 /// Sends all requests, in an order that gives every counter a fixed value.
@@ -69,9 +69,9 @@ async fn transactions(channel: &Channel) {
     let writes = vec![Operation::RequestPut(put("k5", "five")), Operation::RequestRange(range("k1"))];
     for operations in [writes, vec![Operation::RequestRange(range("k1"))]] {
         let success = operations.into_iter().map(|request| RequestOp { request: Some(request) }).collect();
-        let answer =
+        let response =
             kv.txn(TxnRequest { compare: vec![value_is_other("k1")], success, failure: Vec::new() }).await;
-        assert!(answer.expect("the transaction succeeds").into_inner().succeeded);
+        assert!(response.expect("the transaction succeeds").into_inner().succeeded);
     }
 }
 
@@ -83,8 +83,8 @@ async fn leases(measured: &MeasuredServer) {
         lease.lease_grant(LeaseGrantRequest { id, ttl }).await.expect("the lease is granted");
     }
     let renewal = tokio_stream::once(LeaseKeepAliveRequest { id: LONG_LEASE });
-    let mut answers = lease.lease_keep_alive(renewal).await.expect("the stream opens").into_inner();
-    let renewed = answers.message().await.expect("no error").expect("the stream is open");
+    let mut responses = lease.lease_keep_alive(renewal).await.expect("the stream opens").into_inner();
+    let renewed = responses.message().await.expect("no error").expect("the stream is open");
     assert_eq!(renewed.ttl, 100);
     let request = LeaseTimeToLiveRequest { id: LONG_LEASE, keys: true };
     lease.lease_time_to_live(request).await.expect("the lease exists");
@@ -111,14 +111,14 @@ async fn watch(channel: &Channel) -> OpenWatch {
     };
     let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(all_keys)) };
     requests.send(create).await.expect("the stream is open");
-    let answers = WatchClient::new(channel.clone()).watch(ReceiverStream::new(receiver)).await;
-    let mut answers = answers.expect("the stream opens").into_inner();
+    let responses = WatchClient::new(channel.clone()).watch(ReceiverStream::new(receiver)).await;
+    let mut responses = responses.expect("the stream opens").into_inner();
     let mut events = 0;
     while events < EVENTS {
-        events += answers.message().await.expect("no error").expect("the stream is open").events.len();
+        events += responses.message().await.expect("no error").expect("the stream is open").events.len();
     }
     assert_eq!(events, EVENTS);
-    OpenWatch { _requests: requests, _answers: answers }
+    OpenWatch { _requests: requests, _responses: responses }
 }
 
 async fn maintenance(channel: &Channel) {

@@ -20,10 +20,10 @@ const BULK_MEBIBYTES: usize = 90;
 
 /// Allocates most of the space, which is faster than writing it.
 pub(super) fn fill(disk: &SmallDisk) {
-    let (file, piece) = (File::create(disk.path.join("allocated")).expect("created"), 4 << 20);
+    let (file, chunk_bytes) = (File::create(disk.path.join("allocated")).expect("created"), 4 << 20);
     let mut end = 0;
-    while rustix::fs::fallocate(&file, FallocateFlags::empty(), end, piece).is_ok() {
-        end += piece;
+    while rustix::fs::fallocate(&file, FallocateFlags::empty(), end, chunk_bytes).is_ok() {
+        end += chunk_bytes;
     }
     // The rest goes into the same file, because XFS may now lack the space to create another one.
     let block = vec![0xaa; 64 << 10];
@@ -70,52 +70,52 @@ async fn copied_member(from: &Path, to: &Path) -> Member {
     member.in_directory(to)
 }
 
-async fn on(kind: &str) {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let Some(disk) = SmallDisk::in_image(kind, &folder.path().join("disk"), DISK_MEBIBYTES) else { return };
+async fn recover_on(kind: &str) {
+    let temp_dir = tempfile::tempdir().expect("a temporary folder");
+    let Some(disk) = SmallDisk::in_image(kind, &temp_dir.path().join("disk"), DISK_MEBIBYTES) else { return };
     fill_and_free(&Member::new(&disk.path.join("data")), &disk).await;
 }
 
-async fn after_a_copy_to(kind: &str) {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let Some(disk) = SmallDisk::in_image(kind, &folder.path().join("disk"), DISK_MEBIBYTES) else { return };
-    fill_and_free(&copied_member(&folder.path().join("data"), &disk.path.join("data")).await, &disk).await;
+async fn recover_copy_on(kind: &str) {
+    let temp_dir = tempfile::tempdir().expect("a temporary folder");
+    let Some(disk) = SmallDisk::in_image(kind, &temp_dir.path().join("disk"), DISK_MEBIBYTES) else { return };
+    fill_and_free(&copied_member(&temp_dir.path().join("data"), &disk.path.join("data")).await, &disk).await;
 }
 
 #[tokio::test]
 async fn ext4_recovers() {
-    on("ext4").await;
+    recover_on("ext4").await;
 }
 
 #[tokio::test]
 async fn xfs_recovers() {
-    on("xfs").await;
+    recover_on("xfs").await;
 }
 
 #[tokio::test]
 async fn btrfs_recovers() {
-    on("btrfs").await;
+    recover_on("btrfs").await;
 }
 
 #[tokio::test]
 async fn a_copy_recovers_on_ext4() {
-    after_a_copy_to("ext4").await;
+    recover_copy_on("ext4").await;
 }
 
 #[tokio::test]
 async fn a_copy_recovers_on_xfs() {
-    after_a_copy_to("xfs").await;
+    recover_copy_on("xfs").await;
 }
 
 #[tokio::test]
 async fn a_copy_recovers_on_btrfs() {
-    after_a_copy_to("btrfs").await;
+    recover_copy_on("btrfs").await;
 }
 
 #[tokio::test]
 async fn fuse_recovers() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let Some(disk) = SmallDisk::mount("data on FUSE", &folder.path().join("disk"), 320) else { return };
-    let Some(fuse) = SmallDisk::fuse_over(&disk.path, &folder.path().join("fuse")) else { return };
+    let temp_dir = tempfile::tempdir().expect("a temporary folder");
+    let Some(disk) = SmallDisk::mount("data on FUSE", &temp_dir.path().join("disk"), 320) else { return };
+    let Some(fuse) = SmallDisk::fuse_over(&disk.path, &temp_dir.path().join("fuse")) else { return };
     fill_and_free(&Member::new(&fuse.path.join("data")), &disk).await;
 }

@@ -11,8 +11,8 @@ use crate::support::peers::peer_or_skip;
 const REFUSALS: u32 = 5;
 
 /// Returns the output of etcdctl. Panics if it fails.
-fn etcdctl(program: &Path, member: &Member, args: &[&str]) -> String {
-    let output = Command::new(program)
+fn etcdctl(binary: &Path, member: &Member, args: &[&str]) -> String {
+    let output = Command::new(binary)
         .arg(format!("--endpoints={}", member.client_url()))
         .args(["--command-timeout=60s"])
         .args(args)
@@ -35,9 +35,9 @@ fn print_free_space(disk: &SmallDisk, when: &str) {
 #[tokio::test]
 async fn operator_frees_space_with_etcdctl_alone() {
     let test = "operator_frees_space_with_etcdctl_alone";
-    let Some(program) = peer_or_skip(test, "etcdctl") else { return };
-    let folder = tempfile::tempdir().expect("a temporary folder can be created");
-    let Some(disk) = SmallDisk::mount(test, &folder.path().join("small"), 160) else { return };
+    let Some(binary) = peer_or_skip(test, "etcdctl") else { return };
+    let temp_dir = tempfile::tempdir().expect("a temporary folder can be created");
+    let Some(disk) = SmallDisk::mount(test, &temp_dir.path().join("small"), 160) else { return };
     let member = Member::new(&disk.path.join("data"));
     let process = member.start().await;
     let mut writer = Writer::default();
@@ -48,14 +48,14 @@ async fn operator_frees_space_with_etcdctl_alone() {
         }
         writer.check(&process).await;
         print_free_space(&disk, "full");
-        etcdctl(&program, &member, &["get", "key-", "--prefix", "--keys-only"]);
-        etcdctl(&program, &member, &["del", "key-", "--prefix"]);
-        let status = etcdctl(&program, &member, &["endpoint", "status", "--write-out=fields"]);
+        etcdctl(&binary, &member, &["get", "key-", "--prefix", "--keys-only"]);
+        etcdctl(&binary, &member, &["del", "key-", "--prefix"]);
+        let status = etcdctl(&binary, &member, &["endpoint", "status", "--write-out=fields"]);
         let revision = status.lines().find_map(|line| line.strip_prefix("\"Revision\" : "));
         print_free_space(&disk, "deleted");
-        etcdctl(&program, &member, &["compact", revision.expect("a status has a revision"), "--physical"]);
+        etcdctl(&binary, &member, &["compact", revision.expect("a status has a revision"), "--physical"]);
         print_free_space(&disk, "compacted");
-        etcdctl(&program, &member, &["defrag"]);
+        etcdctl(&binary, &member, &["defrag"]);
         print_free_space(&disk, "defragmented");
         writer.pairs.clear();
         wait_until_writable(&mut writer, &process).await;

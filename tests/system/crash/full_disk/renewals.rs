@@ -8,8 +8,8 @@ use crate::support::until::until;
 
 #[tokio::test]
 async fn a_lease_with_a_checkpoint_is_renewed_on_a_full_disk() {
-    let folder = tempfile::tempdir().expect("a temporary folder can be created");
-    let Some(disk) = SmallDisk::mount("renewals on a full disk", &folder.path().join("small"), 160) else {
+    let temp_dir = tempfile::tempdir().expect("a temporary folder can be created");
+    let Some(disk) = SmallDisk::mount("renewals on a full disk", &temp_dir.path().join("small"), 160) else {
         return;
     };
     let member = Member::new(&disk.path.join("data"));
@@ -28,11 +28,11 @@ async fn a_lease_with_a_checkpoint_is_renewed_on_a_full_disk() {
     Writer::default().put_until_refused(&process, false).await;
 
     let renewals = tokio_stream::iter([1, 2].map(|id| LeaseKeepAliveRequest { id }));
-    let mut answers =
+    let mut responses =
         process.lease().lease_keep_alive(renewals).await.expect("the stream opens").into_inner();
     for ttl in [600, 200] {
         assert_eq!(
-            answers.message().await.expect("the lease is renewed").map(|answer| answer.ttl),
+            responses.message().await.expect("the lease is renewed").map(|response| response.ttl),
             Some(ttl)
         );
     }

@@ -63,9 +63,9 @@ async fn hash(process: &Process) -> u32 {
         .hash
 }
 
-async fn on(kind: &str, value_bytes: &[usize]) {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let (below, above) = (folder.path().join("disk"), folder.path().join("fuse"));
+async fn recover_on(kind: &str, value_bytes: &[usize]) {
+    let temp_dir = tempfile::tempdir().expect("a temporary folder");
+    let (below, above) = (temp_dir.path().join("disk"), temp_dir.path().join("fuse"));
     let mounts = match kind {
         "fuse" => vec![SmallDisk::mount("data on FUSE", &below, 320), SmallDisk::fuse_over(&below, &above)],
         _ => vec![SmallDisk::in_image(kind, &below, 512)],
@@ -83,49 +83,49 @@ async fn on(kind: &str, value_bytes: &[usize]) {
 
 #[tokio::test]
 async fn large_values_on_ext4() {
-    on("ext4", &[30_000, 200_000]).await;
+    recover_on("ext4", &[30_000, 200_000]).await;
 }
 
 #[tokio::test]
 async fn large_values_on_xfs() {
-    on("xfs", &[30_000, 200_000]).await;
+    recover_on("xfs", &[30_000, 200_000]).await;
 }
 
 #[tokio::test]
 async fn large_values_on_btrfs() {
-    on("btrfs", &[30_000, 200_000]).await;
+    recover_on("btrfs", &[30_000, 200_000]).await;
 }
 
 #[tokio::test]
 async fn large_values_on_fuse() {
-    on("fuse", &[30_000, 200_000]).await;
+    recover_on("fuse", &[30_000, 200_000]).await;
 }
 
 #[tokio::test]
 async fn small_values_on_ext4() {
-    on("ext4", &[1000]).await;
+    recover_on("ext4", &[1000]).await;
 }
 
 #[tokio::test]
 async fn small_values_on_xfs() {
-    on("xfs", &[1000]).await;
+    recover_on("xfs", &[1000]).await;
 }
 
 #[tokio::test]
 async fn small_values_on_btrfs() {
-    on("btrfs", &[1000]).await;
+    recover_on("btrfs", &[1000]).await;
 }
 
 #[tokio::test]
 async fn small_values_on_fuse() {
-    on("fuse", &[1000]).await;
+    recover_on("fuse", &[1000]).await;
 }
 
 /// The tombstones of an expiry need more room than the reserve has, and the compaction that would free it must wait for them.
 #[tokio::test]
-async fn a_member_that_cannot_free_space_names_the_remedy() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let Some(disk) = SmallDisk::mount("an expiry on a full disk", &folder.path().join("disk"), 400) else {
+async fn member_that_cannot_free_space_reports_the_remedy() {
+    let temp_dir = tempfile::tempdir().expect("a temporary folder");
+    let Some(disk) = SmallDisk::mount("an expiry on a full disk", &temp_dir.path().join("disk"), 400) else {
         return;
     };
     let member = Member::new(&disk.path.join("data"));
@@ -144,7 +144,7 @@ async fn a_member_that_cannot_free_space_names_the_remedy() {
         process.log().contains("before they fit: expand the volume")
     })
     .await;
-    disk.make_room();
+    disk.free_space();
     let revision = revoked.into_inner().header.expect("a header").revision;
     wait_until_writable(&mut writer, &process).await;
     process.kv().compact(CompactionRequest { revision, physical: true }).await.expect("compacted");
@@ -156,8 +156,8 @@ async fn a_member_that_cannot_free_space_names_the_remedy() {
 #[tokio::test]
 async fn small_values_with_little_garbage_precede_the_bulk() {
     const KEYS: usize = 280_000;
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let Some(disk) = SmallDisk::in_image("ext4", &folder.path().join("disk"), 640) else { return };
+    let temp_dir = tempfile::tempdir().expect("a temporary folder");
+    let Some(disk) = SmallDisk::in_image("ext4", &temp_dir.path().join("disk"), 640) else { return };
     let member = Member::new(&disk.path.join("data"));
     let process = member.start().await;
     put_all(&process, (0..KEYS).chain((0..KEYS).step_by(42)).map(|key| format!("{key:0250}")), 450).await;

@@ -81,10 +81,10 @@ async fn read(process: &Process) {
 
 /// Checks that the log and the ballast have allocated all their bytes.
 fn check_reserved_space(data: &Path) {
-    let log = fs::read_dir(data.join("member/wal"))
+    let wal_files = fs::read_dir(data.join("member/wal"))
         .expect("the log exists")
         .map(|entry| entry.expect("a readable entry").path());
-    for path in log.chain([data.join("member/store/ballast")]) {
+    for path in wal_files.chain([data.join("member/store/ballast")]) {
         let found = fs::metadata(&path).expect("the file exists");
         let allocated = found.blocks() * BLOCK_BYTES;
         assert!(
@@ -100,8 +100,8 @@ fn check_reserved_space(data: &Path) {
 async fn repeatedly_full_disk_loses_nothing() {
     let test = "repeatedly_full_disk_loses_nothing";
     let seed = seed();
-    let folder = tempfile::tempdir().expect("a temporary folder can be created");
-    let Some(disk) = SmallDisk::mount(test, &folder.path().join("small"), 480) else { return };
+    let temp_dir = tempfile::tempdir().expect("a temporary folder can be created");
+    let Some(disk) = SmallDisk::mount(test, &temp_dir.path().join("small"), 480) else { return };
     let member = Member::new(&disk.path.join("data"));
     let mut workload = Workload::new(WRITERS, seed);
     let mut process = member.start().await;
@@ -118,7 +118,7 @@ async fn repeatedly_full_disk_loses_nothing() {
                 tokio::time::sleep(Duration::from_millis(full)).await; // the duration of the full disk
                 read(&process).await;
                 if recovers {
-                    disk.make_room();
+                    disk.free_space();
                     put_until_accepted(&process).await;
                     disk.fill();
                 }
@@ -134,7 +134,7 @@ async fn repeatedly_full_disk_loses_nothing() {
         workload.check(&process).await;
         put_until_refused(&process).await;
         read(&process).await;
-        disk.make_room();
+        disk.free_space();
         put_until_accepted(&process).await;
     }
     println!("{}", workload.summary());
@@ -144,13 +144,13 @@ async fn repeatedly_full_disk_loses_nothing() {
 /// is then reopened. A store batch without space for its blocks never reaches the engine.
 async fn fail_writes_of_the_store(test: &str, fault: &str, read_meanwhile: impl AsyncFn(&Process)) {
     let seed = seed();
-    let folder = tempfile::tempdir().expect("a temporary folder can be created");
-    let Some(library) = library_or_skip(test, "bad_disk", folder.path()) else { return };
-    let member = Member::new(&folder.path().join("data")).with_bad_disk(&library, folder.path());
+    let temp_dir = tempfile::tempdir().expect("a temporary folder can be created");
+    let Some(library) = library_or_skip(test, "bad_disk", temp_dir.path()) else { return };
+    let member = Member::new(&temp_dir.path().join("data")).with_bad_disk(&library, temp_dir.path());
     let mut workload = Workload::new(WRITERS, seed);
     let mut reopened = 0;
-    let places = ["data/member/store/*/db", "data/member/store"].into_iter().cycle();
-    for (round, place) in places.take(MAX_ROUNDS).enumerate() {
+    let patterns = ["data/member/store/*/db", "data/member/store"].into_iter().cycle();
+    for (round, pattern) in patterns.take(MAX_ROUNDS).enumerate() {
         if round >= ROUNDS && reopened > 0 {
             break;
         }
@@ -162,10 +162,10 @@ async fn fail_writes_of_the_store(test: &str, fault: &str, read_meanwhile: impl 
         tokio::time::sleep(Duration::from_millis(load)).await; // the duration of the load, not a wait for a condition
         workload = running
             .finish(async || {
-                bad_disk::begin(folder.path(), fault, place);
+                bad_disk::inject(temp_dir.path(), fault, pattern);
                 let full_period = async {
                     tokio::time::sleep(Duration::from_millis(full)).await; // the duration of the full disk
-                    bad_disk::end(folder.path());
+                    bad_disk::clear(temp_dir.path());
                     put_until_accepted(&process).await;
                 };
                 let reads = async {
@@ -179,8 +179,9 @@ async fn fail_writes_of_the_store(test: &str, fault: &str, read_meanwhile: impl 
                 }
                 read(&process).await;
                 let log = process.log();
-                let troubles = log.lines().filter(|line| line.contains("space") || line.contains("full"));
-                println!("{place} was full for {full} ms: {:#?}", Vec::from_iter(troubles));
+                let space_messages =
+                    log.lines().filter(|line| line.contains("space") || line.contains("full"));
+                println!("{pattern} was full for {full} ms: {:#?}", Vec::from_iter(space_messages));
                 reopened += log.matches("was reopened").count();
                 process.kill();
             })

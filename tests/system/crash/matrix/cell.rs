@@ -12,7 +12,7 @@ use rand::seq::IndexedRandom;
 
 use super::contents::{self, Write};
 use super::files::{self, Damage};
-use super::site::{PATIENCE, PREPARED_ROUNDS, Site};
+use super::test_cluster::{PREPARED_ROUNDS, REQUEST_TIMEOUT, TestCluster};
 use crate::support::roaming::{self, RoamingClient};
 use crate::support::until::{until, wait_for_within};
 
@@ -35,7 +35,7 @@ const REMEDIES: [&str; 6] = [
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
     /// System calls fail or wait. `bad_disk.c` knows the fault by its name.
-    OfCalls,
+    Syscall,
     Damage(Damage),
     /// An operator stops the member, and puts old files back.
     OlderCopy,
@@ -57,24 +57,24 @@ pub enum Need {
     NextSegment,
     Defragmentation,
     /// The files remain from an earlier event. The test creates them, and the next start finds them.
-    Planting,
+    CreatedByTest,
 }
 
 /// A kind of file.
 #[derive(Clone, Copy)]
-pub struct Place {
+pub struct FileKind {
     pub name: &'static str,
     patterns: &'static [&'static str],
     need: Need,
 }
 
-impl Place {
+impl FileKind {
     pub const fn new(name: &'static str, patterns: &'static [&'static str], need: Need) -> Self {
         Self { name, patterns, need }
     }
 
-    fn is_in_log_or_store(self) -> bool {
-        ["member/wal/", "member/store/"].iter().any(|folder| self.patterns[0].starts_with(folder))
+    fn is_in_wal_or_store(self) -> bool {
+        ["member/wal/", "member/store/"].iter().any(|directory| self.patterns[0].starts_with(directory))
     }
 }
 
@@ -82,22 +82,22 @@ impl Place {
 pub struct Cell {
     pub fault_name: &'static str,
     pub fault: Fault,
-    pub place: Place,
+    pub file_kind: FileKind,
     pub role: Role,
     pub seed: u64,
 }
 
 struct CellRun {
     cell: Cell,
-    site: Site,
+    cluster: TestCluster,
     victim: usize,
     rounds: i64,
 }
 
 impl Cell {
     /// Returns the outcome, or panics.
-    pub async fn run(self, prepared: &Site, library: &Path) -> &'static str {
-        let mut run = CellRun::begin(self, prepared.copy(), library).await;
+    pub async fn run(self, prepared: &TestCluster, library: &Path) -> &'static str {
+        let mut run = CellRun::start(self, prepared.copy(), library).await;
         let victim = run.victim;
         let client = run.connect_client().await;
         let has_changed_files = run.inject(&prepared.data(victim)).await;
@@ -107,38 +107,38 @@ impl Cell {
         if let Some(mut client) = client {
             client.check().await;
         }
-        let had_met_fault = fs::remove_dir(run.site.file("met", victim)).is_ok();
+        let had_hit_fault = fs::remove_dir(run.cluster.file("met", victim)).is_ok();
         run.restart();
-        if self.fault == Fault::OfCalls {
+        if self.fault == Fault::Syscall {
             run.wait_for_start_with_fault().await;
             run.use_all_members().await;
-            fs::remove_file(run.site.file("fault", victim)).expect("the fault ends");
+            fs::remove_file(run.cluster.file("fault", victim)).expect("the fault ends");
         }
         let serves = run.supervise().await;
         let must_serve =
-            self.fault == Fault::OfCalls || self.role != Role::Single && self.place.is_in_log_or_store();
+            self.fault == Fault::Syscall || self.role != Role::Single && self.file_kind.is_in_wal_or_store();
         assert!(serves || !must_serve, "member {victim} does not return");
         run.write_through_healthy_member().await;
-        for member in run.site.members().filter(|member| *member != victim) {
-            run.site.check(member).await.expect("a healthy member keeps running");
+        for member in run.cluster.members().filter(|member| *member != victim) {
+            run.cluster.check(member).await.expect("a healthy member keeps running");
         }
-        match (serves, has_changed_files || had_met_fault || run.has_met_fault()) {
+        match (serves, has_changed_files || had_hit_fault || run.has_hit_fault()) {
             (false, _) => "stops with cause and remedy",
             (true, false) => "right; the fault met no call and changed no byte",
-            (true, true) if run.site.log(victim).contains("\ndecklog: ") => "right after a stop",
+            (true, true) if run.cluster.log(victim).contains("\ndecklog: ") => "right after a stop",
             (true, true) => "right",
         }
     }
 
     /// Begins a fault at a running member. Returns whether a file has changed.
-    fn strike(self, data: &Path, link: &Path) -> bool {
+    fn start_fault(self, data: &Path, link: &Path) -> bool {
         if let Fault::Damage(damage) = self.fault {
             let (found, mut random) =
-                (files::matching(data, self.place.patterns), StdRng::seed_from_u64(self.seed));
+                (files::matching(data, self.file_kind.patterns), StdRng::seed_from_u64(self.seed));
             return found.choose(&mut random).is_some_and(|path| damage.apply(path, &mut random));
         }
         let patterns: Vec<_> =
-            self.place.patterns.iter().map(|name| data.join(name).display().to_string()).collect();
+            self.file_kind.patterns.iter().map(|name| data.join(name).display().to_string()).collect();
         let number = if self.fault_name == ONE_READ_ERROR {
             format!(" {}", 1 + self.seed % FIRST_READS)
         } else {
@@ -151,33 +151,38 @@ impl Cell {
 }
 
 impl CellRun {
-    async fn begin(cell: Cell, mut site: Site, library: &Path) -> Self {
-        site.library = Some(library.to_owned());
-        match cell.place.need {
-            Need::Backup => site.flags.push(format!("--backup-to={}/backup", site.folder().display())),
-            Need::Certificates => site.flags.extend(
+    async fn start(cell: Cell, mut cluster: TestCluster, library: &Path) -> Self {
+        cluster.library = Some(library.to_owned());
+        match cell.file_kind.need {
+            Need::Backup => {
+                cluster.flags.push(format!("--backup-to={}/backup", cluster.directory().display()))
+            }
+            Need::Certificates => cluster.flags.extend(
                 ["--auto-tls", "--listen-client-urls=unix://client-{}:1,unixs://tls-{}:3"].map(str::to_owned),
             ),
             Need::NextSegment => {
-                site.members().for_each(|member| files::shorten_segment(&site.data(member), 24 << 10))
+                cluster.members().for_each(|member| files::shorten_segment(&cluster.data(member), 24 << 10))
             }
             _ => {}
         }
-        site.start_all().await;
-        let victim = (site.leader().await + usize::from(cell.role == Role::Follower)) % site.members().len();
-        let (data, run) = (site.data(victim), Self { cell, site, victim, rounds: 0 });
+        cluster.start_all().await;
+        let victim =
+            (cluster.leader().await + usize::from(cell.role == Role::Follower)) % cluster.members().len();
+        let (data, run) = (cluster.data(victim), Self { cell, cluster, victim, rounds: 0 });
         for path in cell
-            .place
+            .file_kind
             .patterns
             .iter()
-            .filter(|_| cell.place.need == Need::Planting)
+            .filter(|_| cell.file_kind.need == Need::CreatedByTest)
             .map(|name| data.join(name))
         {
             fs::create_dir_all(path.parent().expect("it is in a folder")).expect("the folder is created");
             fs::write(path, "old data ".repeat(1000)).expect("the file is written");
         }
-        until("the member has such a file", async || !files::matching(&data, cell.place.patterns).is_empty())
-            .await;
+        until("the member has such a file", async || {
+            !files::matching(&data, cell.file_kind.patterns).is_empty()
+        })
+        .await;
         run.defragment_if_needed().await;
         run
     }
@@ -187,8 +192,8 @@ impl CellRun {
         if self.cell.role == Role::Single {
             return None;
         }
-        self.site.expected.allow(contents::put(roaming::KEY, "empty", 0));
-        let endpoints = self.site.members().map(|turn| self.site.channel((self.victim + turn) % 3));
+        self.cluster.expected.allow(contents::put(roaming::KEY, "empty", 0));
+        let endpoints = self.cluster.members().map(|offset| self.cluster.channel((self.victim + offset) % 3));
         Some(RoamingClient::connect(endpoints.collect()).await)
     }
 
@@ -200,48 +205,48 @@ impl CellRun {
     /// Returns whether a file has changed.
     async fn inject(&mut self, older: &Path) -> bool {
         let (cell, victim, writes) = (self.cell, self.victim, self.next_round());
-        let (data, link) = (self.site.data(victim), self.site.file("fault", victim));
+        let (data, link) = (self.cluster.data(victim), self.cluster.file("fault", victim));
         if cell.fault == Fault::OlderCopy {
-            self.site.write(victim, writes).await;
-            self.site.stop(victim).await;
+            self.cluster.write(victim, writes).await;
+            self.cluster.stop(victim).await;
             self.write_through_healthy_member().await;
-            return files::put_back(older, &data, cell.place.patterns);
+            return files::put_back(older, &data, cell.file_kind.patterns);
         }
-        let strike = tokio::task::spawn_blocking(move || cell.strike(&data, &link));
-        self.site.try_write(victim, writes).await;
-        strike.await.expect("the fault begins")
+        let injection = tokio::task::spawn_blocking(move || cell.start_fault(&data, &link));
+        self.cluster.try_write(victim, writes).await;
+        injection.await.expect("the fault begins")
     }
 
     /// The victim may fail, but it must not give a wrong answer.
     async fn use_all_members(&mut self) {
         let writes = self.next_round();
-        self.site.try_write(self.victim, writes).await;
+        self.cluster.try_write(self.victim, writes).await;
         self.defragment_if_needed().await;
         self.write_through_healthy_member().await;
-        self.site.try_check(self.victim).await;
+        self.cluster.try_check(self.victim).await;
     }
 
     async fn write_through_healthy_member(&mut self) {
         if self.cell.role != Role::Single {
             let (member, writes) = ((self.victim + 1 + self.rounds as usize / 2 % 2) % 3, self.next_round());
-            self.site.write(member, writes).await;
+            self.cluster.write(member, writes).await;
         }
     }
 
     async fn defragment_if_needed(&self) {
-        if self.cell.place.need == Need::Defragmentation {
-            let mut client = MaintenanceClient::new(self.site.channel(self.victim));
-            drop(tokio::time::timeout(PATIENCE, client.defragment(DefragmentRequest {})).await);
+        if self.cell.file_kind.need == Need::Defragmentation {
+            let mut client = MaintenanceClient::new(self.cluster.channel(self.victim));
+            drop(tokio::time::timeout(REQUEST_TIMEOUT, client.defragment(DefragmentRequest {})).await);
         }
     }
 
-    fn has_met_fault(&self) -> bool {
-        self.site.file("met", self.victim).exists()
+    fn has_hit_fault(&self) -> bool {
+        self.cluster.file("met", self.victim).exists()
     }
 
     /// Whether the victim has ended. A single member must then have named a file and a remedy.
     fn has_stopped(&mut self) -> bool {
-        let Some(reason) = self.site.exit_reason(self.victim) else { return false };
+        let Some(reason) = self.cluster.exit_reason(self.victim) else { return false };
         let has_cause = reason.contains("/data-") || reason.contains(" is damaged");
         let is_helpful = has_cause && REMEDIES.iter().any(|remedy| reason.contains(remedy));
         assert!(is_helpful || self.cell.role != Role::Single, "no cause or no remedy: {reason}");
@@ -250,15 +255,15 @@ impl CellRun {
 
     fn restart(&mut self) {
         self.has_stopped();
-        self.site.start(self.victim);
+        self.cluster.start(self.victim);
     }
 
     /// A start that has met the fault may also wait for its end.
     async fn wait_for_start_with_fault(&mut self) {
         until("the start ends, or meets the fault", async || {
             let has_ended =
-                async || (self.has_stopped() || self.site.try_check(self.victim).await).then_some(());
-            wait_for_within(PATIENCE, has_ended).await.is_some() || self.has_met_fault()
+                async || (self.has_stopped() || self.cluster.try_check(self.victim).await).then_some(());
+            wait_for_within(REQUEST_TIMEOUT, has_ended).await.is_some() || self.has_hit_fault()
         })
         .await;
     }
@@ -267,15 +272,15 @@ impl CellRun {
     async fn supervise(&mut self) -> bool {
         let (mut writes, mut restarts) = (self.next_round(), 0);
         until("the member accepts writes, or keeps stopping", async || {
-            if self.site.check(self.victim).await.is_err() {
+            if self.cluster.check(self.victim).await.is_err() {
                 restarts += 1;
                 if self.has_stopped() && restarts <= MAX_RESTARTS {
-                    self.site.start(self.victim);
+                    self.cluster.start(self.victim);
                 }
                 return restarts > MAX_RESTARTS;
             }
-            writes = self.site.try_write(self.victim, std::mem::take(&mut writes)).await;
-            writes.is_empty() && self.site.try_check(self.victim).await
+            writes = self.cluster.try_write(self.victim, std::mem::take(&mut writes)).await;
+            writes.is_empty() && self.cluster.try_check(self.victim).await
         })
         .await;
         restarts <= MAX_RESTARTS

@@ -125,22 +125,23 @@ pub async fn read(channel: Channel) -> Result<Contents, Status> {
             let login = pb::AuthenticateRequest { name: ROOT.into(), password: PASSWORD.into() };
             token = Some(users.authenticate(login).await?.into_inner().token);
             found.insert(Item::Authentication, Bytes::new());
-            keys.range(signed(all, token.as_deref())).await?
+            keys.range(with_token(all, token.as_deref())).await?
         }
-        answer => answer?,
+        result => result?,
     };
     for pair in pairs.into_inner().kvs.iter().map(|pair| pair.decode().expect("the pair is valid")) {
         found.insert(Item::Key(String::from_utf8_lossy(&pair.key).into_owned()), pair.value);
     }
-    let leases =
-        LeaseClient::new(channel).lease_leases(signed(pb::LeaseLeasesRequest {}, token.as_deref())).await?;
+    let leases = LeaseClient::new(channel)
+        .lease_leases(with_token(pb::LeaseLeasesRequest {}, token.as_deref()))
+        .await?;
     found.extend(leases.into_inner().leases.iter().map(|lease| (Item::Lease(lease.id), Bytes::new())));
-    let names = users.user_list(signed(pb::AuthUserListRequest {}, token.as_deref())).await?;
+    let names = users.user_list(with_token(pb::AuthUserListRequest {}, token.as_deref())).await?;
     found.extend(names.into_inner().users.into_iter().map(|name| (Item::User(name), Bytes::new())));
     Ok(found)
 }
 
-fn signed<T>(message: T, token: Option<&str>) -> Request<T> {
+fn with_token<T>(message: T, token: Option<&str>) -> Request<T> {
     let mut request = Request::new(message);
     if let Some(token) = token {
         request.metadata_mut().insert("token", token.parse().expect("a token is text"));

@@ -10,7 +10,7 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 
-use crate::support::folders::live_database;
+use crate::support::directories::live_database;
 
 const PAGE_BYTES: usize = 4096;
 /// Only reserves are longer in these tests.
@@ -49,21 +49,21 @@ impl Damage {
 
 /// A random offset. It avoids padding, of which most files mainly consist.
 fn used_offset(bytes: &[u8], random: &mut StdRng) -> Option<usize> {
-    const PIECE_BYTES: usize = 512;
-    let pieces = bytes.chunks(PIECE_BYTES).enumerate();
-    let used: Vec<_> = pieces.clone().filter(|(_, piece)| piece[1..] != piece[..piece.len() - 1]).collect();
-    let (number, piece) = used.choose(random).copied().or(pieces.clone().next())?;
-    Some(number * PIECE_BYTES + random.random_range(0..piece.len()))
+    const CHUNK_BYTES: usize = 512;
+    let chunks = bytes.chunks(CHUNK_BYTES).enumerate();
+    let used: Vec<_> = chunks.clone().filter(|(_, chunk)| chunk[1..] != chunk[..chunk.len() - 1]).collect();
+    let (number, chunk) = used.choose(random).copied().or(chunks.clone().next())?;
+    Some(number * CHUNK_BYTES + random.random_range(0..chunk.len()))
 }
 
 /// The sorted files that match one of the patterns. A `*` also matches slashes.
 pub fn matching(root: &Path, patterns: &[&str]) -> Vec<PathBuf> {
-    let (mut found, mut folders) = (Vec::new(), vec![root.to_owned()]);
-    while let Some(folder) = folders.pop() {
-        for path in fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path()) {
+    let (mut found, mut directories) = (Vec::new(), vec![root.to_owned()]);
+    while let Some(directory) = directories.pop() {
+        for path in fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()) {
             let name = path.strip_prefix(root).expect("it is below the root").display().to_string();
             if path.is_dir() {
-                folders.push(path);
+                directories.push(path);
             } else if patterns.iter().any(|pattern| matches(&name, pattern)) {
                 found.push(path);
             }
@@ -108,10 +108,10 @@ pub fn put_back(older: &Path, root: &Path, patterns: &[&str]) -> bool {
 
 /// Leaves about `room` bytes after the last record of a stopped member's log. The log takes a segment's size from its
 /// file. A short one fills up after a few writes, and a start reads it quickly.
-pub fn shorten_segment(root: &Path, room: u64) {
+pub fn shorten_segment(root: &Path, free_bytes: u64) {
     let path = matching(root, &["member/wal/*.wal"]).pop().expect("the log has a segment");
     let bytes = fs::read(&path).expect("the segment can be read");
     let last = bytes.chunks(PAGE_BYTES).rposition(|page| page != [0; PAGE_BYTES]).expect("it has a record");
     let file = File::options().write(true).open(path).expect("the segment can be opened");
-    file.set_len(((last + 1) * PAGE_BYTES) as u64 + room).expect("the segment can be shortened");
+    file.set_len(((last + 1) * PAGE_BYTES) as u64 + free_bytes).expect("the segment can be shortened");
 }

@@ -5,7 +5,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 
 use super::files::{self, Damage};
-use super::site::{PREPARED_ROUNDS, Site};
+use super::test_cluster::{PREPARED_ROUNDS, TestCluster};
 use super::{block_on, contents, rescue, run_all};
 use crate::support::seeds::{cases, seed};
 
@@ -33,29 +33,29 @@ fn no_flipped_bit_changes_keys_leases_or_users() {
 }
 
 /// A stopped member with authentication. It has revoked leases and deleted users, which a lost row would bring back.
-pub async fn aged_member() -> Site {
-    let mut site = Site::prepared(1).await;
-    site.start_all().await;
+pub async fn aged_member() -> TestCluster {
+    let mut cluster = TestCluster::prepared(1).await;
+    cluster.start_all().await;
     for earlier in 1..PREPARED_ROUNDS {
-        site.write(0, contents::round(PREPARED_ROUNDS + earlier, Some(earlier))).await;
+        cluster.write(0, contents::round(PREPARED_ROUNDS + earlier, Some(earlier))).await;
     }
-    site.enable_authentication().await;
-    site.stop_all().await;
-    site.copy()
+    cluster.enable_authentication().await;
+    cluster.stop_all().await;
+    cluster.copy()
 }
 
-async fn flip(mut site: Site, seed: u64) -> &'static str {
+async fn flip(mut cluster: TestCluster, seed: u64) -> &'static str {
     let mut random = StdRng::seed_from_u64(seed);
     let (pattern, _) = TARGETS.choose_weighted(&mut random, |(_, share)| *share).expect("there are targets");
-    let path = files::matching(&site.data(0), &[*pattern]).pop().expect("the store has such a file");
+    let path = files::matching(&cluster.data(0), &[*pattern]).pop().expect("the store has such a file");
     assert!(Damage::FlippedBit.apply(&path, &mut random));
-    if rescue::serves_or_names_rescue(&mut site).await {
+    if rescue::serves_or_suggests_rescue(&mut cluster).await {
         return "right";
     }
     if !seed.is_multiple_of(RESCUE_EVERY) {
         return "stops with cause and remedy";
     }
-    match rescue::checked_rescue(&site, &rescue::ACCEPT_ALL).await.0["whole"].as_bool() {
+    match rescue::checked_rescue(&cluster, &rescue::ACCEPT_ALL).await.0["whole"].as_bool() {
         Some(true) => "stops; the rescue is whole",
         _ => "stops; the rescue names its losses",
     }

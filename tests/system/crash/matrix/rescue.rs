@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::contents::{Contents, Item, put};
 use super::files;
 use super::flips::aged_member;
-use super::site::Site;
+use super::test_cluster::TestCluster;
 use crate::support::captured::{CapturedProcess, Output};
 use crate::support::server::decklog_program;
 use crate::support::until::LIMIT;
@@ -20,23 +20,23 @@ pub const ACCEPT_ALL: [&str; 2] = ["--keep-unproven", "--allow-no-auth"];
 const BLOCKS: &str = "member/store/blocks-0/1";
 const SEGMENTS: &str = "member/wal/*.wal";
 
-fn rescue(site: &Site, file: &str, flags: &[&str]) -> Output {
+fn rescue(cluster: &TestCluster, file: &str, flags: &[&str]) -> Output {
     let mut command = Command::new(decklog_program());
-    command.arg("rescue").arg(site.data(0)).arg(file).args(flags).current_dir(site.folder());
+    command.arg("rescue").arg(cluster.data(0)).arg(file).args(flags).current_dir(cluster.directory());
     CapturedProcess::run(&mut command, "", LIMIT).expect("the rescue ends")
 }
 
-fn assert_refused(site: &Site, file: &str, flags: &[&str], text: &str) {
-    let output = rescue(site, file, flags);
+fn assert_refused(cluster: &TestCluster, file: &str, flags: &[&str], text: &str) {
+    let output = rescue(cluster, file, flags);
     assert!(output.code == Some(1) && output.stderr_text().contains(text), "{}", output.stderr_text());
-    assert!(files::matching(site.folder(), &["saved*"]).is_empty(), "a refusal leaves no file");
+    assert!(files::matching(cluster.directory(), &["saved*"]).is_empty(), "a refusal leaves no file");
 }
 
 /// Starts a single member with a damaged store, and follows the advice to start again. Returns whether it serves.
-pub async fn serves_or_names_rescue(site: &mut Site) -> bool {
+pub async fn serves_or_suggests_rescue(cluster: &mut TestCluster) -> bool {
     for _ in 0..2 {
-        site.start(0);
-        let Err(reason) = site.check(0).await else { return true };
+        cluster.start(0);
+        let Err(reason) = cluster.check(0).await else { return true };
         if reason.contains("/store") && reason.contains("decklog rescue") {
             return false;
         }
@@ -46,12 +46,12 @@ pub async fn serves_or_names_rescue(site: &mut Site) -> bool {
 }
 
 /// Checks the promises of every rescue. Returns the report, and the restored contents.
-pub async fn checked_rescue(site: &Site, flags: &[&str]) -> (Value, Contents) {
+pub async fn checked_rescue(cluster: &TestCluster, flags: &[&str]) -> (Value, Contents) {
     let stamp = |path: PathBuf| (path.metadata().and_then(|found| found.modified()).ok(), path);
-    let stamps = || files::matching(&site.data(0), &["*"]).into_iter().map(stamp).collect::<Vec<_>>();
-    let (before, mut restored) = (stamps(), Site::empty(1));
-    let file = restored.folder().join("saved.db").display().to_string();
-    let output = rescue(site, &file, &[flags, &["-w", "json"]].concat());
+    let stamps = || files::matching(&cluster.data(0), &["*"]).into_iter().map(stamp).collect::<Vec<_>>();
+    let (before, mut restored) = (stamps(), TestCluster::empty(1));
+    let file = restored.directory().join("saved.db").display().to_string();
+    let output = rescue(cluster, &file, &[flags, &["-w", "json"]].concat());
     assert_eq!(stamps(), before, "the directory has changed");
     let report: Value =
         serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}", output.stderr_text()));
@@ -64,8 +64,8 @@ pub async fn checked_rescue(site: &Site, flags: &[&str]) -> (Value, Contents) {
     restored.start(0);
     let found = restored.read(0).await.expect("the restored member serves");
     assert_eq!(report["authentication"], found.contains_key(&Item::Authentication));
-    for item in site.expected.differences(&found) {
-        let is_admitted = match &item {
+    for item in cluster.expected.differences(&found) {
+        let is_reported = match &item {
             Item::Key(key) if found.contains_key(&item) => {
                 flags.contains(&"--keep-unproven") && names(&report, "unproven_keys").contains(&key.as_str())
             }
@@ -77,7 +77,7 @@ pub async fn checked_rescue(site: &Site, flags: &[&str]) -> (Value, Contents) {
             Item::User(_) => report["unproven_users"] == true,
             Item::Authentication => report["unproven_users"] == true && flags.contains(&"--allow-no-auth"),
         };
-        assert!(is_admitted && report["whole"] == false, "{item:?} differs, but the report is {report}");
+        assert!(is_reported && report["whole"] == false, "{item:?} differs, but the report is {report}");
     }
     (report, found)
 }
@@ -91,50 +91,50 @@ fn key(name: &str) -> Item {
 }
 
 /// Changes two bytes where a file first has this text. That is more than the log can repair.
-fn damage(site: &Site, pattern: &str, text: &str) {
-    flip_bytes(site, pattern, text, 2);
+fn damage(cluster: &TestCluster, pattern: &str, text: &str) {
+    flip_bytes(cluster, pattern, text, 2);
 }
 
-fn flip_bytes(site: &Site, pattern: &str, text: &str, count: usize) {
-    let path = files::matching(&site.data(0), &[pattern]).pop().expect("the file exists");
+fn flip_bytes(cluster: &TestCluster, pattern: &str, text: &str, count: usize) {
+    let path = files::matching(&cluster.data(0), &[pattern]).pop().expect("the file exists");
     let mut bytes = fs::read(&path).expect("the file can be read");
     let at = bytes.windows(text.len()).position(|found| found == text.as_bytes()).expect("it has the text");
     bytes[at..at + count].iter_mut().for_each(|byte| *byte ^= 1);
     fs::write(path, bytes).expect("the file can be written");
 }
 
-fn remove(site: &Site, pattern: &str) {
-    files::matching(&site.data(0), &[pattern])
+fn remove(cluster: &TestCluster, pattern: &str) {
+    files::matching(&cluster.data(0), &[pattern])
         .iter()
         .for_each(|path| fs::remove_file(path).expect("removed"));
 }
 
 /// Writes two versions of the key `twice`, each in a block of its own, and stops the member.
-async fn with_two_versions(mut site: Site) -> Site {
-    site.start_all().await;
+async fn with_two_versions(mut cluster: TestCluster) -> TestCluster {
+    cluster.start_all().await;
     for (key, text) in [("before", "<before>"), ("twice", "<old>"), ("twice", "<new>"), ("after", "<after>")]
     {
-        site.write(0, vec![put(key, text, 16_000)]).await;
+        cluster.write(0, vec![put(key, text, 16_000)]).await;
     }
-    site.stop_all().await;
-    site
+    cluster.stop_all().await;
+    cluster
 }
 
 #[tokio::test]
-async fn the_log_repairs_a_flipped_bit() {
-    let mut site = Site::prepared(1).await;
-    site.start_all().await;
+async fn the_wal_repairs_a_flipped_bit() {
+    let mut cluster = TestCluster::prepared(1).await;
+    cluster.start_all().await;
     // Blocks of such small values have no outlines, so a lost one would put all older keys in doubt.
     for number in 0..700 {
-        site.write(0, vec![put(&format!("tiny {number}"), &format!("<tiny {number}>"), 20)]).await;
+        cluster.write(0, vec![put(&format!("tiny {number}"), &format!("<tiny {number}>"), 20)]).await;
     }
-    site.write(0, vec![put("outside of a block", "<outside>", 40_000)]).await;
-    site.stop_all().await;
-    let site = with_two_versions(site).await;
+    cluster.write(0, vec![put("outside of a block", "<outside>", 40_000)]).await;
+    cluster.stop_all().await;
+    let cluster = with_two_versions(cluster).await;
     for text in ["<tiny 350>", "<outside>", "<new>"] {
-        flip_bytes(&site, BLOCKS, text, 1);
+        flip_bytes(&cluster, BLOCKS, text, 1);
     }
-    let (report, _) = checked_rescue(&site, &[]).await;
+    let (report, _) = checked_rescue(&cluster, &[]).await;
     let repairs = report["damage"].to_string().matches("repaired from the WAL").count();
     assert!(report["whole"] == true && repairs == 3, "{report}");
 }
@@ -142,32 +142,32 @@ async fn the_log_repairs_a_flipped_bit() {
 /// Older rows name the places from which the values have moved.
 #[tokio::test]
 async fn moved_values_are_found() {
-    let site = with_two_versions(Site::prepared(1).await).await;
-    let blocks = site.data(0).join(BLOCKS);
+    let cluster = with_two_versions(TestCluster::prepared(1).await).await;
+    let blocks = cluster.data(0).join(BLOCKS);
     fs::rename(&blocks, blocks.with_file_name("9")).expect("the file exists");
-    assert_eq!(checked_rescue(&site, &[]).await.0["whole"], true);
+    assert_eq!(checked_rescue(&cluster, &[]).await.0["whole"], true);
 
     // Without the outlines, nothing proves that all changes were found.
-    remove(&site, "member/store/blocks-0/outlines-*");
-    let (report, found) = checked_rescue(&site, &["--keep-unproven"]).await;
-    site.expected.check(&found);
+    remove(&cluster, "member/store/blocks-0/outlines-*");
+    let (report, found) = checked_rescue(&cluster, &["--keep-unproven"]).await;
+    cluster.expected.check(&found);
     assert!(names(&report, "unproven_keys").contains(&"after"), "{report}");
 }
 
 /// The cleaner moves large values into new blocks. Dead blocks that name their old places stay in the files.
 #[tokio::test]
 async fn dead_blocks_hide_no_moved_values() {
-    let mut site = Site::prepared(1).await;
-    site.start_all().await;
-    let mut client = KvClient::new(site.channel(0));
+    let mut cluster = TestCluster::prepared(1).await;
+    cluster.start_all().await;
+    let mut client = KvClient::new(cluster.channel(0));
     for round in 0..60 {
-        let operation = |place: usize| {
-            let (kind, bytes) = match place % 20 {
+        let operation = |index: usize| {
+            let (kind, bytes) = match index % 20 {
                 1 => ("kept", 60_000),
                 7 | 13 => ("gone", 60_000),
                 _ => ("small", 1000),
             };
-            let (key, value) = (format!("{kind}/{round}/{place}").into(), vec![b'v'; bytes].into());
+            let (key, value) = (format!("{kind}/{round}/{index}").into(), vec![b'v'; bytes].into());
             let request = pb::PutRequest { key, value, ..Default::default() };
             pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(request)) }
         };
@@ -178,51 +178,51 @@ async fn dead_blocks_hide_no_moved_values() {
     let revision =
         client.delete_range(gone).await.expect("deleted").into_inner().header.expect("a header").revision;
     client.compact(pb::CompactionRequest { revision, physical: true }).await.expect("compacted");
-    site.stop_all().await;
-    remove(&site, "member/store/db-*/db");
-    let output = rescue(&site, "saved.db", &[&ACCEPT_ALL[..], &["-w", "json"]].concat());
+    cluster.stop_all().await;
+    remove(&cluster, "member/store/db-*/db");
+    let output = rescue(&cluster, "saved.db", &[&ACCEPT_ALL[..], &["-w", "json"]].concat());
     let report: Value = serde_json::from_slice(&output.stdout).expect("a report");
     assert_eq!(names(&report, "unproven_keys").iter().filter(|key| key.starts_with("kept/")).count(), 180);
 }
 
 #[tokio::test]
 async fn a_damaged_value_costs_at_most_its_key() {
-    let prepared = with_two_versions(Site::prepared(1).await).await;
-    let site = prepared.copy();
-    damage(&site, BLOCKS, "<old>");
-    let (report, found) = checked_rescue(&site, &[]).await;
-    site.expected.check(&found);
+    let prepared = with_two_versions(TestCluster::prepared(1).await).await;
+    let cluster = prepared.copy();
+    damage(&cluster, BLOCKS, "<old>");
+    let (report, found) = checked_rescue(&cluster, &[]).await;
+    cluster.expected.check(&found);
     assert_eq!((&report["whole"], &report["lost_keys"]), (&json!(false), &json!([])));
 
     // This value is too large for a block.
-    damage(&site, BLOCKS, &"<round 4>".repeat(2000));
-    let (report, found) = checked_rescue(&site, &[]).await;
+    damage(&cluster, BLOCKS, &"<round 4>".repeat(2000));
+    let (report, found) = checked_rescue(&cluster, &[]).await;
     assert_eq!(names(&report, "lost_keys"), ["large 4"]);
-    assert_eq!(site.expected.differences(&found), [key("large 4")]);
+    assert_eq!(cluster.expected.differences(&found), [key("large 4")]);
 
-    let mut site = prepared.copy();
-    damage(&site, BLOCKS, "<new>");
-    assert!(!serves_or_names_rescue(&mut site).await);
-    let (report, found) = checked_rescue(&site, &ACCEPT_ALL).await;
+    let mut cluster = prepared.copy();
+    damage(&cluster, BLOCKS, "<new>");
+    assert!(!serves_or_suggests_rescue(&mut cluster).await);
+    let (report, found) = checked_rescue(&cluster, &ACCEPT_ALL).await;
     assert_eq!(
-        (names(&report, "lost_keys"), site.expected.differences(&found)),
+        (names(&report, "lost_keys"), cluster.expected.differences(&found)),
         (vec!["twice"], vec![key("twice")])
     );
-    assert!(rescue(&site, "saved.db", &[]).stdout_text().contains("Lost key: \"twice\""));
+    assert!(rescue(&cluster, "saved.db", &[]).stdout_text().contains("Lost key: \"twice\""));
 
     // Without its outline, the block may have changed any older key.
-    remove(&site, "member/store/blocks-0/outlines-1");
-    let (report, found) = checked_rescue(&site, &[]).await;
+    remove(&cluster, "member/store/blocks-0/outlines-1");
+    let (report, found) = checked_rescue(&cluster, &[]).await;
     assert!(names(&report, "unproven_keys").contains(&"twice") && found.contains_key(&key("after")));
-    assert!(checked_rescue(&site, &["--keep-unproven"]).await.1[&key("twice")].starts_with(b"<old>"));
+    assert!(checked_rescue(&cluster, &["--keep-unproven"]).await.1[&key("twice")].starts_with(b"<old>"));
 }
 
 #[tokio::test]
-async fn the_log_is_applied_while_outcomes_are_certain() {
-    let older = with_two_versions(Site::prepared(1).await).await;
-    let mut site = older.copy();
-    site.start_all().await;
-    site.write(0, vec![put("only in the log", "<logged>", 1)]).await;
+async fn the_wal_is_applied_while_outcomes_are_certain() {
+    let older = with_two_versions(TestCluster::prepared(1).await).await;
+    let mut cluster = older.copy();
+    cluster.start_all().await;
+    cluster.write(0, vec![put("only in the log", "<logged>", 1)]).await;
     let compare = pb::Compare {
         key: "twice".into(),
         target: pb::compare::CompareTarget::Value.into(),
@@ -232,86 +232,86 @@ async fn the_log_is_applied_while_outcomes_are_certain() {
     let request = pb::PutRequest { key: "after".into(), value: "x".into(), ..Default::default() };
     let success = vec![pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(request)) }];
     let txn = pb::TxnRequest { compare: vec![compare], success, failure: Vec::new() };
-    KvClient::new(site.channel(0)).txn(txn).await.expect("the transaction runs");
-    site.expected.acknowledge(put("after", "x", 1));
-    site.kill(0);
-    files::put_back(&older.data(0), &site.data(0), &["member/store/*"]);
+    KvClient::new(cluster.channel(0)).txn(txn).await.expect("the transaction runs");
+    cluster.expected.acknowledge(put("after", "x", 1));
+    cluster.kill(0);
+    files::put_back(&older.data(0), &cluster.data(0), &["member/store/*"]);
 
     // The store has this record already.
-    damage(&site, SEGMENTS, "<old>");
-    assert_eq!(checked_rescue(&site, &[]).await.0["whole"], true);
-    damage(&site, BLOCKS, "<new>");
-    let (report, found) = checked_rescue(&site, &[]).await;
+    damage(&cluster, SEGMENTS, "<old>");
+    assert_eq!(checked_rescue(&cluster, &[]).await.0["whole"], true);
+    damage(&cluster, BLOCKS, "<new>");
+    let (report, found) = checked_rescue(&cluster, &[]).await;
     assert_eq!(names(&report, "unproven_keys"), ["after"]);
-    assert_eq!(site.expected.differences(&found), [key("after"), key("twice")]);
-    damage(&site, SEGMENTS, "<logged>");
-    assert_refused(&site, "saved.db", &[], "--keep-unproven");
+    assert_eq!(cluster.expected.differences(&found), [key("after"), key("twice")]);
+    damage(&cluster, SEGMENTS, "<logged>");
+    assert_refused(&cluster, "saved.db", &[], "--keep-unproven");
 }
 
 #[tokio::test]
-async fn lost_users_never_open_the_data_silently() {
-    let site = aged_member().await;
+async fn lost_users_never_disable_authentication_silently() {
+    let cluster = aged_member().await;
     for pattern in ["member/decklog.json", "member/store/CURRENT", "member/store/db-*/conf"] {
-        remove(&site, pattern);
+        remove(&cluster, pattern);
     }
-    assert_eq!(checked_rescue(&site, &[]).await.0["whole"], true);
-    remove(&site, SEGMENTS);
-    site.expected.check(&checked_rescue(&site, &["--keep-unproven"]).await.1);
+    assert_eq!(checked_rescue(&cluster, &[]).await.0["whole"], true);
+    remove(&cluster, SEGMENTS);
+    cluster.expected.check(&checked_rescue(&cluster, &["--keep-unproven"]).await.1);
 
-    remove(&site, "member/store/db-*/db");
-    assert_refused(&site, "saved.db", &["--keep-unproven"], "--allow-no-auth");
-    let (_, found) = checked_rescue(&site, &ACCEPT_ALL).await;
+    remove(&cluster, "member/store/db-*/db");
+    assert_refused(&cluster, "saved.db", &["--keep-unproven"], "--allow-no-auth");
+    let (_, found) = checked_rescue(&cluster, &ACCEPT_ALL).await;
     assert!((1..=12).all(|round| found.contains_key(&key(&format!("large {round}")))));
-    assert!(rescue(&site, "saved.db", &ACCEPT_ALL).stdout_text().contains("Authentication is DISABLED"));
+    assert!(rescue(&cluster, "saved.db", &ACCEPT_ALL).stdout_text().contains("Authentication is DISABLED"));
 }
 
 #[tokio::test]
-async fn a_complete_log_replaces_the_store() {
-    let site = with_two_versions(Site::empty(1)).await;
-    damage(&site, BLOCKS, "<new>");
-    assert_eq!(checked_rescue(&site, &[]).await.0["whole"], true);
+async fn a_complete_wal_replaces_the_store() {
+    let cluster = with_two_versions(TestCluster::empty(1)).await;
+    damage(&cluster, BLOCKS, "<new>");
+    assert_eq!(checked_rescue(&cluster, &[]).await.0["whole"], true);
 }
 
 #[tokio::test]
-async fn an_older_log_does_not_replace_the_store() {
-    let mut older = Site::empty(1);
+async fn an_older_wal_does_not_replace_the_store() {
+    let mut older = TestCluster::empty(1);
     older.start_all().await;
     older.write(0, vec![put("twice", "<oldest>", 1)]).await;
     older.stop_all().await;
-    let site = with_two_versions(older.copy()).await;
-    files::put_back(&older.data(0), &site.data(0), &[SEGMENTS]);
-    remove(&site, "member/store/db-*/db");
-    let (report, found) = checked_rescue(&site, &ACCEPT_ALL).await;
+    let cluster = with_two_versions(older.copy()).await;
+    files::put_back(&older.data(0), &cluster.data(0), &[SEGMENTS]);
+    remove(&cluster, "member/store/db-*/db");
+    let (report, found) = checked_rescue(&cluster, &ACCEPT_ALL).await;
     assert_eq!(report["whole"], false);
-    site.expected.check(&found);
+    cluster.expected.check(&found);
 }
 
 /// Prevents this bug: with older rows, all newer values counted as dead, and nothing was left to rescue.
 #[tokio::test]
 async fn an_offline_defrag_erases_nothing_that_older_rows_lack() {
-    let (site, mut older) = (Site::prepared(1).await, Site::empty(1));
+    let (cluster, mut older) = (TestCluster::prepared(1).await, TestCluster::empty(1));
     older.start_all().await;
     older.stop_all().await;
-    files::put_back(&older.data(0), &site.data(0), &["member/store/CURRENT", "member/store/db-*/*"]);
-    let blocks = || fs::read(site.data(0).join(BLOCKS)).expect("the file exists");
+    files::put_back(&older.data(0), &cluster.data(0), &["member/store/CURRENT", "member/store/db-*/*"]);
+    let blocks = || fs::read(cluster.data(0).join(BLOCKS)).expect("the file exists");
     let before = blocks();
     for (code, text) in [(1, "the store is missing writes"), (0, "nothing was defragmented")] {
         let mut command = Command::new(decklog_program());
-        command.args(["utl", "defrag", "--data-dir"]).arg(site.data(0));
+        command.args(["utl", "defrag", "--data-dir"]).arg(cluster.data(0));
         let output = CapturedProcess::run(&mut command, "", LIMIT).expect("the command ends");
         assert!(output.code == Some(code) && output.stderr_text().contains(text), "{}", output.stderr_text());
         assert!(blocks() == before);
-        remove(&site, SEGMENTS);
+        remove(&cluster, SEGMENTS);
     }
 }
 
 #[tokio::test]
 async fn mistakes_are_refused() {
-    let mut site = Site::empty(1);
-    assert_refused(&site, "saved.db", &ACCEPT_ALL, "contains no Decklog data");
-    site.start_all().await;
-    assert_refused(&site, "saved.db", &[], "is in use");
-    site.kill(0);
-    assert_refused(&site, "log-0", &[], "exists");
-    assert_refused(&site, "data-0/member/saved.db", &[], "outside");
+    let mut cluster = TestCluster::empty(1);
+    assert_refused(&cluster, "saved.db", &ACCEPT_ALL, "contains no Decklog data");
+    cluster.start_all().await;
+    assert_refused(&cluster, "saved.db", &[], "is in use");
+    cluster.kill(0);
+    assert_refused(&cluster, "log-0", &[], "exists");
+    assert_refused(&cluster, "data-0/member/saved.db", &[], "outside");
 }

@@ -10,7 +10,7 @@ use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 use decklog::wire::etcdserverpb::{HashKvRequest, PutRequest};
 
 use super::{assert_refused_unchanged, content};
-use crate::startup::{assert_refused, names_in, run_in};
+use crate::startup::{assert_refused, list_names, run_in};
 use crate::support::captured::Output;
 use crate::support::peers::peer_or_skip;
 use crate::support::server::{Launch, Server, decklog_program};
@@ -19,16 +19,16 @@ use crate::support::server::{Launch, Server, decklog_program};
 pub async fn put_once(launch: &Launch) -> i64 {
     let server = Server::launch(launch.clone()).await;
     let put = PutRequest { key: "key".into(), ..PutRequest::default() };
-    let answer = KvClient::new(server.channel.clone()).put(put).await.expect("written");
+    let response = KvClient::new(server.channel.clone()).put(put).await.expect("written");
     server.stop().await;
-    answer.into_inner().header.expect("a header").revision
+    response.into_inner().header.expect("a header").revision
 }
 
 /// Gives a directory the layout of the first releases, which have no `member/`.
 pub fn flatten(data: &Path) {
     let member = data.join("member");
     fs::remove_dir_all(member.join("snap")).expect("the folder exists");
-    for name in names_in(&member) {
+    for name in list_names(&member) {
         fs::rename(member.join(&name), data.join(&name)).expect("the entry can be moved");
     }
     fs::remove_dir(member).expect("the folder is empty");
@@ -40,11 +40,11 @@ fn run_to_end(launch: &Launch) -> Output {
 }
 
 #[tokio::test]
-async fn moving_member_away_resets_the_member() {
+async fn moving_the_member_directory_away_resets_the_member() {
     let launch = Launch::new(decklog_program(), &[]);
     let (data, member) = (launch.data_dir(), launch.data_dir().join("member"));
     assert_eq!([put_once(&launch).await, put_once(&launch).await], [2, 3]);
-    assert_eq!(names_in(&data), ["member"]);
+    assert_eq!(list_names(&data), ["member"]);
     assert!(member.join("wal").is_dir() && member.join("snap/db").is_file());
     fs::rename(&member, data.join("member.old")).expect("the folder can be moved");
     assert_eq!(put_once(&launch).await, 2);
@@ -55,25 +55,25 @@ async fn moving_member_away_resets_the_member() {
 
 /// The disk of the data directory may only be missing. The log then has the only copy of the last writes.
 #[tokio::test]
-async fn log_without_its_member_is_refused() {
+async fn wal_without_its_member_is_refused() {
     let launch = Launch::new(decklog_program(), &["--wal-dir=log-disk"]);
-    let log = launch.folder.path().join("log-disk");
-    fs::create_dir(&log).expect("the folder is created");
-    fs::write(log.join(".gitkeep"), "").expect("the file is written");
+    let wal_dir = launch.folder.path().join("log-disk");
+    fs::create_dir(&wal_dir).expect("the folder is created");
+    fs::write(wal_dir.join(".gitkeep"), "").expect("the file is written");
     put_once(&launch).await;
     fs::remove_dir_all(launch.data_dir().join("member")).expect("the folder exists");
-    let before = content(&log);
+    let before = content(&wal_dir);
     let line = "the WAL directory log-disk contains a WAL, but the data directory is new. Check that its disk is \
                 mounted and --data-dir is correct. To reset this member, also wipe the WAL directory";
     assert_refused(&run_to_end(&launch), line);
-    assert!(content(&log) == before && names_in(&launch.data_dir()).is_empty());
-    fs::remove_dir_all(log).expect("the folder exists");
+    assert!(content(&wal_dir) == before && list_names(&launch.data_dir()).is_empty());
+    fs::remove_dir_all(wal_dir).expect("the folder exists");
     assert_eq!(put_once(&launch).await, 2);
 }
 
 /// After a crash, only the log has the last writes. No flag may start the member without it.
 #[tokio::test]
-async fn wal_dir_is_refused_until_the_log_is_moved() {
+async fn wal_dir_is_refused_until_the_wal_is_moved() {
     let mut launch = Launch::new(decklog_program(), &[]);
     let (data, new) = (launch.data_dir(), launch.folder.path().join("log-disk"));
     let (old, server) = (data.join("member/wal"), Server::launch(launch.clone()).await);
@@ -103,8 +103,8 @@ async fn other_files_do_not_matter() {
         let mut launch = Launch::new(decklog_program(), &[]);
         let data = launch.data_dir();
         launch.more_flags.push(format!("--wal-dir={}", data.join("member/wal").display()));
-        for folder in [".snapshot", "backup", "store", "wal", if is_link { "disk" } else { "member" }] {
-            fs::create_dir_all(data.join(folder)).expect("the folder is created");
+        for subdir in [".snapshot", "backup", "store", "wal", if is_link { "disk" } else { "member" }] {
+            fs::create_dir_all(data.join(subdir)).expect("the folder is created");
         }
         if is_link {
             symlink("disk", data.join("member")).expect("the link is created");
@@ -138,7 +138,7 @@ async fn directory_without_member_keeps_its_layout() {
 }
 
 #[test]
-fn remains_of_a_member_are_refused() {
+fn leftover_member_files_are_refused() {
     for (file, named) in [
         ("store/CURRENT", "store"),
         ("wal/0000000000000001.wal", "wal"),
@@ -148,8 +148,8 @@ fn remains_of_a_member_are_refused() {
         ("member/snap/0000000000000001-0000000000000001.snap", ""),
         ("member/wal/0000000000000000-0000000000000000.wal", ""),
     ] {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let (data, file) = (folder.path(), folder.path().join(file));
+        let dir = tempfile::tempdir().expect("a temporary folder");
+        let (data, file) = (dir.path(), dir.path().join(file));
         fs::create_dir_all(file.parent().expect("it is in a folder")).expect("the folder is created");
         fs::write(file, "data").expect("the file is written");
         let line = match named {
@@ -184,14 +184,15 @@ async fn etcd_does_not_start_on_the_directory() {
 
 /// The first release with `member/` wrote this directory. It restored a snapshot with `--bump-revision`, and put a key.
 #[tokio::test]
-async fn stored_directory_opens_whole() {
+async fn archived_directory_opens_with_all_its_data() {
     let launch = Launch::new(decklog_program(), &[]);
     let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/system/startup/data_dir/member.tar.gz");
     let unpacked = Command::new("tar").args(["-xzf", archive]).current_dir(launch.folder.path()).status();
     assert!(unpacked.expect("tar runs").success());
     let server = Server::launch(launch).await;
-    let answer = MaintenanceClient::new(server.channel.clone()).hash_kv(HashKvRequest { revision: 0 }).await;
-    let answer = answer.expect("a hash").into_inner();
+    let response =
+        MaintenanceClient::new(server.channel.clone()).hash_kv(HashKvRequest { revision: 0 }).await;
+    let response = response.expect("a hash").into_inner();
     // The values of etcd after the same steps.
-    assert_eq!((answer.hash_revision, answer.compact_revision, answer.hash), (103, 102, 1_785_257_899));
+    assert_eq!((response.hash_revision, response.compact_revision, response.hash), (103, 102, 1_785_257_899));
 }

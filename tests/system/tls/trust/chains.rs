@@ -9,7 +9,9 @@ use rand::seq::IndexedRandom;
 use rustls::pki_types::CertificateDer;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 
-use super::changes::{BASIC, Change, GENERAL, LIMITS, LOOPBACK, MALFORMED, NAMED, NAMES};
+use super::changes::{
+    ALT_NAMES, BASIC_CONSTRAINTS, CONSTRAINT_CHANGES, Change, GENERAL, LOOPBACK, MALFORMED, NAME_CHANGES,
+};
 use super::issue::{Contents, Digest, Key, KeyType, SEQUENCE, TRUE, UTF8, der};
 
 /// One certificate of a chain, and how it is used.
@@ -34,21 +36,23 @@ pub struct Plan {
 
 pub struct Chain {
     pub plan: Plan,
-    pub shown: Arc<SingleCertAndKey>,
+    pub presented: Arc<SingleCertAndKey>,
     pub trusted: Vec<CertificateDer<'static>>,
 }
 
 /// All chains. The first three have no change.
-pub fn generate(random: &mut StdRng, mixtures: usize) -> Vec<Chain> {
+pub fn generate(random: &mut StdRng, random_chains: usize) -> Vec<Chain> {
     let mut plans: Vec<_> = (1..=3).map(|length| Plan { length, changes: Vec::new() }).collect();
-    for (length, place) in [(1, 0), (2, 0), (2, 1), (3, 1), (3, 2)] {
+    for (length, depth) in [(1, 0), (2, 0), (2, 1), (3, 1), (3, 2)] {
         let all = GENERAL.iter().chain(MALFORMED);
-        plans.extend(all.map(|change| Plan { length, changes: vec![(place, *change)] }));
+        plans.extend(all.map(|change| Plan { length, changes: vec![(depth, *change)] }));
     }
     // A constraint at either CA, and a name at either certificate below it.
-    let places = [(2, 1, 0), (3, 1, 0), (3, 2, 0), (3, 2, 1)];
-    for (limit, name) in LIMITS.iter().flat_map(|limit| NAMED.iter().map(move |name| (limit, name))) {
-        let (length, above, below) = *places.choose(random).expect("there are some");
+    let layouts = [(2, 1, 0), (3, 1, 0), (3, 2, 0), (3, 2, 1)];
+    for (limit, name) in
+        CONSTRAINT_CHANGES.iter().flat_map(|limit| NAME_CHANGES.iter().map(move |name| (limit, name)))
+    {
+        let (length, above, below) = *layouts.choose(random).expect("there are some");
         plans.push(Plan { length, changes: vec![(above, *limit), (below, *name)] });
     }
     plans.extend([
@@ -65,11 +69,11 @@ pub fn generate(random: &mut StdRng, mixtures: usize) -> Vec<Chain> {
         Plan::of(2, &[(0, "version 1"), (1, "version 1")]),
     ]);
     // Millions of paths, and none to a trusted CA.
-    let mut maze: Vec<_> = (1..=12).map(|place| (place, "after valid copies")).collect();
+    let mut maze: Vec<_> = (1..=12).map(|depth| (depth, "after valid copies")).collect();
     maze.push((13, "not trusted"));
     plans.push(Plan::of(14, &maze));
-    let all = [GENERAL, LIMITS, NAMED].concat();
-    for _ in 0..mixtures {
+    let all = [GENERAL, CONSTRAINT_CHANGES, NAME_CHANGES].concat();
+    for _ in 0..random_chains {
         let (length, count) = (random.random_range(1..=4), random.random_range(2..=4));
         let mut change = || (random.random_range(0..length), *all.choose(random).expect("there are some"));
         plans.push(Plan { length, changes: (0..count).map(|_| change()).collect() });
@@ -93,21 +97,21 @@ impl Link {
 impl Plan {
     fn of(length: usize, changes: &[(usize, &str)]) -> Self {
         let find = |name| *GENERAL.iter().find(|(known, _)| *known == name).expect("a known change");
-        Self { length, changes: changes.iter().map(|(place, name)| (*place, find(*name))).collect() }
+        Self { length, changes: changes.iter().map(|(depth, name)| (*depth, find(*name))).collect() }
     }
 
     pub fn has(&self, name: &str) -> bool {
-        (0..self.length).any(|place| self.has_at(place, name))
+        (0..self.length).any(|depth| self.has_at(depth, name))
     }
 
-    fn has_at(&self, place: usize, name: &str) -> bool {
-        self.changes.iter().any(|(at, (known, _))| (*at, *known) == (place, name))
+    fn has_at(&self, depth: usize, name: &str) -> bool {
+        self.changes.iter().any(|(at, (known, _))| (*at, *known) == (depth, name))
     }
 
-    fn link(&self, place: usize) -> Link {
-        let (id, value) = if place == 0 { (NAMES, LOOPBACK) } else { (BASIC, TRUE) };
+    fn link(&self, depth: usize) -> Link {
+        let (id, value) = if depth == 0 { (ALT_NAMES, LOOPBACK) } else { (BASIC_CONSTRAINTS, TRUE) };
         let extensions = vec![(id, false, der(SEQUENCE, &[value]))];
-        let is_root = place == self.length - 1;
+        let is_root = depth == self.length - 1;
         let mut link = Link {
             contents: Contents {
                 version: 3,
@@ -123,16 +127,16 @@ impl Plan {
             is_sent: !is_root,
             copies: Vec::new(),
         };
-        self.changes.iter().filter(|(at, _)| *at == place).for_each(|(_, (_, change))| change(&mut link));
+        self.changes.iter().filter(|(at, _)| *at == depth).for_each(|(_, (_, change))| change(&mut link));
         link
     }
 
     /// The number makes the names unique, so that one CA file serves all chains.
     fn issue(self, number: usize) -> Chain {
         let (mut sent, mut trusted, mut above) = (Vec::new(), Vec::new(), None);
-        for place in (0..self.length).rev() {
-            let link = self.link(place);
-            let (name, key) = (link.contents.subject(&format!("{number}.{place}")), Key::new(link.key_type));
+        for depth in (0..self.length).rev() {
+            let link = self.link(depth);
+            let (name, key) = (link.contents.subject(&format!("{number}.{depth}")), Key::new(link.key_type));
             let (issuer, issuer_key) = above.unwrap_or_else(|| (name.clone(), key.clone()));
             let issue = |years| {
                 Contents { years, ..link.contents.clone() }.issue((&name, &key), (&issuer, &issuer_key))
@@ -141,7 +145,7 @@ impl Plan {
             if link.is_trusted {
                 trusted.extend(all.iter().cloned());
             }
-            if place == 0 {
+            if depth == 0 {
                 sent.insert(0, all.last().expect("the leaf itself").clone());
             } else if link.is_sent {
                 sent.splice(..0, all);
@@ -149,13 +153,13 @@ impl Plan {
             above = Some((name, if link.signs_with_other_key { Key::new(KeyType::P256) } else { key }));
         }
         let (_, key) = above.expect("a chain has a leaf");
-        Chain { plan: self, shown: Arc::new(CertifiedKey::new(sent, Arc::new(key)).into()), trusted }
+        Chain { plan: self, presented: Arc::new(CertifiedKey::new(sent, Arc::new(key)).into()), trusted }
     }
 }
 
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "length {}", self.length)?;
-        self.changes.iter().try_for_each(|(place, (name, _))| write!(f, ", {name} at {place}"))
+        self.changes.iter().try_for_each(|(depth, (name, _))| write!(f, ", {name} at {depth}"))
     }
 }

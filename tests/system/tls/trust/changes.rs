@@ -5,8 +5,8 @@ use super::issue::{Digest, INTEGER, KeyType, SEQUENCE, TRUE, der, oid};
 
 pub type Change = (&'static str, fn(&mut Link));
 
-pub const BASIC: &str = "2.5.29.19";
-pub const NAMES: &str = "2.5.29.17";
+pub const BASIC_CONSTRAINTS: &str = "2.5.29.19";
+pub const ALT_NAMES: &str = "2.5.29.17";
 const KEY_USAGE: &str = "2.5.29.15";
 const USAGES: &str = "2.5.29.37";
 const CONSTRAINTS: &str = "2.5.29.30";
@@ -32,11 +32,11 @@ pub const GENERAL: &[Change] = &[
     ("serial 0", |link| link.contents.serial = 0),
     ("negative serial", |link| link.contents.serial = 0x80),
     ("T61String", |link| link.contents.name.0 = 20),
-    ("no basic constraints", |link| link.contents.extensions.retain(|(id, ..)| *id != BASIC)),
-    ("CA:FALSE", |link| link.set(BASIC, true, &[])),
-    ("CA:TRUE", |link| link.set(BASIC, true, &[TRUE])),
-    ("pathlen:0", |link| link.set(BASIC, true, &[TRUE, &[INTEGER, 1, 0]])),
-    ("pathlen:1", |link| link.set(BASIC, true, &[TRUE, &[INTEGER, 1, 1]])),
+    ("no basic constraints", |link| link.contents.extensions.retain(|(id, ..)| *id != BASIC_CONSTRAINTS)),
+    ("CA:FALSE", |link| link.set(BASIC_CONSTRAINTS, true, &[])),
+    ("CA:TRUE", |link| link.set(BASIC_CONSTRAINTS, true, &[TRUE])),
+    ("pathlen:0", |link| link.set(BASIC_CONSTRAINTS, true, &[TRUE, &[INTEGER, 1, 0]])),
+    ("pathlen:1", |link| link.set(BASIC_CONSTRAINTS, true, &[TRUE, &[INTEGER, 1, 1]])),
     ("keyCertSign", |link| link.set_raw(KEY_USAGE, true, vec![3, 2, 2, 0x04])),
     ("digitalSignature", |link| link.set_raw(KEY_USAGE, true, vec![3, 2, 7, 0x80])),
     ("serverAuth", |link| link.set(USAGES, false, &[&oid(SERVER)])),
@@ -49,9 +49,9 @@ pub const GENERAL: &[Change] = &[
     ("private extension", |link| link.set(PRIVATE, false, &[])),
     ("critical private extension", |link| link.set(PRIVATE, true, &[])),
     ("critical issuer names", |link| link.set("2.5.29.18", true, &[LOOPBACK])),
-    ("critical names", |link| link.set(NAMES, true, &[LOOPBACK])),
-    ("critical unknown names", |link| link.set(NAMES, true, &[&der(DIRECTORY, &[&[SEQUENCE, 0]])])),
-    ("other address", |link| link.set(NAMES, false, &[&[IP, 4, 192, 0, 2, 1]])),
+    ("critical names", |link| link.set(ALT_NAMES, true, &[LOOPBACK])),
+    ("critical unknown names", |link| link.set(ALT_NAMES, true, &[&der(DIRECTORY, &[&[SEQUENCE, 0]])])),
+    ("other address", |link| link.set(ALT_NAMES, false, &[&[IP, 4, 192, 0, 2, 1]])),
     ("critical policies", |link| link.set(POLICIES, true, &[&policy()])),
     ("requireExplicitPolicy", |link| link.set("2.5.29.36", true, &[&[0x80, 1, 0]])),
     ("requireExplicitPolicy later", |link| link.set("2.5.29.36", true, &[&[0x80, 1, 9]])),
@@ -83,10 +83,10 @@ pub const MALFORMED: &[Change] = &[
     ("underscore in PrintableString", |link| link.contents.name = (19, "a_b")),
     ("extension twice", |link| link.contents.extensions.extend(vec![(PRIVATE, false, vec![5, 0]); 2])),
     ("unreadable usages", |link| link.set_raw(USAGES, false, vec![5, 0])),
-    ("unreadable basic constraints", |link| link.set_raw(BASIC, false, vec![5, 0])),
+    ("unreadable basic constraints", |link| link.set_raw(BASIC_CONSTRAINTS, false, vec![5, 0])),
     ("empty constraints", |link| link.set(CONSTRAINTS, false, &[])),
-    ("mask with a hole", |link| limit(link, EXCLUDED, IP, &[10, 0, 0, 0, 255, 0, 255, 0])),
-    ("constraint with an empty label", |link| limit(link, EXCLUDED, DNS, b"a..example")),
+    ("mask with a hole", |link| constrain(link, EXCLUDED, IP, &[10, 0, 0, 0, 255, 0, 255, 0])),
+    ("constraint with an empty label", |link| constrain(link, EXCLUDED, DNS, b"a..example")),
     ("critical key identifier", |link| link.set_raw("2.5.29.14", true, vec![4, 1, 1])),
     ("policy twice", |link| link.set(POLICIES, false, &[&policy(), &policy()])),
     ("short address", |link| name(link, IP, &[10, 0, 0])),
@@ -95,22 +95,22 @@ pub const MALFORMED: &[Change] = &[
 ];
 
 /// Name constraints, for a CA.
-pub const LIMITS: &[Change] = &[
-    ("permits a domain", |link| limit(link, PERMITTED, DNS, b"a.example")),
-    ("permits subdomains", |link| limit(link, PERMITTED, DNS, b".a.example")),
-    ("excludes a host", |link| limit(link, EXCLUDED, DNS, b"x.a.example")),
-    ("excludes all hosts", |link| limit(link, EXCLUDED, DNS, b"")),
-    ("permits loopback", |link| limit(link, PERMITTED, IP, &[127, 0, 0, 0, 255, 0, 0, 0])),
-    ("excludes a network", |link| limit(link, EXCLUDED, IP, &[10, 0, 0, 0, 255, 240, 0, 0])),
-    ("permits URIs", |link| limit(link, PERMITTED, URI, b"a.example")),
-    ("excludes URIs", |link| limit(link, EXCLUDED, URI, b"a.example")),
-    ("permits mail", |link| limit(link, PERMITTED, MAIL, b"a.example")),
-    ("excludes a mailbox", |link| limit(link, EXCLUDED, MAIL, b"user@a.example")),
-    ("permits a directory", |link| limit(link, PERMITTED, DIRECTORY, &link.contents.subject("other"))),
+pub const CONSTRAINT_CHANGES: &[Change] = &[
+    ("permits a domain", |link| constrain(link, PERMITTED, DNS, b"a.example")),
+    ("permits subdomains", |link| constrain(link, PERMITTED, DNS, b".a.example")),
+    ("excludes a host", |link| constrain(link, EXCLUDED, DNS, b"x.a.example")),
+    ("excludes all hosts", |link| constrain(link, EXCLUDED, DNS, b"")),
+    ("permits loopback", |link| constrain(link, PERMITTED, IP, &[127, 0, 0, 0, 255, 0, 0, 0])),
+    ("excludes a network", |link| constrain(link, EXCLUDED, IP, &[10, 0, 0, 0, 255, 240, 0, 0])),
+    ("permits URIs", |link| constrain(link, PERMITTED, URI, b"a.example")),
+    ("excludes URIs", |link| constrain(link, EXCLUDED, URI, b"a.example")),
+    ("permits mail", |link| constrain(link, PERMITTED, MAIL, b"a.example")),
+    ("excludes a mailbox", |link| constrain(link, EXCLUDED, MAIL, b"user@a.example")),
+    ("permits a directory", |link| constrain(link, PERMITTED, DIRECTORY, &link.contents.subject("other"))),
 ];
 
 /// A second name, for the certificate below such a CA.
-pub const NAMED: &[Change] = &[
+pub const NAME_CHANGES: &[Change] = &[
     ("a.example", |link| name(link, DNS, b"a.example")),
     ("X.A.example", |link| name(link, DNS, b"X.A.example")),
     ("*.a.example", |link| name(link, DNS, b"*.a.example")),
@@ -129,12 +129,12 @@ pub const NAMED: &[Change] = &[
     ("user@b.example", |link| name(link, MAIL, b"user@b.example")),
 ];
 
-fn limit(link: &mut Link, list: u8, kind: u8, base: &[u8]) {
-    link.set(CONSTRAINTS, true, &[&der(list, &[&der(SEQUENCE, &[&der(kind, &[base])])])]);
+fn constrain(link: &mut Link, list: u8, kind: u8, subtree: &[u8]) {
+    link.set(CONSTRAINTS, true, &[&der(list, &[&der(SEQUENCE, &[&der(kind, &[subtree])])])]);
 }
 
 fn name(link: &mut Link, kind: u8, name: &[u8]) {
-    link.set(NAMES, false, &[LOOPBACK, &der(kind, &[name])]);
+    link.set(ALT_NAMES, false, &[LOOPBACK, &der(kind, &[name])]);
 }
 
 fn policy() -> Vec<u8> {

@@ -40,7 +40,7 @@ pub enum Digest {
 #[derive(Clone, Debug)]
 pub enum Key {
     /// Most keys are on P-256, and sign within this process.
-    Quick(Arc<EcdsaKeyPair>),
+    InProcess(Arc<EcdsaKeyPair>),
     /// AWS-LC does not sign with weak keys, so openssl does. All certificates of one type share the key.
     File(KeyType, &'static (Vec<u8>, Vec<u8>)),
 }
@@ -61,11 +61,11 @@ pub struct Contents {
 
 impl Key {
     pub fn new(key_type: KeyType) -> Self {
-        static MADE: [OnceLock<(Vec<u8>, Vec<u8>)>; 7] = [const { OnceLock::new() }; 7];
+        static CACHE: [OnceLock<(Vec<u8>, Vec<u8>)>; 7] = [const { OnceLock::new() }; 7];
         let options = match key_type {
             KeyType::P256 => {
                 let pair = EcdsaKeyPair::generate(&ECDSA_P256_SHA256_ASN1_SIGNING).expect("a key");
-                return Self::Quick(Arc::new(pair));
+                return Self::InProcess(Arc::new(pair));
             }
             KeyType::P224 => "EC -pkeyopt ec_paramgen_curve:P-224",
             KeyType::P384 => "EC -pkeyopt ec_paramgen_curve:P-384",
@@ -79,29 +79,29 @@ impl Key {
             let public = openssl("pkey -inform DER -pubout -outform DER", &private);
             (private, public)
         };
-        Self::File(key_type, MADE[key_type as usize].get_or_init(make))
+        Self::File(key_type, CACHE[key_type as usize].get_or_init(make))
     }
 
     fn key_type(&self) -> KeyType {
         match self {
-            Self::Quick(_) => KeyType::P256,
+            Self::InProcess(_) => KeyType::P256,
             Self::File(key_type, _) => *key_type,
         }
     }
 
     fn public(&self) -> Vec<u8> {
         match self {
-            Self::Quick(pair) => public_key_to_spki(&alg_id::ECDSA_P256, pair.public_key()).to_vec(),
+            Self::InProcess(pair) => public_key_to_spki(&alg_id::ECDSA_P256, pair.public_key()).to_vec(),
             Self::File(_, (_, public)) => public.clone(),
         }
     }
 
     fn signature(&self, message: &[u8], digest: &str) -> Vec<u8> {
         let private = match self {
-            Self::Quick(pair) if digest == "sha256" => {
+            Self::InProcess(pair) if digest == "sha256" => {
                 return pair.sign(&SystemRandom::new(), message).expect("a signature").as_ref().to_vec();
             }
-            Self::Quick(pair) => pair.to_pkcs8v1().expect("a key").as_ref().to_vec(),
+            Self::InProcess(pair) => pair.to_pkcs8v1().expect("a key").as_ref().to_vec(),
             Self::File(_, (private, _)) => private.clone(),
         };
         let files = [&private[..], message].map(|bytes| {
@@ -203,12 +203,12 @@ impl Contents {
 /// A value in DER, of less than 64 KiB.
 pub fn der(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     let contents = parts.concat();
-    let head = match u16::try_from(contents.len()).expect("a short value").to_be_bytes() {
+    let header = match u16::try_from(contents.len()).expect("a short value").to_be_bytes() {
         [0, low @ ..0x80] => vec![tag, low],
         [0, low] => vec![tag, 0x81, low],
         [high, low] => vec![tag, 0x82, high, low],
     };
-    [head, contents].concat()
+    [header, contents].concat()
 }
 
 pub fn oid(dotted: &str) -> Vec<u8> {

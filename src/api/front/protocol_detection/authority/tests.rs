@@ -18,7 +18,7 @@ const PING: u8 = 6;
 const END_STREAM: u8 = 1;
 const LAST_STREAM: u32 = 1001;
 const TABLE_BYTES: usize = 4096;
-const FIRST_OWN_NUMBER: usize = 62;
+const FIRST_DYNAMIC_INDEX: usize = 62;
 const INVALID_AUTHORITIES: [&str; 6] =
     ["", "#initially=[http://h:1]", "a:1,b:2", "/run/x.sock", "größe:1", "a b"];
 const NAMES: [&str; 4] = ["x-one", "x-two", "grpc-timeout", "x-quite-a-long-name-of-a-field"];
@@ -31,26 +31,26 @@ struct Encoder {
 }
 
 impl Encoder {
-    fn write(&mut self, name: &str, value: &str, way: u8, block: &mut Vec<u8>) {
-        let has_bit = |bit: u8| way & bit != 0;
-        let find = |is_it: &dyn Fn(&(String, String)) -> bool| {
-            self.table.iter().position(is_it).map(|place| FIRST_OWN_NUMBER + place)
+    fn write(&mut self, name: &str, value: &str, encoding_bits: u8, block: &mut Vec<u8>) {
+        let has_bit = |bit: u8| encoding_bits & bit != 0;
+        let find = |matches_entry: &dyn Fn(&(String, String)) -> bool| {
+            self.table.iter().position(matches_entry).map(|position| FIRST_DYNAMIC_INDEX + position)
         };
-        let whole = find(&|(known, its)| known == name && its == value);
+        let whole = find(&|(known, known_value)| known == name && known_value == value);
         let whole = whole.or((name == ":authority" && value.is_empty()).then_some(1));
         if let Some(number) = whole.filter(|_| has_bit(1)) {
-            return write_number(block, 0x80, 7, number);
+            return write_integer(block, 0x80, 7, number);
         }
-        let (kind, prefix_bits) = if has_bit(2) { (0x40, 6) } else { (way & 0x10, 4) };
-        let by_own = find(&|(known, _)| known == name).filter(|_| has_bit(4));
+        let (kind, prefix_bits) = if has_bit(2) { (0x40, 6) } else { (encoding_bits & 0x10, 4) };
+        let by_dynamic = find(&|(known, _)| known == name).filter(|_| has_bit(4));
         let by_static =
-            [":authority", ":path"].iter().position(|known| *known == name).map(|place| 1 + 3 * place);
-        let number = by_own.or(by_static.filter(|_| has_bit(8))).unwrap_or(0);
-        write_number(block, kind, prefix_bits, number);
+            [":authority", ":path"].iter().position(|known| *known == name).map(|position| 1 + 3 * position);
+        let number = by_dynamic.or(by_static.filter(|_| has_bit(8))).unwrap_or(0);
+        write_integer(block, kind, prefix_bits, number);
         if number == 0 {
-            write_text(block, name);
+            write_string(block, name);
         }
-        write_text(block, value);
+        write_string(block, value);
         if kind == 0x40 {
             self.table.push_front((name.to_owned(), value.to_owned()));
             let bytes = |table: &VecDeque<(String, String)>| -> usize {
@@ -63,19 +63,19 @@ impl Encoder {
     }
 }
 
-fn write_number(block: &mut Vec<u8>, kind: u8, prefix_bits: u32, number: usize) {
-    let most = (1 << prefix_bits) - 1;
-    if number < most {
+fn write_integer(block: &mut Vec<u8>, kind: u8, prefix_bits: u32, number: usize) {
+    let prefix_max = (1 << prefix_bits) - 1;
+    if number < prefix_max {
         return block.push(kind | number as u8);
     }
-    block.push(kind | most as u8);
-    let rest = number - most;
+    block.push(kind | prefix_max as u8);
+    let rest = number - prefix_max;
     assert!(rest < 1 << 14, "number is too large for two more bytes");
     block.extend(if rest < 0x80 { vec![rest as u8] } else { vec![rest as u8 | 0x80, (rest >> 7) as u8] });
 }
 
-fn write_text(block: &mut Vec<u8>, text: &str) {
-    write_number(block, 0, 7, text.len());
+fn write_string(block: &mut Vec<u8>, text: &str) {
+    write_integer(block, 0, 7, text.len());
     block.extend_from_slice(text.as_bytes());
 }
 
@@ -90,7 +90,7 @@ type Field = (&'static str, usize, u8);
 #[derive(Clone, Debug)]
 struct Call {
     authority: &'static str,
-    ways: [u8; 2],
+    encodings: [u8; 2],
     headers: Vec<Field>,
     trailers: Vec<Field>,
     has_priority: bool,
@@ -117,9 +117,9 @@ fn call() -> impl Strategy<Value = Call> {
     let authority = prop_oneof![5 => select(&INVALID_AUTHORITIES[..]), 1 => Just("127.0.0.1:2379")];
     let frames = (any::<bool>(), proptest::option::of(any::<u8>()), vec(0usize..300, 0..4));
     (authority, any::<[u8; 2]>(), fields(), fields(), frames).prop_map(
-        |(authority, ways, headers, trailers, (has_priority, padding, cuts))| Call {
+        |(authority, encodings, headers, trailers, (has_priority, padding, cuts))| Call {
             authority,
-            ways,
+            encodings,
             headers,
             trailers,
             has_priority,
@@ -136,21 +136,21 @@ impl Call {
 
     fn write(&self, encoder: &mut Encoder, stream: u32) -> Vec<u8> {
         let mut block = vec![0x83, 0x86];
-        let [way, other] = self.ways;
-        if way & 0x80 == 0 {
-            encoder.write(":authority", self.authority, way, &mut block);
+        let [encoding_bits, other] = self.encodings;
+        if encoding_bits & 0x80 == 0 {
+            encoder.write(":authority", self.authority, encoding_bits, &mut block);
             encoder.write(":path", &self.path(stream), other, &mut block);
         } else {
             encoder.write(":path", &self.path(stream), other, &mut block);
-            encoder.write(":authority", self.authority, way, &mut block);
+            encoder.write(":authority", self.authority, encoding_bits, &mut block);
         }
         let value = |length: usize| "v".repeat(length);
-        for (name, length, way) in &self.headers {
-            encoder.write(name, &value(*length), *way, &mut block);
+        for (name, length, encoding_bits) in &self.headers {
+            encoder.write(name, &value(*length), *encoding_bits, &mut block);
         }
         let mut trailers = Vec::new();
-        for (name, length, way) in &self.trailers {
-            encoder.write(name, &value(*length), *way, &mut trailers);
+        for (name, length, encoding_bits) in &self.trailers {
+            encoder.write(name, &value(*length), *encoding_bits, &mut trailers);
         }
         let frames = [
             self.frames(&block, 0, stream),
@@ -163,12 +163,12 @@ impl Call {
 
     fn frames(&self, mut block: &[u8], flags: u8, stream: u32) -> Vec<u8> {
         let mut frames = Vec::new();
-        for place in 0..=self.cuts.len() {
-            let cut = self.cuts.get(place).map_or(block.len(), |cut| *cut.min(&block.len()));
+        for position in 0..=self.cuts.len() {
+            let cut = self.cuts.get(position).map_or(block.len(), |cut| *cut.min(&block.len()));
             let (fragment, rest) = block.split_at(cut);
             block = rest;
-            let end = if place == self.cuts.len() { END_HEADERS } else { 0 };
-            if place > 0 {
+            let end = if position == self.cuts.len() { END_HEADERS } else { 0 };
+            if position > 0 {
                 frames.extend(frame(CONTINUATION, end, stream, fragment));
                 continue;
             }
@@ -203,23 +203,23 @@ impl Call {
 
 /// The bytes that the server reads if `sent` arrives in pieces. Also returns whether it would read the rest straight
 /// from the connection.
-fn pass(sent: &[u8], pieces: &[usize]) -> io::Result<(Vec<u8>, bool)> {
+fn run_filter(sent: &[u8], chunk_lengths: &[usize]) -> io::Result<(Vec<u8>, bool)> {
     let mut authority_filter = AuthorityFilter::http2(PREFACE.to_vec());
-    let (mut read, mut rest, mut pieces) = (Vec::new(), sent, pieces.iter().cycle());
+    let (mut read, mut rest, mut chunk_lengths) = (Vec::new(), sent, chunk_lengths.iter().cycle());
     loop {
-        let mut room = [0; 100];
-        let mut buffer = ReadBuf::new(&mut room);
+        let mut storage = [0; 100];
+        let mut buffer = ReadBuf::new(&mut storage);
         while authority_filter.read(&mut buffer) {
             read.extend_from_slice(buffer.filled());
             buffer.clear();
         }
-        if authority_filter.is_over() || rest.is_empty() {
+        if authority_filter.is_finished() || rest.is_empty() {
             read.extend_from_slice(rest);
-            return Ok((read, authority_filter.is_over()));
+            return Ok((read, authority_filter.is_finished()));
         }
-        let piece = pieces.next().map_or(rest.len(), |length| *length.min(&rest.len()));
-        authority_filter.add(&rest[..piece])?;
-        rest = &rest[piece..];
+        let chunk_len = chunk_lengths.next().map_or(rest.len(), |length| *length.min(&rest.len()));
+        authority_filter.add(&rest[..chunk_len])?;
+        rest = &rest[chunk_len..];
     }
 }
 
@@ -262,7 +262,7 @@ async fn request_to(authority: &str) -> Vec<u8> {
     let (client, mut server) = tokio::io::duplex(1 << 20);
     let (mut requests, connection) = h2::client::handshake(client).await.expect("buffer has room");
     let request = Request::post(format!("http://{authority}/")).body(()).expect("valid request");
-    let _answer = requests.send_request(request, true).expect("connection is open");
+    let _response = requests.send_request(request, true).expect("connection is open");
     // Runs the client until it has nothing more to send.
     let _waits = tokio::time::timeout(std::time::Duration::ZERO, connection).await;
     let mut sent = vec![0; 1 << 16];
@@ -276,9 +276,9 @@ fn a_valid_authority_ends_the_filter() {
     let many = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-._~!$&'()*+,;=:1";
     for authority in ["127.0.0.1:2379", "[2001:db8::1]:2379", "user@host", "etcd-0.etcd.svc", many] {
         let sent = run(request_to(authority));
-        assert!(sent.len() > HEAD_BYTES);
-        let (read, is_over) = pass(&sent, &[7]).expect("header blocks are short");
-        assert_eq!((read, is_over), ([PREFACE, &sent].concat(), true), "{authority}");
+        assert!(sent.len() > FRAME_HEADER_BYTES);
+        let (read, is_finished) = run_filter(&sent, &[7]).expect("header blocks are short");
+        assert_eq!((read, is_finished), ([PREFACE, &sent].concat(), true), "{authority}");
     }
 }
 
@@ -286,7 +286,10 @@ fn a_valid_authority_ends_the_filter() {
 #[test]
 fn nothing_is_held_back_before_the_first_request() {
     let frames = [frame(SETTINGS, 0, 0, &[0; 60]), frame(PING, 0, 0, &[7; 8])].concat();
-    assert_eq!(pass(&frames, &[5]).expect("there is no header block"), ([PREFACE, &frames].concat(), false));
+    assert_eq!(
+        run_filter(&frames, &[5]).expect("there is no header block"),
+        ([PREFACE, &frames].concat(), false)
+    );
 }
 
 #[test]
@@ -296,9 +299,9 @@ fn an_endless_header_block_is_not_buffered() {
         [frame(HEADERS, 0, stream, &block), frame(CONTINUATION, 0, stream, &block).repeat(20)].concat()
     };
     let sent = endless(1);
-    assert_eq!(pass(&sent, &[30_000]).expect("block is left to h2"), ([PREFACE, &sent].concat(), true));
-    let odd = frame(HEADERS, END_HEADERS | END_STREAM, 1, b"\x83\x86\x84\x81");
-    assert!(pass(&[odd, endless(3)].concat(), &[30_000]).is_err());
+    assert_eq!(run_filter(&sent, &[30_000]).expect("block is left to h2"), ([PREFACE, &sent].concat(), true));
+    let empty_authority = frame(HEADERS, END_HEADERS | END_STREAM, 1, b"\x83\x86\x84\x81");
+    assert!(run_filter(&[empty_authority, endless(3)].concat(), &[30_000]).is_err());
 }
 
 proptest! {
@@ -310,7 +313,7 @@ proptest! {
     fn h2_reads_the_same_requests_without_their_authority(
         first in select(&INVALID_AUTHORITIES[..]),
         mut calls in vec(call(), 1..12),
-        pieces in vec(1usize..500, 1..20),
+        chunk_lengths in vec(1usize..500, 1..20),
     ) {
         calls[0].authority = first;
         let mut encoder = Encoder::default();
@@ -319,8 +322,8 @@ proptest! {
         for (stream, call) in numbered() {
             sent.extend(call.write(&mut encoder, stream));
         }
-        let (read, is_over) = pass(&sent, &pieces).expect("header blocks are short");
-        prop_assert!(!is_over);
+        let (read, is_finished) = run_filter(&sent, &chunk_lengths).expect("header blocks are short");
+        prop_assert!(!is_finished);
         let received = run(read_by_h2(&read)).expect("h2 accepts the connection");
         prop_assert_eq!(received, numbered().map(|(stream, call)| call.received(stream)).collect::<Vec<_>>());
     }
@@ -329,12 +332,12 @@ proptest! {
     #[test]
     fn filtered_frames_never_grow(
         frames in vec((0u8..12, any::<u8>(), 0u32..5, vec(any::<u8>(), 0..40)), 0..20),
-        pieces in vec(1usize..100, 1..20),
+        chunk_lengths in vec(1usize..100, 1..20),
     ) {
-        let odd = frame(HEADERS, END_HEADERS, 1, b"\x83\x86\x84\x81");
+        let empty_authority = frame(HEADERS, END_HEADERS, 1, b"\x83\x86\x84\x81");
         let frames = frames.iter().map(|(kind, flags, stream, payload)| frame(*kind, *flags, *stream, payload));
-        let sent = [odd, frames.collect::<Vec<_>>().concat()].concat();
-        let (read, _) = pass(&sent, &pieces).expect("header blocks are short");
+        let sent = [empty_authority, frames.collect::<Vec<_>>().concat()].concat();
+        let (read, _) = run_filter(&sent, &chunk_lengths).expect("header blocks are short");
         prop_assert!(read.len() < PREFACE.len() + sent.len());
     }
 }

@@ -9,7 +9,7 @@ fn kinds(sent: &[Message]) -> Vec<(MessageType, u64)> {
 /// Prevents this bug: the successor ignored the request to campaign, because it had a membership change to apply. The
 /// request was not repeated.
 #[test]
-fn the_successor_is_asked_until_it_leads() {
+fn timeout_now_is_repeated_until_the_transfer_ends() {
     let disk = MemoryDisk::default();
     let mut leader = leader_of(&disk, 3);
     leader.transfer_leadership(MemberId(2));

@@ -18,7 +18,7 @@ fn leader_with_an_absent_member(disk: &MemoryDisk, limit: KeptLogLimit) -> Node 
 }
 
 /// Member 3 answers a heartbeat. Returns what it is sent at once.
-fn come_back(leader: &mut Node) -> Vec<Message> {
+fn reconnect(leader: &mut Node) -> Vec<Message> {
     let mut response = message(MessageType::MsgHeartbeatResponse);
     response.from = 3;
     leader.receive(response).expect("accepted");
@@ -30,7 +30,7 @@ fn an_absent_member_needs_no_snapshot() {
     let disk = MemoryDisk::default();
     let mut leader = leader_with_an_absent_member(&disk, KeptLogLimit::for_all(u64::MAX));
     assert!(leader.log().kept_bytes() > 0);
-    assert_eq!(come_back(&mut leader), [], "raft does not read the disk");
+    assert_eq!(reconnect(&mut leader), [], "raft does not read the disk");
     let mut matched = 2;
     while let Some(read) = leader.take_log_read() {
         assert!(leader.take_log_read().is_none(), "one read runs at a time");
@@ -50,7 +50,7 @@ fn an_absent_member_needs_no_snapshot() {
 fn entries_are_committed_during_a_read() {
     let disk = MemoryDisk::default();
     let mut leader = leader_with_an_absent_member(&disk, KeptLogLimit::for_all(u64::MAX));
-    come_back(&mut leader);
+    reconnect(&mut leader);
     let _unfinished = leader.take_log_read().expect("member 3 lags");
     commit_another(&mut leader, LAST + 1);
     assert_eq!(leader.committed().index.0, LAST + 1);
@@ -61,7 +61,7 @@ fn a_member_beyond_the_limit_gets_a_snapshot() {
     for limit in [KeptLogLimit::for_all(4096), KeptLogLimit::for_snapshots(u64::MAX)] {
         let disk = MemoryDisk::default();
         let mut leader = leader_with_an_absent_member(&disk, limit);
-        come_back(&mut leader);
+        reconnect(&mut leader);
         assert_eq!((leader.take_snapshot_request(), leader.log().kept_bytes()), (Some(MemberId(3)), 0));
     }
 }
@@ -71,14 +71,14 @@ fn a_damaged_segment_causes_a_snapshot() {
     let disk = MemoryDisk::default();
     let mut leader = leader_with_an_absent_member(&disk, KeptLogLimit::for_all(u64::MAX));
     disk.flip("0000000000000001-0000000000000002.kept", 1000, 0);
-    come_back(&mut leader);
+    reconnect(&mut leader);
     let read = leader.take_log_read().expect("member 3 lags");
     leader.finish_log_read(Some(read.run()));
     assert_eq!(leader.take_snapshot_request(), Some(MemberId(3)));
 }
 
 #[test]
-fn followers_keep_the_entries_that_the_leader_names() {
+fn followers_retain_the_entries_that_the_leader_specifies() {
     let mut leader = leader_with_an_absent_member(&MemoryDisk::default(), KeptLogLimit::for_all(u64::MAX));
     leader.tick();
     let is_heartbeat = |message: &Message| message.get_msg_type() == MessageType::MsgHeartbeat;
@@ -101,7 +101,7 @@ fn followers_keep_the_entries_that_the_leader_names() {
 }
 
 #[test]
-fn a_new_leader_knows_who_was_given_up() {
+fn a_new_leader_knows_which_members_need_a_snapshot() {
     for (max_bytes, keeps) in [(4096, false), (u64::MAX, true)] {
         let mut leader =
             leader_with_an_absent_member(&MemoryDisk::default(), KeptLogLimit::for_all(max_bytes));
@@ -114,7 +114,7 @@ fn a_new_leader_knows_who_was_given_up() {
         let mut next = node_of(&MemoryDisk::default(), Membership::new(voters(3)), options);
         next.keep_log(KeptLogLimit::for_all(u64::MAX));
         next.receive(heartbeat).expect("accepted");
-        lead(&mut next);
+        become_leader(&mut next);
         for last in 3..=LAST {
             commit_another(&mut next, last);
             next.cut_log(LogIndex(last), LogIndex(last), 0).expect("cut");

@@ -8,10 +8,10 @@ fn sender_and_leader_can_be_a_quorum() {
     let mut leader = leader_of(&disk, 3);
     leader.receive(read_request(3, 2)).expect("accepted");
     let (sent, heartbeats) = sent(&mut leader);
-    let [answer] = sent.as_slice() else { panic!("not one response: {sent:?}") };
-    assert_eq!((answer.get_msg_type(), answer.to), (MessageType::MsgReadIndexResp, 3));
-    assert_eq!((answer.index, answer.term, heartbeats), (2, 2, 0));
-    assert_eq!(answer.entries[0].data, [7; 24].as_slice());
+    let [response] = sent.as_slice() else { panic!("not one response: {sent:?}") };
+    assert_eq!((response.get_msg_type(), response.to), (MessageType::MsgReadIndexResp, 3));
+    assert_eq!((response.index, response.term, heartbeats), (2, 2, 0));
+    assert_eq!(response.entries[0].data, [7; 24].as_slice());
 }
 
 /// The request may come from a member that followed another leader.
@@ -28,8 +28,8 @@ fn a_request_from_another_term_needs_a_round() {
 
 /// A leader's round first asks only as many voters as it needs. It asks the others when these do not respond.
 #[test]
-fn the_most_recently_active_voters_are_asked_first() {
-    for (voters, few) in [(3, vec![2]), (5, vec![2, 5])] {
+fn the_most_recently_active_voters_are_contacted_first() {
+    for (voters, first_contacted) in [(3, vec![2]), (5, vec![2, 5])] {
         let disk = MemoryDisk::default();
         let mut leader = leader_of(&disk, voters);
         leader.receive(read_request(3, 1)).expect("accepted");
@@ -40,20 +40,20 @@ fn the_most_recently_active_voters_are_asked_first() {
         }
         leader.start_queued();
         assert!(leader.partial_round().is_some());
-        let asked = |leader: &mut Node| {
-            let mut asked: Vec<_> = run(leader).iter().map(|heartbeat| heartbeat.to).collect();
-            asked.sort_unstable();
-            asked
+        let contacted = |leader: &mut Node| {
+            let mut contacted: Vec<_> = run(leader).iter().map(|heartbeat| heartbeat.to).collect();
+            contacted.sort_unstable();
+            contacted
         };
-        assert_eq!(asked(&mut leader), few);
+        assert_eq!(contacted(&mut leader), first_contacted);
         leader.ask_all();
         assert_eq!(leader.partial_round(), None);
-        assert_eq!(asked(&mut leader), Vec::from_iter(2..=voters));
+        assert_eq!(contacted(&mut leader), Vec::from_iter(2..=voters));
     }
 }
 
 #[test]
-fn a_round_of_the_leader_answers_all_earlier_requests() {
+fn a_leader_round_serves_all_earlier_requests() {
     let disk = MemoryDisk::default();
     let mut leader = leader_of(&disk, 5);
     leader.receive(read_request(3, 2)).expect("accepted");
@@ -63,13 +63,13 @@ fn a_round_of_the_leader_answers_all_earlier_requests() {
     assert_eq!(sent(&mut leader), (Vec::new(), 2));
     leader.receive(read_request(5, 2)).expect("accepted");
     for from in [3, 4] {
-        let mut answer = message(MessageType::MsgHeartbeatResponse);
-        (answer.from, answer.context) = (from, context.clone().expect("a heartbeat"));
-        leader.receive(answer).expect("accepted");
+        let mut response = message(MessageType::MsgHeartbeatResponse);
+        (response.from, response.context) = (from, context.clone().expect("a heartbeat"));
+        leader.receive(response).expect("accepted");
     }
     let (sent, _) = sent(&mut leader);
-    let answered: Vec<_> = sent.iter().map(|answer| (answer.get_msg_type(), answer.to)).collect();
-    assert_eq!(answered, [3, 4].map(|to| (MessageType::MsgReadIndexResp, to)));
+    let responses: Vec<_> = sent.iter().map(|response| (response.get_msg_type(), response.to)).collect();
+    assert_eq!(responses, [3, 4].map(|to| (MessageType::MsgReadIndexResp, to)));
 }
 
 #[test]
@@ -78,7 +78,7 @@ fn a_read_request_has_its_term() {
     let mut follower = node_of(&disk, Membership::new(voters(3)), WalOptions::default());
     follower.receive(message(MessageType::MsgHeartbeat)).expect("accepted");
     run(&mut follower);
-    let (reply, _answer) = tokio::sync::oneshot::channel();
+    let (reply, _receiver) = tokio::sync::oneshot::channel();
     follower.read(crate::pipeline::consensus::ReadReply {
         reply,
         reply_queue: crate::base::reply_queue::ReplyQueue::current(),

@@ -1,7 +1,7 @@
 //! What a leader reserves, queues and resends while the cluster is degraded.
 
 use super::*;
-use crate::pipeline::consensus::health::Fitness;
+use crate::pipeline::consensus::health::DiskHealth;
 
 impl Node {
     /// Each kind of unfinished work, and whether this node has any.
@@ -13,10 +13,10 @@ impl Node {
             ("uncommitted bytes", self.is_leader() && raft.uncommitted_size() > 0),
             ("reads", self.reads.len() > 0 || self.has_granted() || raft.pending_read_count() > 0),
             ("withheld entries", !self.withheld.is_empty()),
-            ("a leadership transfer", self.is_handing_over()),
+            ("a leadership transfer", self.is_transferring()),
             ("stalled followers", !self.stalls.is_empty()),
             ("members that catch up", !self.catching_up.is_empty()),
-            ("a received snapshot", self.received.is_some()),
+            ("a received snapshot", self.received_snapshot.is_some()),
             ("retained segments", self.log().kept_bytes() > 0),
             ("loaded segments", self.log().has_loaded_segments()),
         ]
@@ -24,9 +24,9 @@ impl Node {
 }
 
 /// A follower responds to a heartbeat. Returns the messages that the leader sends then.
-fn report(leader: &mut Node, from: u64, fitness: Fitness) -> Vec<Message> {
+fn report(leader: &mut Node, from: u64, disk_health: DiskHealth) -> Vec<Message> {
     let mut response = Message { from, ..message(MessageType::MsgHeartbeatResponse) };
-    FollowerReport { fitness, disks: Default::default(), is_reluctant: false }.add_to(&mut response);
+    FollowerReport { disk_health, disks: Default::default(), avoids_leading: false }.add_to(&mut response);
     leader.receive(response).expect("accepted");
     run(leader)
 }
@@ -41,7 +41,7 @@ fn leader_with_a_stalled_follower() -> Node {
 
 /// Runs 400 ticks, in which members 2 and 3 report this fitness. Returns the ticks between the last two attempts to send
 /// entries to member 3.
-fn last_pause(leader: &mut Node, of_2: Fitness, of_3: Fitness) -> usize {
+fn last_pause(leader: &mut Node, of_2: DiskHealth, of_3: DiskHealth) -> usize {
     let attempts: Vec<_> = (0..400)
         .filter(|_| {
             leader.tick();
@@ -55,16 +55,20 @@ fn last_pause(leader: &mut Node, of_2: Fitness, of_3: Fitness) -> usize {
 #[test]
 fn a_full_follower_gets_entries_less_often_unless_the_quorum_needs_it() {
     let mut leader = leader_with_a_stalled_follower();
-    assert_eq!(last_pause(&mut leader, Fitness::Fit, Fitness::Unfit), 100);
-    assert_eq!(last_pause(&mut leader, Fitness::Unfit, Fitness::Unfit), 10, "the quorum needs it");
-    assert_eq!(last_pause(&mut leader, Fitness::Fit, Fitness::Fit), 1, "it has space again");
-    assert_eq!(last_pause(&mut leader, Fitness::Fit, Fitness::Slow), 1);
+    assert_eq!(last_pause(&mut leader, DiskHealth::Good, DiskHealth::Degraded), 100);
+    assert_eq!(
+        last_pause(&mut leader, DiskHealth::Degraded, DiskHealth::Degraded),
+        10,
+        "the quorum needs it"
+    );
+    assert_eq!(last_pause(&mut leader, DiskHealth::Good, DiskHealth::Good), 1, "it has space again");
+    assert_eq!(last_pause(&mut leader, DiskHealth::Good, DiskHealth::Slow), 1);
 }
 
 #[test]
 fn a_full_follower_that_accepts_entries_gets_the_next_ones_at_once() {
     let mut leader = leader_with_a_stalled_follower();
-    last_pause(&mut leader, Fitness::Fit, Fitness::UnfitAndFull);
+    last_pause(&mut leader, DiskHealth::Good, DiskHealth::DegradedAndFull);
     acknowledge(&mut leader, 3, 3);
     leader.propose([proposal(vec![b'c'; 100])]);
     assert!(run(&mut leader).iter().any(|message| message.to == 3 && message.entries.len() == 1));
@@ -78,9 +82,9 @@ fn the_next_snapshot_waits_until_a_delivered_one_has_helped() {
     let ticks_until_request = |leader: &mut Node| {
         (1..1000).find(|_| {
             leader.tick();
-            report(leader, 2, Fitness::Fit);
+            report(leader, 2, DiskHealth::Good);
             leader.raw.raft.mut_prs().get_mut(3).expect("it is a member").become_probe();
-            report(leader, 3, Fitness::Unfit);
+            report(leader, 3, DiskHealth::Degraded);
             leader.take_snapshot_request().is_some()
         })
     };
@@ -99,8 +103,8 @@ fn the_next_snapshot_waits_until_a_delivered_one_has_helped() {
 #[test]
 fn writes_stop_before_they_use_up_the_reserve_of_a_full_follower() {
     let mut leader = leader_of(&MemoryDisk::default(), 3);
-    report(&mut leader, 2, Fitness::Fit);
-    report(&mut leader, 3, Fitness::UnfitAndFull);
+    report(&mut leader, 2, DiskHealth::Good);
+    report(&mut leader, 3, DiskHealth::DegradedAndFull);
     let mut last = 2;
     while !leader.followers_with_space_lag() {
         last += 1;
@@ -124,7 +128,7 @@ fn proposals_that_waited_for_a_leader_are_written_in_several_steps() {
         callers.push(caller);
         Proposal { reply, ..proposal(vec![b'c'; 1 << 20]) }
     }));
-    lead(&mut node);
+    become_leader(&mut node);
     let written = [(); 3].map(|()| {
         node.start_queued();
         run(&mut node);
@@ -136,7 +140,7 @@ fn proposals_that_waited_for_a_leader_are_written_in_several_steps() {
 #[test]
 fn a_new_leader_reports_no_lag_for_a_member_that_has_not_responded() {
     let mut leader = node_of(&MemoryDisk::default(), Membership::new(voters(3)), WalOptions::default());
-    lead(&mut leader);
+    become_leader(&mut leader);
     acknowledge(&mut leader, 2, 2);
     assert_eq!(leader.lags(), [(MemberId(2), 0)]);
 }

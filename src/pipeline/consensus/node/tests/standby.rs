@@ -6,10 +6,10 @@ use crate::base::reply_queue::ReplyQueue;
 use crate::pipeline::consensus::ReadReply;
 
 const COMMITTED: u64 = 9;
-const PATIENCE_TICKS: usize = DISPUTE_TIMEOUTS * ELECTION_TICKS;
+const TIMEOUT_TICKS: usize = DISPUTE_TIMEOUTS * ELECTION_TICKS;
 
 /// A member with `--standby` and the voter 2, from which it has committed entries of term 2.
-fn with_flag(is_learner: bool) -> Node {
+fn standby_node(is_learner: bool) -> Node {
     let mut members = voters(2);
     members[0].is_learner = is_learner;
     let mut node = node_of(&MemoryDisk::default(), Membership::new(members), WalOptions::default());
@@ -31,7 +31,7 @@ fn acknowledged(node: &mut Node, message: Message) -> Vec<u64> {
 }
 
 /// Lets one tick pass under the leader of `term`, with a waiting reader. Returns the ReadIndex request, if one is due.
-fn ask(node: &mut Node, term: u64) -> Option<Message> {
+fn request_read(node: &mut Node, term: u64) -> Option<Message> {
     node.tick();
     node.receive(Message { term, ..message(MessageType::MsgHeartbeat) }).expect("accepted");
     node.read(ReadReply { reply: tokio::sync::oneshot::channel().0, reply_queue: ReplyQueue::current() });
@@ -49,22 +49,25 @@ fn respond(node: &mut Node, request: Message, index: u64) -> bool {
 
 /// Responds to all requests during these ticks. Returns whether any round has ended.
 fn respond_for(node: &mut Node, ticks: usize, term: u64, index: u64) -> bool {
-    (0..ticks).filter(|_| ask(node, term).is_some_and(|request| respond(node, request, index))).count() > 0
+    (0..ticks)
+        .filter(|_| request_read(node, term).is_some_and(|request| respond(node, request, index)))
+        .count()
+        > 0
 }
 
 #[test]
 fn a_standby_acknowledges_only_entries_that_the_leader_has() {
-    assert_eq!(acknowledged(&mut with_flag(true), probe(4)), [0; 0]);
-    assert_eq!(acknowledged(&mut with_flag(true), probe(COMMITTED)), [COMMITTED]);
+    assert_eq!(acknowledged(&mut standby_node(true), probe(4)), [0; 0]);
+    assert_eq!(acknowledged(&mut standby_node(true), probe(COMMITTED)), [COMMITTED]);
     // A new leader may not know the commit index yet.
-    assert_eq!(acknowledged(&mut with_flag(true), Message { index: COMMITTED, ..probe(4) }), [COMMITTED]);
-    assert_eq!(acknowledged(&mut with_flag(false), probe(4)), [COMMITTED]);
+    assert_eq!(acknowledged(&mut standby_node(true), Message { index: COMMITTED, ..probe(4) }), [COMMITTED]);
+    assert_eq!(acknowledged(&mut standby_node(false), probe(4)), [COMMITTED]);
 }
 
 #[test]
-fn a_standby_gives_up_on_a_leader_whose_read_index_stays_low() {
-    let mut node = with_flag(true);
-    assert!(!respond_for(&mut node, PATIENCE_TICKS, 3, COMMITTED - 1));
+fn a_standby_reports_divergence_if_the_read_index_stays_low() {
+    let mut node = standby_node(true);
+    assert!(!respond_for(&mut node, TIMEOUT_TICKS, 3, COMMITTED - 1));
     assert_eq!(node.standby_conflict(), None);
     assert!(!respond_for(&mut node, ELECTION_TICKS, 3, COMMITTED - 1));
     assert!(node.standby_conflict().is_some_and(|text| text.contains("only entry 8")));
@@ -73,18 +76,18 @@ fn a_standby_gives_up_on_a_leader_whose_read_index_stays_low() {
 
 #[test]
 fn a_sufficient_read_index_or_another_leader_restarts_the_wait() {
-    let mut node = with_flag(true);
-    assert!(!respond_for(&mut node, PATIENCE_TICKS, 3, COMMITTED - 1));
-    assert!(!respond_for(&mut node, PATIENCE_TICKS - ELECTION_TICKS, 4, COMMITTED - 1));
+    let mut node = standby_node(true);
+    assert!(!respond_for(&mut node, TIMEOUT_TICKS, 3, COMMITTED - 1));
+    assert!(!respond_for(&mut node, TIMEOUT_TICKS - ELECTION_TICKS, 4, COMMITTED - 1));
     assert!(respond_for(&mut node, ELECTION_TICKS, 4, COMMITTED));
-    assert!(!respond_for(&mut node, PATIENCE_TICKS, 4, COMMITTED - 1));
+    assert!(!respond_for(&mut node, TIMEOUT_TICKS, 4, COMMITTED - 1));
     assert_eq!(node.standby_conflict(), None);
 }
 
 #[test]
 fn a_late_read_index_is_compared_with_the_start_of_its_round() {
-    let mut node = with_flag(true);
-    let (request, next) = (ask(&mut node, 2).expect("a round begins"), COMMITTED + 1);
+    let mut node = standby_node(true);
+    let (request, next) = (request_read(&mut node, 2).expect("a round begins"), COMMITTED + 1);
     let append = Message { index: COMMITTED, log_term: 2, commit: next, ..append(vec![entry(next, 0)]) };
     assert_eq!(acknowledged(&mut node, append), [next]);
     assert!(respond(&mut node, request, COMMITTED));
@@ -92,10 +95,10 @@ fn a_late_read_index_is_compared_with_the_start_of_its_round() {
 
 #[test]
 fn a_standby_keeps_running_beside_a_leader_with_another_history() {
-    let (mut node, other_history) = (with_flag(true), Message { log_term: 3, ..probe(COMMITTED) });
+    let (mut node, other_history) = (standby_node(true), Message { log_term: 3, ..probe(COMMITTED) });
     assert_eq!(acknowledged(&mut node, other_history.clone()), [0; 0]);
     assert_eq!(node.standby_conflict(), None);
-    (0..PATIENCE_TICKS).for_each(|_| node.tick());
+    (0..TIMEOUT_TICKS).for_each(|_| node.tick());
     assert_eq!(acknowledged(&mut node, other_history), [0; 0]);
     assert!(node.standby_conflict().is_some_and(|text| text.contains("entry 4 differs")));
 }

@@ -29,14 +29,14 @@ pub const ALL: &[(&str, Corruption)] = &[
 /// The acknowledged operations that fit.
 fn acknowledged(run: &Run, wanted: impl Fn(&Operation, i64, &Response) -> bool) -> Vec<usize> {
     let operations = run.history.operations.iter().enumerate();
-    let fitting = operations.filter(|(_, operation)| match &operation.outcome {
+    let candidates = operations.filter(|(_, operation)| match &operation.outcome {
         Outcome::Ok { revision, response } => wanted(operation, *revision, response),
         _ => false,
     });
-    fitting.map(|(index, _)| index).collect()
+    candidates.map(|(index, _)| index).collect()
 }
 
-fn answer(run: &mut Run, index: usize) -> (&mut i64, &mut Response) {
+fn outcome_mut(run: &mut Run, index: usize) -> (&mut i64, &mut Response) {
     match &mut run.history.operations[index].outcome {
         Outcome::Ok { revision, response } => (revision, response),
         _ => unreachable!("only acknowledged operations are chosen"),
@@ -98,22 +98,22 @@ fn mark_write_as_failed(run: &mut Run, random: &mut SmallRng) -> bool {
 
 /// The read answers from a revision that was replaced before the read began.
 fn make_read_stale(run: &mut Run, random: &mut SmallRng) -> bool {
-    let mut fitting = Vec::new();
+    let mut candidates = Vec::new();
     for (index, key) in reads(run) {
         let start_ns = run.history.operations[index].start_ns;
         let before = acknowledged(run, |other, revision, _| {
             other.end_ns < start_ns && revision > 1 && matches!(other.request, Request::Put { .. })
         });
         if let Some(newest) = before.into_iter().map(|index| revision(run, index)).max() {
-            fitting.push((index, newest - 1, key));
+            candidates.push((index, newest - 1, key));
         }
     }
-    if fitting.is_empty() {
+    if candidates.is_empty() {
         return false;
     }
-    let (index, old, key) = fitting.swap_remove(random.random_range(0..fitting.len()));
+    let (index, old, key) = candidates.swap_remove(random.random_range(0..candidates.len()));
     let pair = pair_at(&run.changes, &key, old);
-    let (revision, response) = answer(run, index);
+    let (revision, response) = outcome_mut(run, index);
     (*revision, *response) = (old, range(pair));
     true
 }
@@ -133,18 +133,18 @@ fn read_before_write(run: &mut Run, random: &mut SmallRng) -> bool {
 
 /// The header is new, but the pair is old.
 fn lose_update(run: &mut Run, random: &mut SmallRng) -> bool {
-    let mut fitting = Vec::new();
+    let mut candidates = Vec::new();
     for (index, key) in reads(run) {
         let newest = pair_at(&run.changes, &key, revision(run, index));
         if let Some(newest) = newest {
-            fitting.push((index, pair_at(&run.changes, &key, newest.modified - 1)));
+            candidates.push((index, pair_at(&run.changes, &key, newest.modified - 1)));
         }
     }
-    if fitting.is_empty() {
+    if candidates.is_empty() {
         return false;
     }
-    let (index, old) = fitting.swap_remove(random.random_range(0..fitting.len()));
-    *answer(run, index).1 = range(old);
+    let (index, old) = candidates.swap_remove(random.random_range(0..candidates.len()));
+    *outcome_mut(run, index).1 = range(old);
     true
 }
 
@@ -152,7 +152,7 @@ fn reuse_revision(run: &mut Run, random: &mut SmallRng) -> bool {
     let puts = puts(run);
     let (Some(one), Some(other)) = (choose(&puts, random), choose(&puts, random)) else { return false };
     let used = revision(run, one);
-    *answer(run, other).0 = used;
+    *outcome_mut(run, other).0 = used;
     one != other
 }
 
@@ -168,12 +168,12 @@ fn skip_revision(run: &mut Run, random: &mut SmallRng) -> bool {
             operation.outcome = Outcome::Failed;
         }
     });
-    later.iter().for_each(|index| *answer(run, *index).0 += 1);
+    later.iter().for_each(|index| *outcome_mut(run, *index).0 += 1);
     !later.is_empty()
 }
 
 fn hide_half_of_txn(run: &mut Run, random: &mut SmallRng) -> bool {
-    let fitting = acknowledged(run, |operation, _, response| match (&operation.request, response) {
+    let candidates = acknowledged(run, |operation, _, response| match (&operation.request, response) {
         (Request::Range(range), Response::Range { pairs, .. }) => {
             range.limit == 0
                 && pairs.iter().any(|pair| {
@@ -183,10 +183,10 @@ fn hide_half_of_txn(run: &mut Run, random: &mut SmallRng) -> bool {
         }
         _ => false,
     });
-    let Some(index) = choose(&fitting, random) else { return false };
-    if let Response::Range { pairs, count, .. } = answer(run, index).1 {
-        let is_twin = |pair: &Pair| pair.key.ends_with("-twin");
-        let hidden = pairs.iter().position(is_twin).expect("the range has such a pair");
+    let Some(index) = choose(&candidates, random) else { return false };
+    if let Response::Range { pairs, count, .. } = outcome_mut(run, index).1 {
+        let is_second_key = |pair: &Pair| pair.key.ends_with("-twin");
+        let hidden = pairs.iter().position(is_second_key).expect("the range has such a pair");
         pairs.remove(hidden);
         *count -= 1;
     }
@@ -194,18 +194,18 @@ fn hide_half_of_txn(run: &mut Run, random: &mut SmallRng) -> bool {
 }
 
 fn switch_branch(run: &mut Run, random: &mut SmallRng) -> bool {
-    let fitting = acknowledged(run, |_, _, response| matches!(response, Response::Txn { .. }));
-    let Some(index) = choose(&fitting, random) else { return false };
-    if let Response::Txn { succeeded, .. } = answer(run, index).1 {
+    let candidates = acknowledged(run, |_, _, response| matches!(response, Response::Txn { .. }));
+    let Some(index) = choose(&candidates, random) else { return false };
+    if let Response::Txn { succeeded, .. } = outcome_mut(run, index).1 {
         *succeeded = !*succeeded;
     }
     true
 }
 
 fn change_previous_pair(run: &mut Run, random: &mut SmallRng) -> bool {
-    let fitting = acknowledged(run, |_, _, response| matches!(response, Response::Put { prev: Some(_) }));
-    let Some(index) = choose(&fitting, random) else { return false };
-    if let Response::Put { prev: Some(pair) } = answer(run, index).1 {
+    let candidates = acknowledged(run, |_, _, response| matches!(response, Response::Put { prev: Some(_) }));
+    let Some(index) = choose(&candidates, random) else { return false };
+    if let Response::Put { prev: Some(pair) } = outcome_mut(run, index).1 {
         pair.version += 1;
     }
     true
@@ -214,24 +214,24 @@ fn change_previous_pair(run: &mut Run, random: &mut SmallRng) -> bool {
 /// Chooses only deletions that found a key. The header of any other deletion names the revision of another write. If
 /// this write is unknown, the changed deletion may have made the revision.
 fn change_deletion_count(run: &mut Run, random: &mut SmallRng) -> bool {
-    let fitting = acknowledged(
+    let candidates = acknowledged(
         run,
         |_, _, response| matches!(response, Response::Delete { deleted, .. } if *deleted > 0),
     );
-    let Some(index) = choose(&fitting, random) else { return false };
-    if let Response::Delete { deleted, .. } = answer(run, index).1 {
+    let Some(index) = choose(&candidates, random) else { return false };
+    if let Response::Delete { deleted, .. } = outcome_mut(run, index).1 {
         *deleted += 1;
     }
     true
 }
 
 fn remove_key_from_range(run: &mut Run, random: &mut SmallRng) -> bool {
-    let fitting = acknowledged(run, |_, _, response| match response {
+    let candidates = acknowledged(run, |_, _, response| match response {
         Response::Range { pairs, .. } => !pairs.is_empty(),
         _ => false,
     });
-    let Some(index) = choose(&fitting, random) else { return false };
-    if let Response::Range { pairs, .. } = answer(run, index).1 {
+    let Some(index) = choose(&candidates, random) else { return false };
+    if let Response::Range { pairs, .. } = outcome_mut(run, index).1 {
         pairs.remove(random.random_range(0..pairs.len()));
     }
     true

@@ -40,8 +40,8 @@ fn find_events(run: &mut Run, fits: impl Fn(&[Event], usize) -> bool) -> Vec<(us
     let mut found = Vec::new();
     for (index, response) in responses(run).iter().enumerate() {
         if let WatchContent::Events { events, has_more: false } = &response.content {
-            let fitting = (0..events.len()).filter(|number| fits(events, *number));
-            found.extend(fitting.map(|number| (index, number)));
+            let candidates = (0..events.len()).filter(|number| fits(events, *number));
+            found.extend(candidates.map(|number| (index, number)));
         }
     }
     found
@@ -60,9 +60,9 @@ fn remove_event(run: &mut Run, random: &mut SmallRng) -> bool {
         let deleted = events.iter().filter(|event| event.is_delete);
         removed.is_delete && deleted.filter(|event| event.pair.modified == removed.pair.modified).count() > 1
     };
-    let fitting =
+    let candidates =
         find_events(run, |events, number| events.len() > 1 && !is_one_of_several(events, &events[number]));
-    let Some((index, number)) = choose(&fitting, random) else { return false };
+    let Some((index, number)) = choose(&candidates, random) else { return false };
     events(run, index).remove(number);
     true
 }
@@ -89,19 +89,19 @@ fn duplicate_response(run: &mut Run, random: &mut SmallRng) -> bool {
 }
 
 fn reorder_revisions(run: &mut Run, random: &mut SmallRng) -> bool {
-    let fitting = find_events(run, |events, number| {
+    let candidates = find_events(run, |events, number| {
         number > 0 && events[number - 1].pair.modified < events[number].pair.modified
     });
-    let Some((index, number)) = choose(&fitting, random) else { return false };
+    let Some((index, number)) = choose(&candidates, random) else { return false };
     events(run, index).swap(number - 1, number);
     true
 }
 
 fn reorder_changes(run: &mut Run, random: &mut SmallRng) -> bool {
-    let fitting = find_events(run, |events, number| {
+    let candidates = find_events(run, |events, number| {
         number > 0 && events[number - 1].pair.modified == events[number].pair.modified
     });
-    let Some((index, number)) = choose(&fitting, random) else { return false };
+    let Some((index, number)) = choose(&candidates, random) else { return false };
     events(run, index).swap(number - 1, number);
     true
 }
@@ -113,10 +113,10 @@ fn lower_header(run: &mut Run, random: &mut SmallRng) -> bool {
 }
 
 fn split_revision(run: &mut Run, random: &mut SmallRng) -> bool {
-    let fitting = find_events(run, |events, number| {
+    let candidates = find_events(run, |events, number| {
         number > 0 && events[number - 1].pair.modified == events[number].pair.modified
     });
-    let Some((index, number)) = choose(&fitting, random) else { return false };
+    let Some((index, number)) = choose(&candidates, random) else { return false };
     let rest = events(run, index).split_off(number);
     let first = &responses(run)[index];
     let content = WatchContent::Events { events: rest, has_more: false };
@@ -126,8 +126,8 @@ fn split_revision(run: &mut Run, random: &mut SmallRng) -> bool {
 }
 
 fn change_previous_pair(run: &mut Run, random: &mut SmallRng) -> bool {
-    let fitting = find_events(run, |events, number| events[number].prev.is_some());
-    let Some((index, number)) = choose(&fitting, random) else { return false };
+    let candidates = find_events(run, |events, number| events[number].prev.is_some());
+    let Some((index, number)) = choose(&candidates, random) else { return false };
     if let Some(prev) = &mut events(run, index)[number].prev {
         prev.value.push('!');
     }
@@ -135,14 +135,14 @@ fn change_previous_pair(run: &mut Run, random: &mut SmallRng) -> bool {
 }
 
 fn drop_prev_kv_request(run: &mut Run, random: &mut SmallRng) -> bool {
-    let fitting = find_events(run, |events, number| events[number].prev.is_some());
+    let candidates = find_events(run, |events, number| events[number].prev.is_some());
     run.history.watchers[0].sessions[0].request.prev_kv = false;
-    choose(&fitting, random).is_some()
+    choose(&candidates, random).is_some()
 }
 
 fn change_value(run: &mut Run, random: &mut SmallRng) -> bool {
-    let fitting = find_events(run, |events, number| !events[number].is_delete);
-    let Some((index, number)) = choose(&fitting, random) else { return false };
+    let candidates = find_events(run, |events, number| !events[number].is_delete);
+    let Some((index, number)) = choose(&candidates, random) else { return false };
     events(run, index)[number].pair.value.push('!');
     true
 }
@@ -155,8 +155,8 @@ fn change_event_type(run: &mut Run, random: &mut SmallRng) -> bool {
 }
 
 fn filter_event_type(run: &mut Run, random: &mut SmallRng) -> bool {
-    let fitting = find_events(run, |_, _| true);
-    let Some((index, number)) = choose(&fitting, random) else { return false };
+    let candidates = find_events(run, |_, _| true);
+    let Some((index, number)) = choose(&candidates, random) else { return false };
     let is_delete = events(run, index)[number].is_delete;
     let request = &mut run.history.watchers[0].sessions[0].request;
     if is_delete {
@@ -238,8 +238,8 @@ fn deliver_before_write(run: &mut Run, random: &mut SmallRng) -> bool {
     let Some((revision, start_ns)) = choose(&starts, random).filter(|(_, start_ns)| *start_ns > 0) else {
         return false;
     };
-    let fitting = find_events(run, |events, number| events[number].pair.modified >= revision);
-    let Some((index, _)) = choose(&fitting, random) else { return false };
+    let candidates = find_events(run, |events, number| events[number].pair.modified >= revision);
+    let Some((index, _)) = choose(&candidates, random) else { return false };
     responses(run)[index].at_ns = start_ns - 1;
     true
 }

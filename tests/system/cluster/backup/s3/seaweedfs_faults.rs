@@ -26,7 +26,7 @@ const OBJECT_LOCK: &str = "<Error><Code>InvalidRequest</Code><Message>Content-MD
                            required for Put Object requests with Object Lock parameters</Message></Error>";
 
 enum Fault {
-    Answer(u16, &'static str),
+    Respond(u16, &'static str),
     Hold,
 }
 
@@ -41,17 +41,17 @@ struct Proxy {
 
 impl Proxy {
     /// Returns a new backup that is reached through the proxy.
-    async fn before(s3: &S3) -> (Arc<Self>, Backup) {
+    async fn start(s3: &S3) -> (Arc<Self>, Backup) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let backup = backup_at(&format!("http://{}", listener.local_addr().expect("an address")));
         let rule: Mutex<Rule> = Mutex::new(Box::new(|_| None));
         let proxy = Arc::new(Self { rule, connections: 0.into(), requests: 0.into(), faults: 0.into() });
-        let (own, port) = (proxy.clone(), s3.port);
+        let (shared, port) = (proxy.clone(), s3.port);
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                own.connections.fetch_add(1, SeqCst);
-                let own = own.clone();
-                let service = service_fn(move |request| own.clone().answer(request, port));
+                shared.connections.fetch_add(1, SeqCst);
+                let shared = shared.clone();
+                let service = service_fn(move |request| shared.clone().respond(request, port));
                 tokio::spawn(
                     hyper::server::conn::http1::Builder::new()
                         .serve_connection(TokioIo::new(stream), service),
@@ -62,14 +62,14 @@ impl Proxy {
     }
 
     /// Also resets the counts.
-    fn follow(&self, rule: impl FnMut(&Request<Incoming>) -> Option<Fault> + Send + 'static) {
+    fn set_rule(&self, rule: impl FnMut(&Request<Incoming>) -> Option<Fault> + Send + 'static) {
         *self.rule.lock() = Box::new(rule);
         for count in [&self.connections, &self.requests, &self.faults] {
             count.store(0, SeqCst);
         }
     }
 
-    async fn answer(
+    async fn respond(
         self: Arc<Self>,
         request: Request<Incoming>,
         port: u16,
@@ -78,7 +78,7 @@ impl Proxy {
         self.requests.fetch_add(1, SeqCst);
         self.faults.fetch_add(fault.is_some().into(), SeqCst);
         match fault {
-            Some(Fault::Answer(status, text)) => {
+            Some(Fault::Respond(status, text)) => {
                 request.into_body().collect().await?;
                 Ok(Response::builder().status(status).body(text.into()).expect("the status is valid"))
             }
@@ -97,7 +97,7 @@ impl Proxy {
 
 /// Returns a backup with one key, whose server has stopped.
 async fn filled(s3: &S3) -> (Arc<Proxy>, Backup) {
-    let (proxy, backup) = Proxy::before(s3).await;
+    let (proxy, backup) = Proxy::start(s3).await;
     let server = backup.serve(&[]).await;
     backup.wait_until_saved(1, put(&server, "key", "value").await).await;
     server.stop().await;
@@ -135,10 +135,10 @@ async fn a_foreign_key_with_two_slashes_is_not_an_outage() {
         "<ListBucketResult><CommonPrefixes><Prefix>prod//</Prefix></CommonPrefixes></ListBucketResult>";
     let Some(s3) = S3::start("a_foreign_key_with_two_slashes_is_not_an_outage").await else { return };
     let (proxy, backup) = filled(&s3).await;
-    for folder in ["timeline-1", ""] {
-        proxy.follow(move |request| {
-            let is_listing = |query: &str| query.contains("list-type=2") && query.contains(folder);
-            request.uri().query().is_some_and(is_listing).then_some(Fault::Answer(200, LISTING))
+    for prefix in ["timeline-1", ""] {
+        proxy.set_rule(move |request| {
+            let is_listing = |query: &str| query.contains("list-type=2") && query.contains(prefix);
+            request.uri().query().is_some_and(is_listing).then_some(Fault::Respond(200, LISTING))
         });
         let restored = backup.restore(&["--dry-run"]).await;
         assert!(!restored.text.contains("retrying"), "{restored:?}");
@@ -148,14 +148,14 @@ async fn a_foreign_key_with_two_slashes_is_not_an_outage() {
 
 async fn check_archived_timeline(s3: &S3) {
     let (proxy, backup) = filled(s3).await;
-    let archive = |folder: &'static str| {
-        proxy.follow(move |request| {
-            let is_archived = request.method() == Method::GET && request.uri().path().contains(folder);
-            is_archived.then_some(Fault::Answer(403, "<Error><Code>InvalidObjectState</Code></Error>"))
+    let archive = |prefix: &'static str| {
+        proxy.set_rule(move |request| {
+            let is_archived = request.method() == Method::GET && request.uri().path().contains(prefix);
+            is_archived.then_some(Fault::Respond(403, "<Error><Code>InvalidObjectState</Code></Error>"))
         })
     };
     let launch = backup.launch(&[]);
-    backup.restore_member(&launch, &[]).await.says(&["Restored "]);
+    backup.restore_member(&launch, &[]).await.succeeds_with(&["Restored "]);
     archive("/timeline-1/");
     assert!(Server::launch(launch.clone()).await.wait_for_log("wrote a full backup").await);
     // A run without the backup leaves a gap.
@@ -179,24 +179,24 @@ async fn check_archived_timeline(s3: &S3) {
 
 /// The refusals outlast the retries of the library.
 async fn check_refused_manifest(s3: &S3) {
-    let (proxy, backup) = Proxy::before(s3).await;
-    let (mut refusals, bases) = (0..6, Arc::new(Mutex::new(BTreeSet::new())));
-    let seen = bases.clone();
-    proxy.follow(move |request| {
+    let (proxy, backup) = Proxy::start(s3).await;
+    let (mut refusals, manifests) = (0..6, Arc::new(Mutex::new(BTreeSet::new())));
+    let seen = manifests.clone();
+    proxy.set_rule(move |request| {
         let path = Some(request.uri().path()).filter(|_| request.method() == Method::PUT)?;
         seen.lock().extend(path.ends_with("/manifest").then(|| path.to_owned()));
-        (path.ends_with("/manifest") && refusals.next().is_some()).then_some(Fault::Answer(503, ""))
+        (path.ends_with("/manifest") && refusals.next().is_some()).then_some(Fault::Respond(503, ""))
     });
     backup.serve(&[]).await;
-    assert_eq!((proxy.faults.load(SeqCst), bases.lock().len()), (6, 1));
+    assert_eq!((proxy.faults.load(SeqCst), manifests.lock().len()), (6, 1));
 }
 
 async fn check_object_lock(s3: &S3) {
-    let (proxy, backup) = Proxy::before(s3).await;
-    proxy.follow(|request| {
+    let (proxy, backup) = Proxy::start(s3).await;
+    proxy.set_rule(|request| {
         let is_bare =
             request.method() == Method::PUT && !request.headers().contains_key("x-amz-checksum-sha256");
-        is_bare.then_some(Fault::Answer(400, OBJECT_LOCK))
+        is_bare.then_some(Fault::Respond(400, OBJECT_LOCK))
     });
     let server = backup.serve(&[]).await;
     backup.wait_until_saved(1, put(&server, "key", "value").await).await;
@@ -206,44 +206,46 @@ async fn check_object_lock(s3: &S3) {
 
 /// This store also refuses the checksums that Object Lock demands.
 async fn check_single_removals(s3: &S3) {
-    let (proxy, backup) = Proxy::before(s3).await;
-    proxy.follow(|request| {
+    let (proxy, backup) = Proxy::start(s3).await;
+    proxy.set_rule(|request| {
         let is_unknown =
             request.method() == Method::POST || request.headers().contains_key("x-amz-checksum-sha256");
-        is_unknown.then_some(Fault::Answer(400, "<Error><Code>NotImplemented</Code></Error>"))
+        is_unknown.then_some(Fault::Respond(400, "<Error><Code>NotImplemented</Code></Error>"))
     });
     pruning::check_pruning(backup).await;
     assert!(proxy.faults.load(SeqCst) > 0);
 }
 
 async fn check_lasting_conflict(s3: &S3) {
-    let (proxy, backup) = Proxy::before(s3).await;
-    proxy.follow(|request| {
+    let (proxy, backup) = Proxy::start(s3).await;
+    proxy.set_rule(|request| {
         let is_segment = request.method() == Method::PUT && request.uri().path().contains("/log/");
-        is_segment.then_some(Fault::Answer(409, "<Error><Code>OperationAborted</Code></Error>"))
+        is_segment.then_some(Fault::Respond(409, "<Error><Code>OperationAborted</Code></Error>"))
     });
     let mut server = Server::launch(backup.launch(&[])).await;
     assert!(server.wait_for_log("OperationAborted").await, "{}", server.launch.log());
     assert!(server.metric("decklog_backup_failures_total") > 0.0);
-    proxy.follow(|_| None);
+    proxy.set_rule(|_| None);
     assert!(server.wait_for_log("wrote a full backup").await);
 }
 
 async fn check_missing_conditions(s3: &S3) {
-    let (proxy, backup) = Proxy::before(s3).await;
-    proxy.follow(|request| request.headers().contains_key("if-none-match").then_some(Fault::Answer(501, "")));
+    let (proxy, backup) = Proxy::start(s3).await;
+    proxy.set_rule(|request| {
+        request.headers().contains_key("if-none-match").then_some(Fault::Respond(501, ""))
+    });
     let mut server = Server::launch(backup.launch(&[])).await;
     assert!(server.wait_for_log("that supports PUT with If-None-Match").await, "{}", server.launch.log());
 }
 
 /// Before a restarted member writes, it checks the newest segment, as followers do all the time.
 async fn check_single_download(s3: &S3) {
-    let (proxy, backup) = Proxy::before(s3).await;
+    let (proxy, backup) = Proxy::start(s3).await;
     let server = backup.serve(&[]).await;
     backup.wait_until_saved(1, put(&server, "key", "value").await).await;
     let (launch, downloads) = (server.stop().await, Arc::new(Mutex::new(Vec::new())));
     let seen = downloads.clone();
-    proxy.follow(move |request| {
+    proxy.set_rule(move |request| {
         let path = Some(request.uri().path()).filter(|path| path.contains("/log/"))?;
         seen.lock().extend((request.method() == Method::GET).then(|| path.to_owned()));
         (request.method() == Method::PUT).then_some(Fault::Hold)
@@ -256,25 +258,25 @@ async fn check_single_download(s3: &S3) {
 
 async fn check_outage(s3: &S3) {
     let (proxy, backup) = filled(s3).await;
-    let slow_down = || Fault::Answer(503, "<Error><Code>SlowDown</Code></Error>");
+    let slow_down = || Fault::Respond(503, "<Error><Code>SlowDown</Code></Error>");
     // A store that has never answered may have a wrong address, so the command does not wait.
-    proxy.follow(move |_| Some(slow_down()));
+    proxy.set_rule(move |_| Some(slow_down()));
     backup.restore(&["--dry-run"]).await.fails_with(&["SlowDown"]);
     let mut refusals = 0..10;
-    proxy.follow(move |request| {
+    proxy.set_rule(move |request| {
         (request.uri().path().ends_with("/manifest") && refusals.next().is_some()).then(slow_down)
     });
-    backup.restore(&["--dry-run"]).await.says(&["SlowDown", "retrying", "keys: 1"]);
+    backup.restore(&["--dry-run"]).await.succeeds_with(&["SlowDown", "retrying", "keys: 1"]);
     // This refusal concerns the caller, so the object must not count as lost.
-    let mut refusal = Some(Fault::Answer(403, "<Error><Code>RequestTimeTooSkewed</Code></Error>"));
-    proxy.follow(move |request| refusal.take_if(|_| request.uri().path().contains("/log/")));
-    backup.restore(&["--dry-run"]).await.says(&["RequestTimeTooSkewed", "retrying", "keys: 1"]);
+    let mut refusal = Some(Fault::Respond(403, "<Error><Code>RequestTimeTooSkewed</Code></Error>"));
+    proxy.set_rule(move |request| refusal.take_if(|_| request.uri().path().contains("/log/")));
+    backup.restore(&["--dry-run"]).await.succeeds_with(&["RequestTimeTooSkewed", "retrying", "keys: 1"]);
 }
 
 async fn check_connections(s3: &S3) {
     let (proxy, backup) = filled(s3).await;
-    proxy.follow(|_| None);
-    backup.verify().await.says(&["intact"]);
+    proxy.set_rule(|_| None);
+    backup.verify().await.succeeds_with(&["intact"]);
     let (connections, requests) = (proxy.connections.load(SeqCst), proxy.requests.load(SeqCst));
     assert!(2 * connections < requests, "{connections} connections for {requests} requests");
 }
@@ -284,22 +286,18 @@ async fn check_signals(s3: &S3) {
     let (proxy, backup) = filled(s3).await;
     let to_snapshot = vec!["restore", "--from", &backup.url, "--to-snapshot=a.db"];
     for args in [vec!["backup", "verify", &backup.url], to_snapshot] {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let path = folder.path().to_owned();
+        let dir = tempfile::tempdir().expect("a temporary folder");
+        let path = dir.path().to_owned();
         let entries = move || fs::read_dir(&path).expect("the folder exists").count();
         let seen = entries.clone();
-        proxy.follow(move |_| (seen() > 0).then_some(Fault::Hold));
+        proxy.set_rule(move |_| (seen() > 0).then_some(Fault::Hold));
         let mut command = Command::new(decklog_program());
-        command
-            .args(&args)
-            .current_dir(folder.path())
-            .env("TMPDIR", folder.path())
-            .envs(backup.variables.clone());
+        command.args(&args).current_dir(dir.path()).env("TMPDIR", dir.path()).envs(backup.variables.clone());
         let process = CapturedProcess::spawn(&mut command);
         until("the command is held", async || proxy.faults.load(SeqCst) > 0).await;
         process.signal("TERM");
-        let ended = tokio::task::spawn_blocking(move || process.wait_for_end(LIMIT)).await;
-        let output = ended.expect("the thread ends").expect("the command ends");
+        let exited = tokio::task::spawn_blocking(move || process.wait_for_end(LIMIT)).await;
+        let output = exited.expect("the thread ends").expect("the command ends");
         assert_eq!((entries(), output.code), (0, Some(143)), "{args:?}: {}", output.stderr_text());
     }
 }

@@ -1,0 +1,197 @@
+//! The answers of a call as JSON. They are read one by one from the body of its gRPC response.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf, Bytes, BytesMut};
+use futures_util::stream::{self, BoxStream};
+use futures_util::{FutureExt, StreamExt};
+use http_body::Body;
+use prost_reflect::{DynamicMessage, MessageDescriptor, SerializeOptions};
+use serde_json::Serializer;
+use tonic::{Code, Status};
+
+use super::long_response::LongResponse;
+use super::stream_error;
+use crate::api::front::body::ResponseBody;
+use crate::api::front::hang_up::ClientInput;
+use crate::wire::PREFIX_BYTES;
+
+/// Longer requests are converted on a thread for long work, and longer answers piece by piece.
+pub(super) const SHORT_BYTES: usize = 64 << 10;
+
+pub struct JsonResponses {
+    body: ResponseBody,
+    buffer: BytesMut,
+    descriptor: MessageDescriptor,
+}
+
+impl JsonResponses {
+    pub fn new(body: ResponseBody, descriptor: MessageDescriptor) -> Self {
+        Self { body, buffer: BytesMut::new(), descriptor }
+    }
+
+    /// The next answer as JSON.
+    ///
+    /// # Errors
+    /// The status of the call at its end, which may be `Ok`.
+    pub async fn next(&mut self) -> Result<Vec<u8>, Status> {
+        let message = poll_fn(|context| self.poll_next(context)).await?;
+        json(self.descriptor.clone(), message)
+    }
+
+    /// Whether the first answer is too long to be converted at once.
+    ///
+    /// # Errors
+    /// The call has failed.
+    pub async fn is_long(&mut self) -> Result<bool, Status> {
+        loop {
+            if let Some(length) = self.next_length() {
+                return Ok(length > SHORT_BYTES);
+            }
+            match poll_fn(|context| self.poll_fill(context)).await {
+                Err(status) if status.code() == Code::Ok => return Ok(false),
+                filled => filled?,
+            }
+        }
+    }
+
+    /// The JSON of a long answer, which is converted while it is sent. After an error, the text is incomplete.
+    pub fn into_chunks(mut self) -> BoxStream<'static, Bytes> {
+        let mut converter = LongResponse::new(self.descriptor.clone(), self.next_length().unwrap_or(0));
+        self.buffer.advance(PREFIX_BYTES);
+        let chunks = stream::poll_fn(move |context| {
+            loop {
+                match converter.convert(&mut self.buffer) {
+                    Ok(text) if text.is_empty() => {}
+                    converted => return Poll::Ready(converted.ok().map(Bytes::from)),
+                }
+                // At the end this reads the trailers, so that the call counts as a success.
+                if ready!(self.poll_fill(context)).is_err() {
+                    return Poll::Ready(None);
+                }
+            }
+        });
+        // The other connections of the thread run between two pieces.
+        chunks.then(|chunk| tokio::task::yield_now().map(|()| chunk)).boxed()
+    }
+
+    fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Result<Bytes, Status>> {
+        loop {
+            if let Some(message) = self.take_message() {
+                return Poll::Ready(Ok(message));
+            }
+            ready!(self.poll_fill(context))?;
+        }
+    }
+
+    /// Adds the next bytes to the buffer. The error is the status of the call at its end, which may be `Ok`.
+    fn poll_fill(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        if self.buffer.is_empty() {
+            // A watch may last for months, and would keep the memory of its largest response.
+            self.buffer = BytesMut::new();
+        }
+        let frame = match ready!(Pin::new(&mut self.body).poll_frame(context)) {
+            Some(Ok(frame)) => frame,
+            Some(Err(error)) => return Poll::Ready(Err(Status::internal(error.to_string()))),
+            None => return Poll::Ready(Err(Status::ok(""))),
+        };
+        Poll::Ready(match frame.into_data() {
+            Ok(data) => {
+                self.buffer.extend_from_slice(&data);
+                Ok(())
+            }
+            Err(frame) => {
+                Err(frame.trailers_ref().and_then(Status::from_header_map).unwrap_or_else(|| Status::ok("")))
+            }
+        })
+    }
+
+    fn next_length(&self) -> Option<usize> {
+        let [_, length @ ..] = *self.buffer.first_chunk::<PREFIX_BYTES>()?;
+        Some(u32::from_be_bytes(length) as usize)
+    }
+
+    /// The next message, if it is complete.
+    fn take_message(&mut self) -> Option<Bytes> {
+        let length = self.next_length()?;
+        if self.buffer.len() < PREFIX_BYTES + length {
+            return None;
+        }
+        self.buffer.advance(PREFIX_BYTES);
+        Some(self.buffer.split_to(length).freeze())
+    }
+}
+
+/// Converts a message. Fields have the names of the `.proto` files, and empty ones are omitted.
+pub(super) fn json(descriptor: MessageDescriptor, message: Bytes) -> Result<Vec<u8>, Status> {
+    let internal_error = |error: &dyn std::fmt::Display| Status::internal(error.to_string());
+    let message = DynamicMessage::decode(descriptor, message).map_err(|error| internal_error(&error))?;
+    let mut text = Vec::new();
+    let options = SerializeOptions::new().use_proto_field_name(true);
+    let written = message.serialize_with_options(&mut Serializer::new(&mut text), &options);
+    written.map_err(|error| internal_error(&error))?;
+    Ok(text)
+}
+
+/// A stream of answers, one per line.
+pub struct JsonLines {
+    first: Option<Vec<u8>>,
+    /// `None` after the end.
+    responses: Option<JsonResponses>,
+    /// The stream ends when this client hangs up.
+    client: Option<ClientInput>,
+}
+
+impl JsonLines {
+    pub fn new(first: Vec<u8>, responses: JsonResponses, client: Option<ClientInput>) -> Self {
+        Self { first: Some(first), responses: Some(responses), client }
+    }
+
+    pub fn poll_line(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
+        let has_hung_up = self.client.as_ref().is_some_and(|client| client.poll_hang_up(context).is_ready());
+        let next = match (self.first.take(), &mut self.responses) {
+            (Some(first), _) => Ok(first),
+            (None, Some(_)) if has_hung_up => Err(Status::ok("")),
+            (None, Some(responses)) => ready!(responses.poll_next(context))
+                .and_then(|message| json(responses.descriptor.clone(), message)),
+            (None, None) => return Poll::Ready(None),
+        };
+        let line = match next {
+            Ok(json) => [&b"{\"result\":"[..], &json, b"}\n"].concat(),
+            Err(status) => {
+                self.responses = None;
+                if status.code() == Code::Ok {
+                    return Poll::Ready(None);
+                }
+                format!("{}\n", stream_error(&status)).into_bytes()
+            }
+        };
+        Poll::Ready(Some(line.into()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+
+    use super::*;
+
+    #[test]
+    fn a_waiting_stream_keeps_no_buffer() {
+        let framed = [&[0, 0, 1, 0, 0][..], &[7; 1 << 16]].concat();
+        let body = ResponseBody::Stream(Box::pin(futures_util::StreamExt::chain(
+            stream::iter([framed.into()]),
+            stream::pending(),
+        )));
+        let descriptor = prost_reflect::DescriptorPool::global().get_message_by_name("google.protobuf.Empty");
+        let mut responses = JsonResponses::new(body, descriptor.expect("a well-known type"));
+        let context = &mut Context::from_waker(Waker::noop());
+        let Poll::Ready(Ok(message)) = responses.poll_next(context) else {
+            panic!("the message is complete")
+        };
+        assert!(responses.poll_next(context).is_pending());
+        assert!(message.is_unique());
+    }
+}

@@ -1,0 +1,311 @@
+//! Decides when the member that writes the log also writes a base, reads the backup again, and prunes. That work runs
+//! as a job on another thread, so that segments continue meanwhile. Ages are measured by `Segment::running_time`.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, sync_channel};
+use std::time::{Duration, Instant};
+
+use super::monitor::BackupMonitor;
+use super::{BackupHost, micros};
+use crate::backup::{Archive, Error, FullBackup, Segment};
+use crate::state::snapshot::SnapshotSource;
+
+/// A newer base is written after this time, or after the time that moments are kept.
+const FULL_BACKUP_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+/// It is also written when the log has twice the size of the base, and at least this one. That bounds a restore.
+const MIN_LOG_BYTES: u64 = 256 << 20;
+const INSPECTION_INTERVAL: Duration = Duration::from_secs(3600);
+/// The current base and its segments are read this often, and after each start.
+const AUDIT_INTERVAL: Duration = Duration::from_secs(6 * 3600);
+const REQUEST_INTERVAL: Duration = Duration::from_secs(10);
+const FREE_SPACE_INTERVAL: Duration = Duration::from_secs(10);
+const RETRY_PAUSE: Duration = Duration::from_secs(5);
+/// The pause doubles with each base that fails, because Object Lock keeps the parts of every attempt.
+const MAX_FULL_BACKUP_PAUSE: Duration = Duration::from_secs(900);
+
+/// The schedule of the jobs, and the one that runs. Its points in time are readings of the uptime.
+pub(super) struct Maintenance {
+    archive: Archive,
+    retention: Duration,
+    host: Arc<dyn BackupHost>,
+    monitor: BackupMonitor,
+    running: Option<RunningJob>,
+    /// The base that protects the present, and the time until which that is believed.
+    inspected: Option<(Option<FullBackup>, Duration)>,
+    /// The newest segment after which an operator has requested a base.
+    requested_after: Option<(u64, u64)>,
+    next_request: Duration,
+    next_audit: Duration,
+    next_free_space: Duration,
+    next_full_backup: Duration,
+    /// The end of the pause after a failure.
+    not_before: Duration,
+    full_backup_pause: Duration,
+}
+
+/// Each task ends with pruning.
+enum Task {
+    Inspect,
+    Audit,
+    FreeSpace,
+    WriteFullBackup(SnapshotSource),
+}
+
+struct RunningJob {
+    result: Receiver<Result<JobOutcome, Error>>,
+    writes_full_backup: bool,
+}
+
+#[derive(Default)]
+struct JobOutcome {
+    /// The base that protects the present.
+    full_backup: Option<FullBackup>,
+    /// The job has written or read all of it.
+    is_verified: bool,
+}
+
+struct Job {
+    archive: Archive,
+    monitor: BackupMonitor,
+    head: Segment,
+    /// Bases up to this running time are older than all moments that are kept.
+    retention_cutoff: i64,
+}
+
+impl Maintenance {
+    pub fn new(
+        archive: Archive,
+        retention: Duration,
+        host: Arc<dyn BackupHost>,
+        monitor: BackupMonitor,
+    ) -> Self {
+        Self {
+            archive,
+            retention,
+            host,
+            monitor,
+            running: None,
+            inspected: None,
+            requested_after: None,
+            next_request: Duration::ZERO,
+            next_audit: Duration::ZERO,
+            next_free_space: Duration::ZERO,
+            next_full_backup: Duration::ZERO,
+            not_before: Duration::ZERO,
+            full_backup_pause: RETRY_PAUSE,
+        }
+    }
+
+    /// Whether a base should be written now. Begins an inspection if the answer needs one.
+    pub fn needs_full_backup(&mut self, head: &Segment, running_time: i64) -> io::Result<bool> {
+        if !self.is_ready() {
+            return Ok(false);
+        }
+        self.read_requests(head);
+        let now = self.host.uptime();
+        let Some((full_backup, _)) = self.inspected.as_ref().filter(|(_, until)| now < *until) else {
+            let task = if now >= self.next_audit { Task::Audit } else { Task::Inspect };
+            return self.start_job(task, head, running_time).map(|()| false);
+        };
+        let full_backup = full_backup.as_ref().filter(|full_backup| leads_to(full_backup, head));
+        self.monitor.set_has_full_backup(full_backup.is_some());
+        Ok(now >= self.next_full_backup
+            && full_backup.is_none_or(|full_backup| self.is_outdated(full_backup, head, running_time)))
+    }
+
+    /// `state` is that at the end of `head`, which this member has just written.
+    pub fn write_full_backup(&mut self, head: &Segment, state: SnapshotSource) -> io::Result<()> {
+        self.start_job(Task::WriteFullBackup(state), head, head.running_time())
+    }
+
+    /// Prunes now and then while segments fail, because the target may be full. Pruning may download a whole base, so
+    /// the pause after it grows with `backoff`.
+    pub fn free_space(&mut self, head: &Segment, running_time: i64, backoff: Duration) -> io::Result<()> {
+        if self.is_ready() && self.host.uptime() >= self.next_free_space {
+            let pause = backoff.clamp(FREE_SPACE_INTERVAL, MAX_FULL_BACKUP_PAUSE).min(self.retention);
+            self.next_free_space = self.host.uptime() + pause;
+            self.start_job(Task::FreeSpace, head, running_time)?;
+        }
+        Ok(())
+    }
+
+    /// Another member may have written a base.
+    pub fn invalidate_inspection(&mut self) {
+        self.inspected = None;
+    }
+
+    /// Another member writes the log now.
+    pub fn resign(&mut self) {
+        self.monitor.resign();
+        self.invalidate_inspection();
+    }
+
+    /// Waits for a base that is being written. Other work can be interrupted without a loss.
+    pub fn wait_for_full_backup(&mut self) {
+        if let Some(Ok(result)) =
+            self.running.as_ref().filter(|job| job.writes_full_backup).map(|job| job.result.recv())
+        {
+            self.finish_job(result);
+        }
+    }
+
+    fn is_ready(&mut self) -> bool {
+        if let Some(Ok(result)) = self.running.as_ref().map(|job| job.result.try_recv()) {
+            self.finish_job(result);
+        }
+        self.running.is_none() && self.host.uptime() >= self.not_before
+    }
+
+    fn finish_job(&mut self, result: Result<JobOutcome, Error>) {
+        let (now, job) = (self.host.uptime(), self.running.take().expect("the result is that of a job"));
+        match result {
+            Ok(JobOutcome { full_backup, is_verified }) => {
+                // An inspection only lists objects, and would take a damaged base for good. So after damage the audit
+                // stays due, until a new base is written.
+                if is_verified && full_backup.is_some() {
+                    self.next_audit = now + AUDIT_INTERVAL;
+                }
+                if job.writes_full_backup && full_backup.is_some() {
+                    self.full_backup_pause = RETRY_PAUSE;
+                    self.monitor.set_has_full_backup(true);
+                }
+                self.inspected = Some((full_backup, now + INSPECTION_INTERVAL.min(self.retention)));
+            }
+            Err(error) => {
+                self.monitor.report_failure("cannot write or read a full backup; retrying", &error);
+                self.not_before = now + RETRY_PAUSE;
+                if job.writes_full_backup {
+                    self.next_full_backup = now + self.full_backup_pause;
+                    self.full_backup_pause = MAX_FULL_BACKUP_PAUSE.min(self.full_backup_pause * 2);
+                }
+            }
+        }
+    }
+
+    fn read_requests(&mut self, head: &Segment) {
+        if self.host.uptime() < self.next_request {
+            return;
+        }
+        self.next_request = self.host.uptime() + REQUEST_INTERVAL;
+        match self.archive.full_backup_requests(head.timeline) {
+            Ok(requests) => {
+                let newest = requests.into_iter().filter(|segment| *segment <= head.number).max();
+                self.requested_after = newest.map(|segment| (head.timeline, segment));
+            }
+            Err(error) => self.monitor.report_failure("cannot read the requests for a full backup", &error),
+        }
+    }
+
+    fn is_outdated(&self, full_backup: &FullBackup, head: &Segment, running_time: i64) -> bool {
+        // A base from the future has a negative age.
+        let age = running_time.saturating_sub(full_backup.running_time());
+        let is_old = !(0..=micros(FULL_BACKUP_INTERVAL.min(self.retention))).contains(&age)
+            && head.number > full_backup.number;
+        let log_bytes = head.header.log_bytes.saturating_sub(full_backup.header.log_bytes);
+        let is_outgrown = log_bytes > MIN_LOG_BYTES.max(full_backup.header.bytes.saturating_mul(2));
+        let is_requested = self
+            .requested_after
+            .is_some_and(|(timeline, last)| timeline == full_backup.timeline && last >= full_backup.number);
+        is_old || is_outgrown || is_requested || full_backup.key.as_deref() != self.archive.key_id()
+    }
+
+    fn start_job(&mut self, task: Task, head: &Segment, running_time: i64) -> io::Result<()> {
+        let job = Job {
+            archive: self.archive.clone(),
+            monitor: self.monitor.clone(),
+            head: head.clone(),
+            retention_cutoff: running_time.saturating_sub(micros(self.retention)),
+        };
+        let writes_full_backup = matches!(task, Task::WriteFullBackup(_));
+        let (sender, result) = sync_channel(1);
+        // The receiver is gone after a stop.
+        self.host.spawn(Box::new(move || drop(sender.send(job.run(task)))))?;
+        self.running = Some(RunningJob { result, writes_full_backup });
+        Ok(())
+    }
+}
+
+impl Job {
+    fn run(&self, task: Task) -> Result<JobOutcome, Error> {
+        let needs_space = matches!(task, Task::FreeSpace);
+        let current = || self.archive.current_full_backup(self.head.timeline);
+        let found = match task {
+            Task::Inspect | Task::FreeSpace => {
+                current().map(|full_backup| JobOutcome { full_backup, is_verified: false })
+            }
+            Task::Audit => current().map(|full_backup| self.audit(full_backup)),
+            Task::WriteFullBackup(state) => self
+                .write_full_backup(state)
+                .and_then(|()| Ok(JobOutcome { full_backup: current()?, is_verified: true })),
+        };
+        // Pruning may take long, and only one job runs at a time. While the present has no base, it is skipped so that
+        // the base begins at once, unless the target may be too full for one.
+        let lacks_full_backup = found.as_ref().is_ok_and(|found| {
+            !found.full_backup.iter().any(|full_backup| leads_to(full_backup, &self.head))
+        });
+        if needs_space || !lacks_full_backup {
+            self.prune();
+        }
+        found
+    }
+
+    fn write_full_backup(&self, state: SnapshotSource) -> Result<(), Error> {
+        let (started, full_backup) = (Instant::now(), self.archive.write_full_backup(&self.head, state)?);
+        let (name, revision, bytes) =
+            (full_backup.name(), full_backup.header.end.revision, full_backup.header.bytes);
+        tracing::info!(name, revision, bytes, took = ?started.elapsed(), "wrote a full backup");
+        Ok(())
+    }
+
+    /// Reads all that a restore of the present needs.
+    fn audit(&self, full_backup: Option<FullBackup>) -> JobOutcome {
+        let Some(full_backup) = full_backup.filter(|full_backup| leads_to(full_backup, &self.head)) else {
+            return JobOutcome::default();
+        };
+        match self
+            .archive
+            .check_full_backup(&full_backup)
+            .and_then(|()| self.archive.check_change_log(&full_backup, self.head.number))
+        {
+            Ok(()) => JobOutcome { full_backup: Some(full_backup), is_verified: true },
+            Err(defect) if defect.is_defect() => {
+                self.monitor.report_failure(
+                    "the backup cannot restore the current state; writing a new full backup",
+                    &defect,
+                );
+                JobOutcome::default()
+            }
+            // A target that fails proves nothing about its objects, so the next inspection repeats the audit. Failing
+            // the job would read the whole base again every few seconds, and hold up the next base.
+            Err(error) => {
+                self.monitor.report_failure("cannot check the backup objects", &error);
+                JobOutcome { full_backup: Some(full_backup), is_verified: false }
+            }
+        }
+    }
+
+    /// A failure is only reported, because a target that forbids removals can still take a backup.
+    fn prune(&self) {
+        // A base after `head` is another member's, whose running time this one has not seen.
+        let is_expired = |full_backup: &FullBackup| {
+            full_backup.number <= self.head.number && full_backup.running_time() <= self.retention_cutoff
+        };
+        match self.archive.prune(self.head.timeline, &is_expired) {
+            Ok(Some(oldest)) => {
+                let (before, revision) = (oldest.name(), oldest.header.end.revision);
+                tracing::info!(before, revision, "removed old backup objects");
+            }
+            Ok(None) => {}
+            Err(error) => self.monitor.report_failure("cannot remove old backup objects", &error),
+        }
+    }
+}
+
+/// Whether the log leads from a base to this segment without a gap.
+fn leads_to(full_backup: &FullBackup, head: &Segment) -> bool {
+    (full_backup.timeline, full_backup.header.run) == (head.timeline, head.header.run)
+}
+
+#[cfg(test)]
+mod tests;

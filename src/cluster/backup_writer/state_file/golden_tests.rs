@@ -1,0 +1,20 @@
+//! Pins the JSON of the file in which a member persists the state of its continuous backup.
+
+use super::{BackupState, StoredBackupState};
+use crate::backup::TimelineEnd;
+use crate::tests::golden::assert_round_trip;
+
+#[test]
+fn backup_state_file() {
+    let stored = StoredBackupState {
+        target: "t".into(),
+        state: BackupState { timeline: 1, key: Some("k".into()) },
+        replaces: vec![TimelineEnd { timeline: 2, cluster: Some(3), segment: 4 }],
+        fingerprint: Some("p".into()),
+    };
+    assert_round_trip(
+        &stored,
+        r#"{"target":"t","note":{"timeline":1,"key":"k"},"replaces":[{"timeline":2,"cluster":3,"segment":4}],
+            "place":"p"}"#,
+    );
+}

@@ -1,0 +1,200 @@
+//! Requests to other members, apart from raft's messages: the member list, and work that only the leader does.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use tonic::transport::Channel;
+use tonic::{Status, TimeoutExpired};
+
+use super::{MAX_MESSAGE_BYTES, Peers, endpoint, etcd, foreign, metadata};
+use crate::base::ids::{ClusterId, LeaseId, MemberId};
+use crate::net::Tls;
+use crate::state::command::MemberChange;
+use crate::storage::datadir::Incarnation;
+use crate::wire::etcdserverpb::{
+    LeaseKeepAliveRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, Member,
+};
+use crate::wire::log::member_change::Kind as Change;
+use crate::wire::peer as pb;
+use crate::wire::peer::peer_client::PeerClient;
+
+/// How long a starting member waits for one answer.
+const MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);
+/// Longer than a leader waits for the outcome of a change.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Concurrent calls for one client, to a leader that renews one lease per call.
+const MAX_SINGLE_RENEWALS: usize = 256;
+
+/// A cluster as one of its members knows it.
+#[derive(Clone, Debug, PartialEq)]
+pub struct KnownCluster {
+    pub id: ClusterId,
+    pub members: Vec<Member>,
+    pub removed: Vec<MemberId>,
+    /// Members that the asked member has been in contact with, so they have started.
+    pub begun: Vec<MemberId>,
+}
+
+/// Why no member has done what was asked, with the answer of each.
+#[derive(Debug, thiserror::Error)]
+pub enum AskError {
+    #[error("could not retrieve cluster information from the given URLs{0}")]
+    Members(String),
+    #[error("no member could change the membership{0}")]
+    Change(String),
+}
+
+/// Asks the URLs in turn for the members of their cluster. Any member may ask, even one that has no data yet.
+///
+/// # Errors
+/// When no URL answers.
+pub async fn ask_members(urls: &[String], tls: &Tls) -> Result<KnownCluster, AskError> {
+    let mut failed = Vec::new();
+    for url in urls {
+        let attempt = async {
+            let channel = connect(url, tls, MEMBERS_TIMEOUT).await?;
+            let status = match PeerClient::new(channel).members(pb::MembersRequest {}).await {
+                Ok(response) => return Ok(response),
+                Err(status) => status,
+            };
+            // A member that is still starting lets the call time out.
+            let is_timeout = status.message() == TimeoutExpired(()).to_string();
+            let why = if is_timeout { None } else { foreign::probe(url, tls).await };
+            Err(format!("{url}: {}", why.as_deref().unwrap_or(status.message())))
+        };
+        match attempt.await {
+            Ok(response) => {
+                let pb::MembersReply { cluster_id, members, removed, begun: started } = response.into_inner();
+                let ids = |ids: Vec<u64>| ids.into_iter().map(MemberId).collect();
+                let (removed, started) = (ids(removed), ids(started));
+                return Ok(KnownCluster { id: ClusterId(cluster_id), members, removed, begun: started });
+            }
+            Err(why) if why.ends_with(&TimeoutExpired(()).to_string()) => failed.push(why),
+            Err(why) => match etcd::fetch_members(url, tls).await {
+                Some(known) => return Ok(known),
+                None => failed.push(why),
+            },
+        }
+    }
+    Err(AskError::Members(format_failures(&failed)))
+}
+
+/// Asks the members in turn to change the membership, until the leader is found and does it. Skips the member at the
+/// URLs `own`, which are the caller's. For a caller that has no id yet.
+///
+/// # Errors
+/// The answer of each member.
+pub async fn request_change(
+    (known, local_urls): (&KnownCluster, &BTreeSet<&str>),
+    change: &MemberChange,
+    tls: &Tls,
+) -> Result<(), AskError> {
+    let mut failed = Vec::new();
+    let is_other = |member: &&Member| member.peer_ur_ls.iter().all(|url| !local_urls.contains(url.as_str()));
+    for member in known.members.iter().filter(is_other) {
+        for url in &member.peer_ur_ls {
+            let attempt = async {
+                let channel = connect(url, tls, CHANGE_TIMEOUT).await?;
+                let mut request = tonic::Request::new(change.clone());
+                let anonymous = (MemberId(0), Incarnation::default());
+                *request.metadata_mut() = metadata(known.id, anonymous, MemberId(member.id));
+                let response = PeerClient::new(channel).change_members(request).await;
+                response.map_err(|status| format!("{url}: {}", status.message()))
+            };
+            match attempt.await {
+                Ok(_) => return Ok(()),
+                Err(why) => failed.push(why),
+            }
+        }
+    }
+    Err(AskError::Change(format_failures(&failed)))
+}
+
+/// A channel whose calls have a time limit.
+async fn connect(url: &str, tls: &Tls, timeout: Duration) -> Result<Channel, String> {
+    let (endpoint, dialer) = endpoint(url, tls).ok_or_else(|| format!("{url}: invalid URL"))?;
+    let connected = endpoint.timeout(timeout).connect_with_connector(dialer).await;
+    connected.map_err(|error| format!("{url}: {}", root_cause(&error)))
+}
+
+/// The innermost cause of a failed connection. tonic's own text is just "transport error".
+pub(super) fn root_cause<'a>(error: &'a (dyn std::error::Error + 'static)) -> &'a dyn std::error::Error {
+    std::iter::successors(Some(error), |error| error.source()).last().unwrap_or(error)
+}
+
+fn format_failures(failed: &[String]) -> String {
+    if failed.is_empty() { String::new() } else { format!(": {}", failed.join("; ")) }
+}
+
+impl Peers {
+    fn client(&self, member: MemberId) -> Result<PeerClient<Channel>, Status> {
+        let channel = self.channel(member).ok_or_else(|| Status::unavailable("the member is not known"))?;
+        // The answer about a lease can list all its keys.
+        Ok(PeerClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES))
+    }
+
+    /// Has the leader renew a lease. Returns its seconds, 0 if it does not exist.
+    ///
+    /// # Errors
+    /// The status for the client.
+    pub async fn renew_lease(&self, leader: MemberId, id: LeaseId) -> Result<i64, Status> {
+        let request = self.request(leader, LeaseKeepAliveRequest { id: id.0 });
+        Ok(self.client(leader)?.renew_lease(request).await?.into_inner().ttl)
+    }
+
+    /// The same for several leases, in one call.
+    pub(crate) async fn renew_leases(&self, leader: MemberId, ids: &[LeaseId]) -> Result<Vec<i64>, Status> {
+        if self.runs_etcd(leader) {
+            return self.renew_at_etcd(leader, ids).await;
+        }
+        let request =
+            self.request(leader, pb::RenewLeasesRequest { ids: ids.iter().map(|id| id.0).collect() });
+        match self.client(leader)?.renew_leases(request).await.map(|reply| reply.into_inner().ttls) {
+            Ok(ttls) if ttls.len() == ids.len() => Ok(ttls),
+            Ok(_) => Err(Status::internal("decklog: the leader did not respond for every lease")),
+            // The leader runs an older release.
+            Err(status) if status.code() == tonic::Code::Unimplemented => {
+                let renewals = stream::iter(ids.to_vec()).map(|id| self.renew_lease(leader, id));
+                renewals.buffered(MAX_SINGLE_RENEWALS).try_collect().await
+            }
+            Err(status) => Err(status),
+        }
+    }
+
+    /// Asks the leader for the remaining time of a lease.
+    ///
+    /// # Errors
+    /// The status for the client.
+    pub async fn time_to_live(
+        &self,
+        leader: MemberId,
+        id: LeaseId,
+        keys: bool,
+    ) -> Result<LeaseTimeToLiveResponse, Status> {
+        let request = LeaseTimeToLiveRequest { id: id.0, keys };
+        if self.runs_etcd(leader) {
+            return self.time_to_live_at_etcd(leader, request).await;
+        }
+        let request = self.request(leader, request);
+        Ok(self.client(leader)?.lease_time_to_live(request).await?.into_inner())
+    }
+
+    /// Has the leader change the membership. Returns the members after the change.
+    ///
+    /// # Errors
+    /// The status for the client.
+    pub async fn change_members(
+        &self,
+        leader: MemberId,
+        change: &MemberChange,
+    ) -> Result<Vec<Member>, Status> {
+        if let Some(Change::Promote(id)) = change.kind
+            && self.runs_etcd(leader)
+        {
+            return self.promote_at_etcd(leader, id).await;
+        }
+        let request = self.request(leader, change.clone());
+        Ok(self.client(leader)?.change_members(request).await?.into_inner().members)
+    }
+}

@@ -1,0 +1,173 @@
+//! The rules while no cluster answers. Silence never founds one.
+//!
+//! A founder that sees only empty members publishes a plan with the ids of all founders. It founds when a later round
+//! shows that plan at every founder. After that it publishes no other plan. So two plans cannot both be carried out,
+//! unless all directories that have carried out the first one are lost.
+
+use super::facts::Facts;
+use super::non_member::{FlagMatch, flag_match, urls_to_poll};
+use super::verdict::{Change, Verdict};
+use super::{NextStep, PEER_CONTACT_WINDOW};
+use crate::cluster::start::history::Lineage;
+use crate::cluster::start::inputs::BackupContent;
+use crate::cluster::start::report::{
+    BootstrapPlan, DirContents, ListedMember, MemberReport, PeerResponse, UnopenedReason,
+};
+use crate::cluster::start::waits::Wait;
+
+pub(super) fn without_cluster(facts: &Facts<'_>) -> Verdict {
+    let blockers = blockers(facts, facts.responses);
+    let findings =
+        if blockers.is_empty() { "all other members are empty".to_owned() } else { blockers.join("; ") };
+    let awaits_contact = facts.flags.initial_members.len() == 1 && facts.round.uptime < PEER_CONTACT_WINDOW;
+    let wait = match facts.round.backup {
+        _ if facts.persisted.removed_id.is_some() => Wait::Removed(findings),
+        _ if !facts.flags.is_initial_member() => Wait::NotInitialMember(findings),
+        _ if !blockers.is_empty() => Wait::MayHaveData(findings),
+        _ if awaits_contact => return NextStep::Repeat.into(),
+        None => return NextStep::ReadBackup.into(),
+        Some(BackupContent::Empty) if facts.flags.expects_data => Wait::ExpectsData,
+        Some(BackupContent::Empty) if facts.persisted.has_started_restore() => Wait::InterruptedRestore,
+        Some(BackupContent::Empty) => return agree_on_plan(facts, None),
+        Some(BackupContent::Restorable(restore_point)) => {
+            return agree_on_plan(facts, Some(restore_point.clone()));
+        }
+        Some(BackupContent::Blocked(why)) => Wait::CannotBootstrap(why.clone()),
+    };
+    NextStep::Wait(wait).after([Change::Plan(None)])
+}
+
+/// The members that may have data, each with the reason.
+fn blockers(facts: &Facts<'_>, responses: &[PeerResponse]) -> Vec<String> {
+    let mut blockers = Vec::new();
+    for url in urls_to_poll(facts) {
+        // The other URLs of a founder need not work.
+        let member = facts.flags.initial_members.iter().find(|member| member.urls.contains(&url));
+        let is_expected = |report: &MemberReport| match member {
+            Some(member) => report.name == member.name && report.urls == member.urls,
+            None => report.urls.contains(&url),
+        };
+        if !empty_members(responses).any(|(report, ..)| is_expected(report)) {
+            let response = responses.iter().find(|response| response.url == url && !response.via_service);
+            let finding = response
+                .map_or("has not been contacted yet".to_owned(), |response| describe(facts, response));
+            blockers.push(match member {
+                Some(member) => format!("{} at {url} {finding}", member.name),
+                None => format!(
+                    "{url} {finding} (this member discovered that URL, which is not in its flags; to forget it, \
+                     restart this member with an empty data directory)"
+                ),
+            });
+        }
+    }
+    let Some(service) = &facts.flags.service else { return blockers };
+    let mut has_own_address = false;
+    for response in responses.iter().filter(|response| response.via_service) {
+        match response.contents() {
+            Some(DirContents::Empty { id, .. }) if *id == facts.persisted.chosen_id => has_own_address = true,
+            Some(DirContents::Empty { initial_urls, .. }) => {
+                let is_other_cluster = !initial_urls.is_empty()
+                    && !facts.flags.initial_urls().any(|url| initial_urls.contains(url));
+                blockers.extend(
+                    is_other_cluster
+                        .then(|| format!("{} lists different members in --initial-cluster", response.url)),
+                );
+            }
+            _ => blockers.push(format!("{} (a service address) {}", response.url, describe(facts, response))),
+        }
+    }
+    // Otherwise the list of addresses is too old to be complete.
+    if !has_own_address && blockers.is_empty() && facts.persisted.removed_id.is_none() {
+        blockers.push(format!("{service} does not resolve to this member yet"));
+    }
+    blockers
+}
+
+fn agree_on_plan(facts: &Facts<'_>, restore_point: Option<String>) -> Verdict {
+    let (mut members, mut plans) = (Vec::new(), Vec::new());
+    for ListedMember { name, urls, .. } in &facts.flags.initial_members {
+        let other =
+            empty_members(facts.responses).find(|(report, ..)| report.name == *name && report.urls == *urls);
+        let (id, plan) = match other {
+            Some((_, id, plan)) if *name != facts.flags.name => (id, plan.cloned()),
+            _ => (facts.persisted.chosen_id, facts.volatile.plan.clone()),
+        };
+        members.push(ListedMember { id, name: name.clone(), urls: urls.clone(), ..ListedMember::default() });
+        plans.push((name, plan));
+    }
+    let plan = BootstrapPlan { initial_members: members, token: facts.flags.token.clone(), restore_point };
+    if facts.volatile.plan.as_ref() != Some(&plan) {
+        return NextStep::Repeat.after([Change::Plan(Some(plan))]);
+    }
+    let Some((name, other)) = plans.into_iter().find(|(_, other)| other.as_ref() != Some(&plan)) else {
+        let (token, members) = (Some(plan.token.clone()), plan.initial_members.clone());
+        let lineage = Lineage {
+            token,
+            bootstrapped_at: facts.round.clock,
+            initial_members: members,
+            recoveries: Vec::new(),
+        };
+        return NextStep::Bootstrap(plan.clone())
+            .after([Change::BecomeMember(Some(lineage)), Change::Bootstrapped(plan)]);
+    };
+    let list =
+        |plan: &BootstrapPlan| plan.initial_members.iter().map(|it| it.urls.clone()).collect::<Vec<_>>();
+    let why = match other {
+        Some(other) if list(&other) != list(&plan) => {
+            "has a different --initial-cluster; use the same value on all members"
+        }
+        Some(other) if other.token != plan.token => {
+            "has a different --initial-cluster-token; use the same value on all members"
+        }
+        Some(other) if other.restore_point != plan.restore_point => {
+            "sees different data in --backup-to; use the same backup on all members"
+        }
+        _ => "has not agreed to bootstrap yet; if this persists, check its log",
+    };
+    Wait::CannotBootstrap(format!("{name} {why}")).into()
+}
+
+fn describe(facts: &Facts<'_>, response: &PeerResponse) -> String {
+    let report = match &response.report {
+        Ok(report) => report,
+        Err(why) => return format!("does not respond ({why})"),
+    };
+    let waits = matches!(report.unopened_reason, UnopenedReason::Misplaced | UnopenedReason::Fenced(_));
+    let flag_match =
+        report.data_view().map(|view| (view.cluster, flag_match(facts, response, (report, view))));
+    match (&report.contents, flag_match) {
+        (DirContents::Empty { .. }, _) => {
+            format!("reaches {}, whose URL is {}", report.name, report.urls.join(","))
+        }
+        (DirContents::Removed, _) => "has the data of a removed member".to_owned(),
+        _ if report.may_force => "has the data and is about to continue alone, so wait for it".to_owned(),
+        _ if waits => "has data and is waiting for an operator (see its log)".to_owned(),
+        (_, Some((cluster, FlagMatch::OtherToken(token)))) => format!(
+            "belongs to cluster {cluster:x} with another token (to join that cluster, set \
+             --initial-cluster-token to {token:?})"
+        ),
+        (_, Some((cluster, FlagMatch::OtherMembers))) => format!(
+            "is {:?} of cluster {cluster:x}, which has none of the URLs in --initial-cluster under the same name \
+             (correct that list, or that member's URL with etcdctl member update)",
+            report.name
+        ),
+        (_, Some((cluster, FlagMatch::Partial))) => format!(
+            "is {:?} of cluster {cluster:x}, which lists some of the initial members (to join that cluster, add \
+             this URL to --initial-cluster; to bootstrap a new one, use a different --initial-cluster-token)",
+            report.name
+        ),
+        _ => "is a member that has not opened or received its data yet".to_owned(),
+    }
+}
+
+/// The members without data, each with its id and its plan.
+fn empty_members(
+    responses: &[PeerResponse],
+) -> impl Iterator<Item = (&MemberReport, u64, Option<&BootstrapPlan>)> {
+    responses.iter().filter_map(|response| match &response.report {
+        Ok(report @ MemberReport { contents: DirContents::Empty { id, plan, .. }, .. }) => {
+            Some((report, *id, plan.as_ref()))
+        }
+        _ => None,
+    })
+}

@@ -1,0 +1,130 @@
+//! A process that is not a member chooses the cluster that its flags mean. An address may have been reused, so it may
+//! lead to any other cluster, and any other cluster may call here.
+
+use std::collections::BTreeSet;
+
+use super::facts::Facts;
+use super::verdict::{Change, Verdict};
+use super::{bootstrap, joining};
+use crate::cluster::start::history::{Relation, relation};
+use crate::cluster::start::report::{ClusterView, MemberReport, PeerResponse};
+use crate::cluster::start::waits::{Wait, labels};
+
+const DEFAULT_TOKEN: &str = "etcd-cluster";
+
+/// Whether a cluster is the one that the flags mean.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum FlagMatch {
+    Intended,
+    /// It has only some of the founders, and none of those has confirmed that.
+    Partial,
+    OtherToken(String),
+    OtherMembers,
+}
+
+/// The URLs at which the cluster may be.
+pub(super) fn urls_to_poll(facts: &Facts<'_>) -> BTreeSet<String> {
+    let all =
+        facts.flags.initial_urls().chain(&facts.persisted.last_peer_urls).cloned().chain(callers(facts));
+    all.filter(|url| !facts.flags.urls.contains(url)).collect()
+}
+
+pub(super) fn decide(facts: &Facts<'_>) -> Verdict {
+    let verdict =
+        if facts.volatile.has_duplicate { Wait::DuplicateProcess.into() } else { choose_cluster(facts) };
+    verdict.with([Change::Callers(callers(facts))])
+}
+
+/// Leaves out the callers from other clusters. They have only used an old address of one of their own members.
+fn callers(facts: &Facts<'_>) -> Vec<String> {
+    let is_unrelated = |response: &PeerResponse| {
+        response.report_and_view().is_some_and(|it| {
+            !matches!(flag_match(facts, response, it), FlagMatch::Intended | FlagMatch::Partial)
+        })
+    };
+    let is_relevant = |url: &&String| !facts.responses.iter().any(|it| it.url == **url && is_unrelated(it));
+    facts.volatile.callers.iter().filter(is_relevant).cloned().collect()
+}
+
+fn choose_cluster(facts: &Facts<'_>) -> Verdict {
+    let running = facts
+        .responses
+        .iter()
+        .filter_map(|it| Some((it.running_view()?, flag_match(facts, it, it.report_and_view()?))));
+    let running: Vec<_> = running.collect();
+    let intended = || running.iter().filter(|(_, flag_match)| *flag_match == FlagMatch::Intended);
+    let is_intended = |view: &ClusterView| {
+        intended().any(|(it, _)| (it.cluster, it.drill_count()) == (view.cluster, view.drill_count()))
+    };
+    let views: Vec<_> = running.iter().map(|(view, _)| *view).filter(|view| is_intended(view)).collect();
+    let Some(view) = views.iter().copied().max_by_key(|view| (view.leader, view.last_entry)) else {
+        return bootstrap::without_cluster(facts);
+    };
+    let is_conflict = |it: &ClusterView| {
+        relation(view, it) != Relation::Same && (it.is_confirmed() || !view.is_confirmed())
+    };
+    if let Some(conflict) = views.iter().find(|other| is_conflict(other)) {
+        let wait = Wait::TwoClusters(labels(&view.members), labels(&conflict.members));
+        return Verdict::from(wait).with([Change::Plan(None)]);
+    }
+    // A view without a leader may be old, so it only adds URLs.
+    let earlier = facts.persisted.last_peer_urls.iter().filter(|_| !view.is_confirmed());
+    let urls = view.members.iter().flat_map(|member| &member.urls).chain(earlier).cloned().collect();
+    let verdict =
+        unreachable_voter(view, facts.responses).map_or_else(|| joining::join(facts, view), Verdict::from);
+    verdict.with([Change::Plan(None), Change::LastCluster { cluster: view.cluster, urls }])
+}
+
+pub(super) fn flag_match(
+    facts: &Facts<'_>,
+    response: &PeerResponse,
+    (report, view): (&MemberReport, &ClusterView),
+) -> FlagMatch {
+    let flags = &facts.flags;
+    let listed = || flags.initial_members.iter().filter(|initial| view.lists(initial));
+    let is_named = listed().any(|initial| initial.has_any_url(&report.urls))
+        || facts.persisted.last_cluster == Some(view.cluster)
+        || (report.service.is_some() && report.service == flags.service);
+    // Without a lineage, only a member's flag tells its token. etcd ignores that flag after the founding, so later members
+    // often lack it. The default therefore says nothing against a cluster that the other flags name.
+    let is_significant =
+        |token: &&String| !is_named || (*token != DEFAULT_TOKEN && flags.token != DEFAULT_TOKEN);
+    let token = view.token().or(report.token.as_ref().filter(is_significant));
+    let has_all = flags.initial_members.iter().all(|initial| {
+        let from_flags = if view.lists(initial) {
+            &report.initial_members
+        } else {
+            view.expected_members(&report.name, &report.initial_members)
+        };
+        let mut known = view.members.iter().chain(from_flags);
+        known.any(|member| member.name == initial.name && member.has_any_url(&initial.urls))
+    });
+    // A drill has the id of its original, and may have all its flags. So only the own flags can lead to it.
+    let is_unnamed_drill = view.drill_count() > 0 && listed().count() == 0 && !response.via_service;
+    match token {
+        Some(token) if *token != flags.token && report.token.as_ref() != Some(&flags.token) => {
+            FlagMatch::OtherToken(token.clone())
+        }
+        _ if (is_named || has_all) && !is_unnamed_drill => FlagMatch::Intended,
+        _ if listed().count() > 0 => FlagMatch::Partial,
+        _ => FlagMatch::OtherMembers,
+    }
+}
+
+/// A single member may serve under other URLs than its stored ones. A second one could not answer it there.
+fn unreachable_voter(view: &ClusterView, responses: &[PeerResponse]) -> Option<Wait> {
+    let mut reports = responses.iter().filter_map(|response| response.report.as_ref().ok());
+    let moved = reports.find(|it| {
+        it.moved_to.is_some() && it.running_view().is_some_and(|it| it.member_id == view.member_id)
+    })?;
+    let is_reached = |response: &PeerResponse| {
+        moved.urls.contains(&response.url)
+            && response.report.as_ref().is_ok_and(|it| it.run_id == moved.run_id)
+    };
+    (view.voters().count() == 1 && !responses.iter().any(is_reached)).then(|| Wait::UnreachableVoter {
+        name: moved.name.clone(),
+        listed: moved.urls.join(","),
+        id: view.member_id,
+        urls: moved.advertised_urls().join(","),
+    })
+}

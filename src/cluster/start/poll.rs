@@ -1,0 +1,199 @@
+//! Asks other members what they hold, all at once, and asks their leader for a change. Decides nothing.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use http::StatusCode;
+use tokio::net::lookup_host;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::decision::{JoinRequest, PollRequest, PollTimeout};
+use super::report::{ClusterView, DirContents, Leadership, ListedMember, MemberReport, PeerResponse};
+use crate::base::ids::{ClusterId, MemberId};
+use crate::cluster::peers::{self, AskError, KnownCluster};
+use crate::config::Url;
+use crate::net::{HttpConnection, Target, Tls};
+use crate::state::command::MemberChange;
+use crate::wire::etcdserverpb::Member;
+use crate::wire::log::member_change::Kind as Change;
+
+/// The route of a `MemberReport` on the peer URLs.
+pub(crate) const REPORT_PATH: &str = "/decklog/report";
+/// Long enough for a resolver that has to ask its second name server.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
+/// Silent members delay a restart by this time.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(2);
+const SERVING_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time of a restart for hosts that are no members. The running member asks them again.
+const NON_MEMBER_GRACE: Duration = Duration::from_millis(100);
+const CALLBACK_PARAMETER: &str = "caller";
+/// The time for the other answers, once one has a confirmed leader.
+const LEADER_GRACE: Duration = Duration::from_millis(500);
+const MAX_REPORT_BYTES: usize = 4 << 20;
+const MAX_ADDRESSES: usize = 256;
+const TOO_SLOW: &str = "timed out";
+
+/// Returns an answer for each URL, and for each address of the service. A service without addresses has one, too.
+pub(crate) async fn poll_peers(request: &PollRequest, service: Option<&Url>, tls: &Tls) -> Vec<PeerResponse> {
+    let PollRequest { urls, polls_service, timeout: poll_timeout, callback_url } = request;
+    let failed =
+        |url: String, via_service, why: &str| PeerResponse { url, via_service, report: Err(why.to_owned()) };
+    let mut responses: Vec<_> = urls.iter().map(|url| failed(url.clone(), false, TOO_SLOW)).collect();
+    let mut targets: Vec<_> = urls.iter().map(|url| Target::of(url)).collect();
+    if let Some(service) = service.filter(|_| *polls_service) {
+        match addresses(service).await {
+            Ok(addresses) => addresses.into_iter().for_each(|url| {
+                // Certificates have the name of the service, because addresses change.
+                targets.push(
+                    Target::of(&url).map(|target| target.with_server_name(Some(service.host().to_owned()))),
+                );
+                responses.push(failed(url, true, TOO_SLOW));
+            }),
+            Err(why) => responses.push(failed(format!("the name {}", service.host()), true, &why)),
+        }
+    }
+    let query = |url: &String| {
+        form_urlencoded::Serializer::new(String::new()).append_pair(CALLBACK_PARAMETER, url).finish()
+    };
+    let path =
+        &callback_url.as_ref().map_or(REPORT_PATH.to_owned(), |url| format!("{REPORT_PATH}?{}", query(url)));
+    let request = targets.into_iter().zip(responses.clone()).enumerate();
+    let mut pending: FuturesUnordered<_> =
+        request
+            .map(|(number, (target, polled))| async move {
+                (number, fetch_report(target, path, &polled, tls).await)
+            })
+            .collect();
+    let (time, mut awaited) = match poll_timeout {
+        PollTimeout::Restart(members) => (RESTART_TIMEOUT, Some(members & urls)),
+        PollTimeout::Serving => (SERVING_TIMEOUT, None),
+        PollTimeout::Full => (RESPONSE_TIMEOUT, None),
+    };
+    let mut deadline = Instant::now() + time;
+    loop {
+        if awaited.take_if(|members| members.is_empty()).is_some() {
+            deadline = deadline.min(Instant::now() + NON_MEMBER_GRACE);
+        }
+        let Ok(Some((number, report))) = timeout_at(deadline, pending.next()).await else { return responses };
+        let response = &mut responses[number];
+        response.report = report;
+        if let Some(members) = &mut awaited {
+            members.remove(&response.url);
+        }
+        if *poll_timeout != PollTimeout::Serving
+            && response.running_view().is_some_and(ClusterView::is_confirmed)
+        {
+            deadline = deadline.min(Instant::now() + LEADER_GRACE);
+        }
+    }
+}
+
+/// The URL of a voter of `own` that has a leader. If most voters answer, they count even during an election.
+pub(crate) async fn serving_voter(local: &ClusterView, tls: &Tls) -> Option<String> {
+    let urls = local.voters().flat_map(|voter| voter.urls.clone()).collect();
+    let request = PollRequest { urls, polls_service: false, timeout: PollTimeout::Full, callback_url: None };
+    let mut responses = poll_peers(&request, None, tls).await;
+    responses.retain(|response| response.running_view().is_some_and(|view| view.cluster == local.cluster));
+    let present =
+        local.voters().filter(|voter| responses.iter().any(|it| voter.urls.contains(&it.url))).count();
+    let is_majority = present > local.voters().count() / 2;
+    let may_have_leader = |response: &PeerResponse| {
+        response.running_view().is_some_and(|view| view.leader != Leadership::Absent)
+    };
+    responses
+        .into_iter()
+        .find(|response| is_majority || may_have_leader(response))
+        .map(|response| response.url)
+}
+
+/// The URL by which a question asks for a question in return.
+pub(super) fn callback_url_in(query: &str) -> Option<String> {
+    form_urlencoded::parse(query.as_bytes())
+        .find(|(name, _)| name == CALLBACK_PARAMETER)
+        .map(|(_, url)| url.into_owned())
+}
+
+/// Asks the leader of a view, or each member in turn if the leader is unknown. `own` are the URLs of this process.
+///
+/// # Errors
+/// The answer of each member that was asked.
+pub(crate) async fn request_change(
+    view: &ClusterView,
+    own_urls: &[String],
+    request: JoinRequest,
+    tls: &Tls,
+) -> Result<(), AskError> {
+    let may_lead =
+        |voter: &&ListedMember| !view.is_confirmed() || view.leader == Leadership::Confirmed(voter.id);
+    let member =
+        |voter: &ListedMember| Member { id: voter.id, peer_ur_ls: voter.urls.clone(), ..Member::default() };
+    let members = view.voters().filter(may_lead).map(member).collect();
+    let known = KnownCluster { id: ClusterId(view.cluster), members, removed: Vec::new(), begun: Vec::new() };
+    let change = match request {
+        JoinRequest::Add(id) => {
+            Change::Add(Member { id, peer_ur_ls: own_urls.to_vec(), is_learner: true, ..Member::default() })
+        }
+        JoinRequest::Remove(id) => Change::Remove(id),
+    };
+    let change = MemberChange { kind: Some(change), ..MemberChange::default() };
+    peers::request_change((&known, &own_urls.iter().map(String::as_str).collect()), &change, tls).await
+}
+
+/// The URL of each address of the service.
+async fn addresses(service: &Url) -> Result<BTreeSet<String>, String> {
+    let found = timeout(RESPONSE_TIMEOUT, lookup_host((service.host(), service.port()))).await;
+    let found = found.map_err(|_elapsed| TOO_SLOW.to_owned())?.map_err(|error| error.to_string())?;
+    let urls: BTreeSet<_> = found.map(|address| format!("{}://{address}", service.scheme())).collect();
+    match urls.len() {
+        1..=MAX_ADDRESSES => Ok(urls),
+        count => Err(format!("it has {count} addresses")),
+    }
+}
+
+async fn fetch_report(
+    target: Option<Target>,
+    path: &str,
+    polled: &PeerResponse,
+    tls: &Tls,
+) -> Result<MemberReport, String> {
+    let target = target.ok_or("invalid URL")?;
+    let mut connection = HttpConnection::open(&target, tls).await.map_err(|error| error.to_string())?;
+    let response = connection.get(path, MAX_REPORT_BYTES).await.map_err(|error| {
+        tracing::debug!(%error, url = polled.url, "a member did not respond on an open connection");
+        if target.is_secure() { peers::CLOSED_AFTER_TLS.to_owned() } else { error.to_string() }
+    })?;
+    match response.status() {
+        StatusCode::OK => serde_json::from_slice(response.body())
+            .map_err(|error| format!("this is not the peer port of a member: {error}")),
+        StatusCode::NOT_FOUND if polled.via_service => {
+            Err("it runs etcd or an older Decklog version".to_owned())
+        }
+        StatusCode::NOT_FOUND => {
+            let known = peers::ask_members(std::slice::from_ref(&polled.url), tls).await;
+            Ok(report_from_member_list(&polled.url, known.map_err(|error| error.to_string())?))
+        }
+        status => Err(format!("HTTP status {status}")),
+    }
+}
+
+/// etcd and earlier releases answer only while they are members, and tell only their list.
+fn report_from_member_list(url: &str, known: KnownCluster) -> MemberReport {
+    let ids = |ids: Vec<MemberId>| ids.into_iter().map(|id| id.0).collect();
+    let view = ClusterView {
+        cluster: known.id.0,
+        member_id: 0,
+        accepts_learner: !known.members.iter().any(|member| member.is_learner),
+        members: known.members.into_iter().map(ListedMember::from).collect(),
+        removed: ids(known.removed),
+        started_peers: ids(known.begun),
+        leader: Leadership::Unknown,
+        ..ClusterView::default()
+    };
+    MemberReport {
+        urls: vec![url.to_owned()],
+        contents: DirContents::Running(Box::new(view)),
+        ..MemberReport::default()
+    }
+}

@@ -1,0 +1,40 @@
+//! Tells the flags on the command line from those that a variable or a default has set.
+
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Args, Command, FromArgMatches, Id};
+
+/// It has no flag itself. Its field must come before the others, because clap removes each argument that it reads.
+#[derive(Clone)]
+pub(super) struct ExplicitFlags(Vec<Id>);
+
+impl ExplicitFlags {
+    /// `field` is the name of a flag's field.
+    pub(super) fn has(&self, field: &str) -> bool {
+        self.0.iter().any(|id| id == field)
+    }
+}
+
+impl FromArgMatches for ExplicitFlags {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let is_explicit = |id: &&Id| {
+            matches.try_contains_id(id.as_str()).is_ok()
+                && matches.value_source(id.as_str()) == Some(ValueSource::CommandLine)
+        };
+        Ok(Self(matches.ids().filter(is_explicit).cloned().collect()))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+impl Args for ExplicitFlags {
+    fn augment_args(command: Command) -> Command {
+        command
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        command
+    }
+}

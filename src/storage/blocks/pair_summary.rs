@@ -1,0 +1,58 @@
+//! Outlines of large pairs: the pair without its value, which spares a start from reading the pair. Nothing relies on
+//! them. Each is a row of its own, because earlier releases ignore unknown rows, but not other forms of a block.
+//!
+//! ```text
+//! key     `o` | extent of the pair (file, start, length: u32)
+//! value   checksum | revision (main i64, sub u32) | pair without its value
+//! ```
+//! The numbers are big endian. An earlier release leaves the row when it removes the pair, and may reuse the extent. The
+//! revision reveals that.
+
+use bytes::{Buf, Bytes};
+
+use super::super::row_batch::RowBatch;
+use super::super::{Error, StoredChange, checksum, locate_damage};
+use super::Blocks;
+use super::block::MAX_PAIR_BYTES;
+use super::files::Extent;
+use crate::base::ids::FullRevision;
+use crate::wire::without_value;
+
+/// A pair with a very long key gets no outline, because rows must be small.
+const MAX_BYTES: usize = 2 << 10;
+
+/// Adds the outlines of the large pairs among `changes`. `pairs` is the result of `write_pairs`.
+pub fn add_pair_summaries(changes: &[StoredChange], pairs: &[Extent], batch: &mut RowBatch) {
+    let large = changes.iter().filter(|change| change.pair.len() > MAX_PAIR_BYTES);
+    for (extent, StoredChange { at, pair, .. }) in pairs.iter().zip(large) {
+        let [before, after] = without_value(pair);
+        if before.len() + after.len() <= MAX_BYTES {
+            let value = [&at.main.0.to_be_bytes()[..], &at.sub.to_be_bytes(), before, after].concat();
+            batch.put(key(*extent), checksum::seal(&value));
+        }
+    }
+}
+
+pub(super) fn remove(pairs: &[Extent], batch: &mut RowBatch) {
+    pairs.iter().for_each(|pair| batch.remove(key(*pair), MAX_BYTES));
+}
+
+impl Blocks {
+    /// The large pair of this revision without its value, if it has an outline.
+    pub(super) fn read_pair_summary(&self, at: FullRevision, pair: Extent) -> Result<Option<Bytes>, Error> {
+        let Some(row) = self.rows.read(&key(pair), &|_| true)? else { return Ok(None) };
+        locate_damage(&self.directory, decode(at, row))
+    }
+}
+
+/// The pair in a row, unless the row is of another revision.
+pub(super) fn decode(at: FullRevision, row: Bytes) -> Result<Option<Bytes>, Error> {
+    let name = || format!("the outline of the key-value pair at revision {}.{}", at.main, at.sub);
+    let mut value = checksum::check_owned(row, name)?;
+    let matches_revision = value.try_get_i64() == Ok(at.main.0) && value.try_get_u32() == Ok(at.sub);
+    Ok(matches_revision.then_some(value))
+}
+
+pub(super) fn key(Extent { file, start, length }: Extent) -> Vec<u8> {
+    [&b"o"[..], &file.to_be_bytes(), &start.to_be_bytes(), &length.to_be_bytes()].concat()
+}

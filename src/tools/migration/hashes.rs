@@ -1,0 +1,32 @@
+//! Compares the data of the members. etcd applies no write while it hashes, so callers do this last, and only once.
+
+use super::state::MigrationState;
+use crate::net::client::{Error, comparable_hashes, standby_hash};
+
+/// etcd hashes this much data in less than a heartbeat interval.
+const CHEAP_BYTES: i64 = 16 << 20;
+
+impl MigrationState {
+    /// Whether clients of etcd would notice a comparison.
+    pub fn hashing_pauses_writes(&self) -> bool {
+        self.states().any(|state| state.decklog.is_none() && state.status.db_size_in_use > CHEAP_BYTES)
+    }
+
+    /// Hashes the voters and standbys at one revision. Returns the voters' fault, if there is one.
+    pub async fn compare_data(&mut self) -> Result<Option<String>, Error> {
+        let states = self.members.iter_mut().filter_map(|member| member.state.as_mut().ok());
+        let mut voters: Vec<_> = states.filter(|state| !state.status.is_learner).collect();
+        let clients: Vec<_> = voters.iter().map(|voter| &voter.client).collect();
+        let Some(hashes) = comparable_hashes(&clients).await? else {
+            return Ok(Some("the members' data could not be compared: try again".to_owned()));
+        };
+        for (voter, hash) in voters.iter_mut().zip(&hashes) {
+            voter.hash = Some(*hash);
+        }
+        for standby in self.standbys.iter_mut().filter_map(|member| member.state.as_mut().ok()) {
+            standby.hash = standby_hash(&standby.client, hashes.first().copied()).await;
+        }
+        let problem = "the members have different data: replace the one whose hash differs";
+        Ok(hashes.iter().any(|hash| *hash != hashes[0]).then(|| problem.to_owned()))
+    }
+}

@@ -1,0 +1,271 @@
+//! Asks all members of a cluster for their state, and names what is in the way of a move.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use tonic::Code;
+
+use super::CHECK_INTERVAL;
+use crate::base::version::{etcd_cannot_mix, etcd_cluster_version};
+use crate::client_error::ClientError;
+use crate::net::client::{
+    DataHash, Error, EtcdClient, MemberClients, MemberResponse, TrustPolicy, standby_hash,
+};
+use crate::tools::standby::{DIVERGED_REMEDY, StandbyHealth};
+use crate::wire::etcdserverpb as pb;
+use crate::wire::moving::MoveStatusResponse;
+
+/// How long a member may need for the entries that another one has applied.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) struct MigrationState {
+    /// Without the standbys. Empty if the only endpoint is a standby.
+    pub members: Vec<PolledMember>,
+    /// They are shown, but a move never waits for them.
+    pub standbys: Vec<PolledMember>,
+    pub has_authentication: bool,
+}
+
+pub(super) struct PolledMember {
+    pub id: u64,
+    /// For a terminal.
+    pub name: String,
+    pub is_learner: bool,
+    pub is_standby: bool,
+    pub peer_urls: Vec<String>,
+    /// The error says why the member cannot be asked.
+    pub state: Result<MemberState, String>,
+}
+
+pub(super) struct MemberState {
+    pub client: EtcdClient,
+    pub status: pb::StatusResponse,
+    /// `None` for etcd.
+    pub decklog: Option<MoveStatusResponse>,
+    is_in_sync: bool,
+    /// It has other members, roles or peer URLs than the member that was asked first.
+    has_other_members: bool,
+    /// After `compare_data`. At the same revision and compaction for all members.
+    pub hash: Option<DataHash>,
+    pub standby_health: Option<StandbyHealth>,
+}
+
+impl MigrationState {
+    pub async fn poll(client: &EtcdClient, trusted: TrustPolicy) -> Result<Self, Error> {
+        let list = match client.call(pb::MemberListRequest::default()).await {
+            Err(error) if error.to_string() == ClientError::NotSupportedForLearner.text() => {
+                return Self::poll_standby(client).await.ok_or(error);
+            }
+            list => list?,
+        };
+        let has_authentication = match client.call(pb::AuthStatusRequest {}).await {
+            Ok(status) => status.enabled,
+            // etcd 3.4, which cannot mix anyway.
+            Err(Error::Refused(status)) if status.code() == Code::Unimplemented => false,
+            Err(error) => return Err(error),
+        };
+        let responses = MemberClients::new(client.clone(), trusted).query_all(&list).await;
+        let members = list.members.iter().zip(responses).map(|(member, response)| PolledMember {
+            id: member.id,
+            name: if member.name.is_empty() {
+                format!("{:x}", member.id)
+            } else {
+                member.name.escape_debug().to_string()
+            },
+            is_learner: member.is_learner,
+            is_standby: member.is_standby(),
+            peer_urls: member.peer_ur_ls.clone(),
+            state: response.map(MemberState::new),
+        });
+        let (standbys, members) = members.partition(|member| member.is_standby);
+        let mut migration = Self { members, standbys, has_authentication };
+        for standby in migration.standbys.iter_mut().filter_map(|member| member.state.as_mut().ok()) {
+            standby.standby_health = StandbyHealth::fetch(&standby.client).await;
+        }
+        migration.members.sort_by(|one, other| one.name.cmp(&other.name));
+        migration.check_consistency(&list.members).await?;
+        Ok(migration)
+    }
+
+    /// A standby does not list the members, so this has only what it says about itself.
+    async fn poll_standby(client: &EtcdClient) -> Option<Self> {
+        let mut state = MemberState::new(MemberResponse::fetch(client.clone()).await.ok()?);
+        state.standby_health = Some(StandbyHealth::fetch(client).await?);
+        state.hash = standby_hash(client, None).await;
+        let standby = PolledMember {
+            id: state.status.header?.member_id,
+            name: client.current_endpoint()?,
+            is_learner: true,
+            is_standby: true,
+            peer_urls: Vec::new(),
+            state: Ok(state),
+        };
+        Some(Self { members: Vec::new(), standbys: vec![standby], has_authentication: false })
+    }
+
+    pub fn with_standbys(&self) -> impl Iterator<Item = &PolledMember> {
+        self.members.iter().chain(&self.standbys)
+    }
+
+    /// Whether a standby says so, or has a hash that no voter has. `None` if neither is known.
+    pub fn has_diverged(&self, standby: &MemberState) -> Option<bool> {
+        let voters: Vec<_> = self.states().filter_map(|state| state.hash).collect();
+        let differs = standby.hash.filter(|_| !voters.is_empty()).map(|hash| !voters.contains(&hash));
+        differs.max(standby.standby_health.map(|health| health.has_diverged))
+    }
+
+    /// One line for each standby.
+    pub fn describe_standbys(&self) -> String {
+        let describe = |PolledMember { name, state, .. }: &PolledMember| match state {
+            Err(_) => {
+                format!("The standby {name} is unreachable. If it is running, add its URL to --endpoints.\n")
+            }
+            Ok(state) if self.has_diverged(state) == Some(true) => {
+                format!("The data of the standby {name} differs from the voters'. {DIVERGED_REMEDY}\n")
+            }
+            Ok(state) => match state.standby_health {
+                Some(health) => format!("The standby {name} has a lag of {:.3} s.\n", health.lag_seconds),
+                None => {
+                    format!(
+                        "The lag of the standby {name} is unknown, because that URL does not serve metrics.\n"
+                    )
+                }
+            },
+        };
+        self.standbys.iter().map(describe).collect()
+    }
+
+    pub fn states(&self) -> impl Iterator<Item = &MemberState> {
+        self.members.iter().filter_map(|member| member.state.as_ref().ok())
+    }
+
+    pub fn responding(&self) -> impl Iterator<Item = (&PolledMember, &MemberState)> {
+        self.members.iter().filter_map(|member| Some((member, member.state.as_ref().ok()?)))
+    }
+
+    pub fn voters(&self) -> usize {
+        self.members.iter().filter(|member| !member.is_learner).count()
+    }
+
+    /// For each member of Decklog, etcd's cluster version. It is empty if the move is finished.
+    pub fn mixed_versions(&self) -> impl Iterator<Item = &str> {
+        self.states().filter_map(|state| Some(state.decklog.as_ref()?.mixed.as_str()))
+    }
+
+    pub fn is_finalized(&self) -> bool {
+        self.mixed_versions().any(str::is_empty)
+    }
+
+    /// Waits for members that lag, and compares their lists of members.
+    async fn check_consistency(&mut self, listed: &[pb::Member]) -> Result<(), Error> {
+        let last = self.states().map(|state| state.status.raft_applied_index).max().unwrap_or(0);
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+        for member in &mut self.members {
+            let Ok(state) = &mut member.state else { continue };
+            state.is_in_sync = wait_for_applied(&state.client, last, deadline).await?;
+            // A learner refuses to list the members.
+            state.has_other_members = state.status.is_learner != member.is_learner
+                || !member.is_learner
+                    && raft_membership(&state.client.call(pb::MemberListRequest::default()).await?.members)
+                        != raft_membership(listed);
+        }
+        Ok(())
+    }
+
+    /// The reasons why no member should stop now, apart from different data.
+    pub fn problems(&self) -> Vec<String> {
+        let problem = |PolledMember { name, state, .. }: &PolledMember| {
+            let problem = match state {
+                Err(why) => format!("does not respond: {why}"),
+                Ok(state) if !state.status.errors.is_empty() => {
+                    format!("reports {:?}", state.status.errors.join(", "))
+                }
+                Ok(state) if !state.is_in_sync => "lags behind the others".to_owned(),
+                Ok(state) if state.has_other_members => {
+                    "reports a different member list: run etcdctl member list against each member, and \
+                     replace the one that differs from the majority; if a learner was updated through etcd, \
+                     remove that learner instead"
+                        .to_owned()
+                }
+                Ok(_) => return None,
+            };
+            Some(format!("member {name} {problem}"))
+        };
+        self.members.iter().filter_map(problem).collect()
+    }
+
+    /// The reasons why etcd and Decklog cannot be members together.
+    pub fn mixing_blockers(&self) -> Vec<String> {
+        let versions: BTreeSet<_> = self.states().map(|state| state.status.version.as_str()).collect();
+        let minors: BTreeSet<_> = versions.iter().map(|version| etcd_cluster_version(version)).collect();
+        let mixing_blockers = [
+            (self.voters() < 3, "it has fewer than three voters, so it loses quorum while one is down"),
+            (self.members.len() > self.voters(), "it has a learner: promote or remove it"),
+            (
+                self.has_authentication,
+                "authentication is enabled, and permission checks differ between etcd versions",
+            ),
+            (minors.len() > 1, "its members run different minor versions: finish that upgrade"),
+        ];
+        let mixing_blockers =
+            mixing_blockers.into_iter().filter(|(applies, _)| *applies).map(|(_, text)| text.to_owned());
+        let untested = versions.iter().filter_map(|version| {
+            Some(format!("it runs etcd {version}, but {}", etcd_cannot_mix(version, None)?))
+        });
+        mixing_blockers.chain(untested).collect()
+    }
+}
+
+impl PolledMember {
+    pub fn role(&self) -> &'static str {
+        match &self.state {
+            _ if self.is_standby => "standby",
+            _ if self.is_learner => "learner",
+            Ok(state) if state.status.leader == self.id => "leader",
+            _ => "follower",
+        }
+    }
+}
+
+impl MemberState {
+    fn new(MemberResponse { client, status, decklog }: MemberResponse) -> Self {
+        Self {
+            client,
+            status,
+            decklog,
+            is_in_sync: false,
+            has_other_members: false,
+            hash: None,
+            standby_health: None,
+        }
+    }
+
+    /// Its name and its version.
+    pub fn name_and_version(&self) -> (&'static str, &str) {
+        match &self.decklog {
+            Some(decklog) => ("Decklog", &decklog.decklog_version),
+            None => ("etcd", &self.status.version),
+        }
+    }
+}
+
+/// The parts of a member list that raft depends on.
+fn raft_membership(members: &[pb::Member]) -> BTreeSet<(u64, bool, BTreeSet<&String>)> {
+    members.iter().map(|member| (member.id, member.is_learner, member.peer_ur_ls.iter().collect())).collect()
+}
+
+/// Whether a member applies this entry before the deadline.
+pub(super) async fn wait_for_applied(
+    member: &EtcdClient,
+    index: u64,
+    deadline: Instant,
+) -> Result<bool, Error> {
+    while member.call(pb::StatusRequest {}).await?.raft_applied_index < index {
+        if Instant::now() > deadline {
+            return Ok(false);
+        }
+        sleep(CHECK_INTERVAL).await;
+    }
+    Ok(true)
+}

@@ -1,0 +1,161 @@
+//! The changes that a damaged store still has. After damage, it may open older rows with a right sum, and these name
+//! blocks that have moved since. So the files are searched for a second copy of all that is missing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use bytes::Bytes;
+use prost::Message;
+
+use super::Error;
+use crate::base::ids::{FullRevision, Revision};
+use crate::state::mvcc;
+use crate::storage::StoredChange;
+use crate::storage::salvage::{LoggedValues, SalvagedBlocks, SalvagedChange, SalvagedRows};
+use crate::wire::KeyValue;
+
+/// What is left of one or more changes.
+pub(super) enum Recovered {
+    Change {
+        change: StoredChange,
+        has_value: bool,
+    },
+    /// Changes of unknown keys may be missing anywhere in this range, even if others from it were found.
+    Gap(Range<FullRevision>),
+}
+
+/// The changes of a damaged store, with the copies that can replace missing ones.
+pub(super) struct RecoveredChanges<'a> {
+    rows: &'a SalvagedRows,
+    logged: &'a LoggedValues,
+    /// Whether the rows may lack blocks, so that all data in the files counts.
+    pub scans_all_files: bool,
+    /// The beginning and the end of each gap.
+    gaps: BTreeMap<FullRevision, FullRevision>,
+    /// The second copies. A large pair tells only its revision and its key.
+    copies: BTreeMap<(Revision, Bytes), StoredChange>,
+}
+
+impl<'a> RecoveredChanges<'a> {
+    /// `revision` is that of the rows.
+    pub fn new(rows: &'a SalvagedRows, logged: &'a LoggedValues, revision: Revision) -> Result<Self, Error> {
+        let (mut gaps, mut valueless, mut blocks) =
+            (BTreeMap::new(), BTreeSet::new(), SalvagedBlocks::new(rows, logged));
+        let mut indexed = changes_in(&mut blocks).peekable();
+        while let Some(next) = indexed.next() {
+            match next {
+                SalvagedChange::Intact(_) => {}
+                SalvagedChange::WithoutValue(change) => drop(valueless.insert(change_id(&change)?)),
+                SalvagedChange::Unknown(start) => {
+                    let end =
+                        indexed.peek().map_or(FullRevision::start_of(Revision(revision.0 + 1)), revision_of);
+                    gaps.insert(start, end.max(start));
+                }
+            }
+        }
+        let mut recovered = Self { rows, logged, scans_all_files: false, gaps, copies: BTreeMap::new() };
+        if !recovered.gaps.is_empty() || !valueless.is_empty() {
+            recovered.search(&valueless)?;
+        }
+        Ok(recovered)
+    }
+
+    /// Visits all in order. With `takes_all_files`, changes may repeat. Returns the damaged places.
+    pub fn visit(&self, mut visit: impl FnMut(Recovered) -> Result<(), Error>) -> Result<Vec<String>, Error> {
+        let mut blocks = SalvagedBlocks::new(self.rows, self.logged);
+        if self.scans_all_files {
+            blocks.search_files();
+        }
+        for next in best_copies_in(&mut blocks) {
+            self.repair(next)?.into_iter().try_for_each(&mut visit)?;
+        }
+        Ok(blocks.damage)
+    }
+
+    fn search(&mut self, valueless: &BTreeSet<(Revision, Bytes)>) -> Result<(), Error> {
+        let mut blocks = SalvagedBlocks::new(self.rows, self.logged);
+        blocks.search_files();
+        for next in changes_in(&mut blocks) {
+            let SalvagedChange::Intact(change) = next else { continue };
+            let is_in_gap =
+                self.gaps.range(..=change.at).next_back().is_some_and(|(_, end)| change.at < *end);
+            let id = change_id(&change)?;
+            if is_in_gap || !change.tombstone && valueless.contains(&id) {
+                self.copies.entry(id).or_insert(change);
+            }
+        }
+        Ok(())
+    }
+
+    fn repair(&self, salvaged: SalvagedChange) -> Result<Vec<Recovered>, Error> {
+        Ok(match salvaged {
+            SalvagedChange::Intact(change) => vec![whole(change)],
+            SalvagedChange::WithoutValue(change) if change.tombstone => vec![whole(change)],
+            SalvagedChange::WithoutValue(change) => match self.copies.get(&change_id(&change)?) {
+                Some(copy) if is_summary_of(&change, copy)? => {
+                    vec![whole(StoredChange { pair: copy.pair.clone(), ..change })]
+                }
+                _ => vec![Recovered::Change { change, has_value: false }],
+            },
+            SalvagedChange::Unknown(start) => {
+                let gap = start..self.gaps.get(&start).copied().unwrap_or(start);
+                let later = self.copies.range((start.main, Bytes::new())..).map(|(_, change)| change);
+                let near = later.take_while(|change| change.at.main <= gap.end.main);
+                let mut inside: Vec<_> = near.filter(|change| gap.contains(&change.at)).cloned().collect();
+                inside.sort_by_key(|change| change.at);
+                std::iter::once(Recovered::Gap(gap)).chain(inside.into_iter().map(whole)).collect()
+            }
+        })
+    }
+}
+
+pub(super) fn pair_of(change: &StoredChange) -> Result<KeyValue, mvcc::Error> {
+    KeyValue::decode(change.pair.clone()).map_err(|source| mvcc::Error::DamagedPair { at: change.at, source })
+}
+
+/// Whether the pairs are equal but for the value, which an outline lacks.
+fn is_summary_of(summary: &StoredChange, change: &StoredChange) -> Result<bool, Error> {
+    Ok(pair_of(summary)? == KeyValue { value: Bytes::new(), ..pair_of(change)? })
+}
+
+fn change_id(change: &StoredChange) -> Result<(Revision, Bytes), Error> {
+    Ok((change.at.main, pair_of(change)?.key))
+}
+
+fn whole(change: StoredChange) -> Recovered {
+    Recovered::Change { change, has_value: true }
+}
+
+fn changes_in(blocks: &mut SalvagedBlocks<'_>) -> impl Iterator<Item = SalvagedChange> {
+    std::iter::from_fn(|| blocks.next_block()).flatten()
+}
+
+/// The changes in order, each in its most complete copy. Blocks overlap, because a dead one stays in its file for a
+/// while. It may name large pairs that the cleaner has since moved into other blocks.
+fn best_copies_in(blocks: &mut SalvagedBlocks<'_>) -> impl Iterator<Item = SalvagedChange> {
+    let mut pending = BTreeMap::<FullRevision, SalvagedChange>::new();
+    let settled = move || {
+        let Some(block) = blocks.next_block() else {
+            return Some(std::mem::take(&mut pending)).filter(|rest| !rest.is_empty());
+        };
+        let first = block.first().map(revision_of).unwrap_or_default();
+        for next in block {
+            if matches!(next, SalvagedChange::Intact(_))
+                || matches!(pending.get(&revision_of(&next)), None | Some(SalvagedChange::Unknown(_)))
+            {
+                pending.insert(revision_of(&next), next);
+            }
+        }
+        // No later block begins before this one.
+        let later = pending.split_off(&first);
+        Some(std::mem::replace(&mut pending, later))
+    };
+    std::iter::from_fn(settled).flat_map(BTreeMap::into_values)
+}
+
+fn revision_of(change: &SalvagedChange) -> FullRevision {
+    match change {
+        SalvagedChange::Intact(change) | SalvagedChange::WithoutValue(change) => change.at,
+        SalvagedChange::Unknown(at) => *at,
+    }
+}

@@ -1,0 +1,216 @@
+//! Forced members meet the data that they have left behind. No write vanishes unasked.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use decklog::wire::etcdserverpb as pb;
+use decklog::wire::etcdserverpb::kv_client::KvClient;
+
+use super::split_brain::FENCED;
+use super::{FAST, Hosts};
+use crate::cluster::members::channel;
+use crate::cluster::releases::released_binary;
+use crate::support::server::decklog_program;
+use crate::support::until::{LIMIT, until, until_within};
+
+impl Hosts {
+    /// The first member has continued alone with the key `second`, and is stopped. All have its code.
+    async fn recovered() -> Self {
+        let mut hosts = Self::bootstrapped(3, &[FAST]).await;
+        hosts.kill(&[1, 2]);
+        let code = hosts.recovery_flag(0, "m-2 does not respond").await;
+        hosts.add_flag(&code);
+        hosts.start_until_ready(&[0]).await;
+        hosts.put(0, "second").await;
+        hosts.kill(&[0]);
+        hosts
+    }
+
+    /// An old member is ready until it meets the other side, so only the survivor's list shows its return.
+    pub(super) async fn until_joined(&mut self, survivor: usize) {
+        self.until_ready(&[survivor]).await;
+        until("all members vote", async || {
+            self.members(survivor).await.1.iter().filter(|member| !member.is_learner).count() == 3
+        })
+        .await;
+        self.until_ready(&[0, 1, 2]).await;
+    }
+}
+
+pub(super) fn has_saved(backup: &Path, revision: i64) -> bool {
+    let mut restore = Command::new(decklog_program());
+    restore.args(["restore", "--dry-run", "--revision", &revision.to_string(), "--from"]).arg(backup);
+    restore.output().expect("it runs").status.success()
+}
+
+#[tokio::test]
+async fn starting_all_members_with_a_code_keeps_one_cluster() {
+    let mut hosts = Hosts::bootstrapped(3, &[FAST]).await;
+    hosts.kill(&[1, 2]);
+    let code = hosts.recovery_flag(0, "m-2 does not respond").await;
+    hosts.add_flag(&code);
+    hosts.start(&[0, 1, 2]);
+    hosts.until_joined(0).await;
+    hosts.put(1, "second").await;
+    hosts.check(&[0, 1, 2], &["first", "second"]).await;
+}
+
+#[tokio::test]
+async fn an_old_majority_without_new_writes_joins() {
+    let mut hosts = Hosts::recovered().await;
+    hosts.start_until_ready(&[1, 2]).await;
+    hosts.start(&[0]);
+    hosts.until_joined(0).await;
+    hosts.check(&[0, 1, 2], &["first", "second"]).await;
+}
+
+#[tokio::test]
+async fn an_old_majority_with_new_writes_needs_an_operator() {
+    let mut hosts = Hosts::recovered().await;
+    hosts.start_until_ready(&[1, 2]).await;
+    hosts.put(1, "later").await;
+    hosts.start_until_ready(&[0]).await;
+    for host in [1, 2] {
+        hosts.until_waiting(host, FENCED).await;
+    }
+    hosts.until_waiting(1, "keys 2; last write at 20").await;
+    hosts.check(&[0], &["first", "second"]).await;
+
+    hosts.kill(&[0]);
+    hosts.start(&[1, 2]);
+    hosts.until_waiting(2, FENCED).await;
+    hosts.resume(1).await;
+    hosts.until_ready(&[1, 2]).await;
+
+    // The survivor cannot stop them again, not even the member that never had the flag.
+    hosts.kill(&[1, 2]);
+    hosts.start_until_ready(&[0]).await;
+    hosts.start(&[2]);
+    hosts.until_waiting(2, "split brain: this member has no leader").await;
+    hosts.start(&[1]);
+    hosts.until_conflict_reported(&[0, 1, 2]).await;
+    hosts.lose_data(&[0]);
+    hosts.start_until_ready(&[0]).await;
+    hosts.put(0, "third").await;
+    hosts.check(&[0, 1, 2], &["first", "later", "third"]).await;
+}
+
+#[tokio::test]
+async fn a_survivor_raises_its_revision_above_the_backup() {
+    let backup = tempfile::tempdir().expect("a temporary folder");
+    let target = format!("--backup-to={}", backup.path().display());
+    let mut hosts = Hosts::bootstrapped(3, &[FAST, &target, "--restore-from-backup"]).await;
+    hosts.kill(&[0]);
+    let lost = hosts.put(1, "lost").await;
+    until("the write is saved", async || has_saved(backup.path(), lost)).await;
+    hosts.lose_data(&[1, 2]);
+    hosts.start(&[0, 1, 2]);
+    let code = hosts.recovery_flag(0, "The backup is newer than m-0").await;
+    hosts.add_flag(&code);
+    hosts.start(&[0]);
+    hosts.until_waiting(0, "for 70 seconds").await;
+    let is_ready = async || hosts.probe(0, "/readyz").is_some_and(|response| response.status == 200);
+    until_within(3 * LIMIT, "the backup has been quiet", is_ready).await;
+    hosts.until_joined(0).await;
+    let bumped = hosts.put(1, "second").await;
+    assert!(bumped > lost + 1_000_000_000);
+    for launch in &hosts.launches {
+        let old = pb::RangeRequest { key: "first".into(), revision: lost, ..Default::default() };
+        let refusal =
+            KvClient::new(channel(&launch.client_url())).range(old).await.expect_err("it is compacted");
+        assert_eq!(refusal.message(), "etcdserver: mvcc: required revision has been compacted");
+    }
+
+    until("the new generation is saved", async || has_saved(backup.path(), bumped)).await;
+    hosts.lose_data(&[0, 1, 2]);
+    hosts.start_until_ready(&[0, 1, 2]).await;
+    assert!(hosts.put(0, "third").await > bumped);
+    hosts.check(&[0, 1, 2], &["first", "second", "third"]).await;
+}
+
+#[tokio::test]
+async fn newer_data_permanently_invalidates_a_code() {
+    let mut hosts = Hosts::new(5, 5, &[FAST]);
+    hosts.start_until_ready(&[0, 1, 2, 3, 4]).await;
+    hosts.put(0, "first").await;
+    hosts.until_names_are_saved(5).await;
+    hosts.kill(&[0]);
+    hosts.put(1, "newer").await;
+    hosts.kill(&[1, 2, 3, 4]);
+    hosts.start(&[0]);
+    let outdated = hosts.recovery_flag(0, "m-4 does not respond").await;
+    hosts.add_flag(&outdated);
+    hosts.kill(&[0]);
+    hosts.start(&[1]);
+    hosts.until_waiting(1, "--continue-alone=m-1:").await;
+    hosts.start(&[0]);
+    hosts.until_logged(0, "has no effect: m-1 has newer data").await;
+    hosts.until_waiting(0, "--continue-alone=m-1:").await;
+    hosts.kill(&[1]);
+    hosts.start(&[0]);
+    assert_ne!(hosts.recovery_flag(0, "m-1 does not respond").await, outdated);
+    hosts.start(&[1, 2, 3, 4]);
+    hosts.until_ready(&[0, 1, 2, 3, 4]).await;
+    hosts.check(&[0, 1, 2, 3, 4], &["first", "newer"]).await;
+}
+
+#[tokio::test]
+async fn a_member_with_peers_but_no_wal_refuses_force_new_cluster() {
+    let mut hosts = Hosts::bootstrapped(3, &[FAST]).await;
+    hosts.kill(&[2]);
+    fs::remove_dir_all(hosts.launches[2].data_dir().join("member/wal")).expect("it has a log");
+    // The second start meets only silence.
+    for _ in 0..2 {
+        let log = hosts.start_until_failure(2, &["--force-new-cluster"]).await;
+        assert!(log.contains("--force-new-cluster is refused"), "{log}");
+        hosts.kill(&[0, 1]);
+    }
+    hosts.lose_data(&[2]);
+    hosts.start_until_ready(&[0, 1, 2]).await;
+    hosts.check(&[0, 1, 2], &["first"]).await;
+}
+
+#[tokio::test]
+async fn a_majority_keeps_serving_beside_a_forced_member_across_restarts() {
+    let mut hosts = Hosts::bootstrapped(3, &[FAST]).await;
+    let with_auto = hosts.launches[2].clone();
+    hosts.launches[2]
+        .more_flags
+        .extend(["--initial-cluster-state=new", "--force-new-cluster"].map(String::from));
+    hosts.start_until_ready(&[2]).await;
+    hosts.until_conflict_reported(&[0, 1]).await;
+    hosts.kill(&[0, 1]);
+    hosts.start_until_ready(&[0, 1]).await;
+    hosts.put(0, "second").await;
+    hosts.launches[2] = with_auto;
+    hosts.start(&[2]);
+    hosts.until_conflict_reported(&[2]).await;
+    hosts.lose_data(&[2]);
+    hosts.start_until_ready(&[2]).await;
+    hosts.check(&[0, 1, 2], &["first", "second"]).await;
+}
+
+#[tokio::test]
+async fn codes_and_members_of_an_earlier_release_work() {
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let Some(old) = released_binary("f7bf632", dir.path()) else { return };
+    let mut hosts = Hosts::new(3, 3, &[FAST]);
+    let new = hosts.launches[0].program.clone();
+    hosts.launches.iter_mut().for_each(|launch| launch.program.clone_from(&old));
+    hosts.start_until_ready(&[0, 1, 2]).await;
+    hosts.put(0, "first").await;
+    hosts.kill(&[1, 2]);
+    let code = hosts.recovery_flag(0, "m-2 does not answer").await;
+    hosts.add_flag(&code);
+    hosts.launches[..2].iter_mut().for_each(|launch| launch.program.clone_from(&new));
+    hosts.start_until_ready(&[0]).await;
+    hosts.put(0, "second").await;
+    hosts.start(&[1, 2]);
+    hosts.until_joined(0).await;
+    let before = hosts.members(0).await;
+    hosts.launches[2].program = new;
+    hosts.start_until_ready(&[2]).await;
+    assert_eq!(hosts.members(2).await, before);
+    hosts.check(&[0, 1, 2], &["first", "second"]).await;
+}
