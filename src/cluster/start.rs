@@ -1,8 +1,14 @@
-//! How any start is decided. `decision` maps the flags, the data directory, the reports of the others and the backup to
-//! the next step. It has no clock, disk or network, so the simulation in `tests` runs it, too. Begin to read there.
+//! Decides whether a starting process serves, bootstraps a cluster, joins one or waits. *Auto mode* means
+//! `--initial-cluster-state=auto`. In the other modes, the flags and the data directory alone determine the outcome.
 //!
-//! `inputs`, `notes` and `report` are its data, and `history` compares the data of two members. `waits` has its
-//! messages. `survey` asks the others, and `status` and `reporter` answer them. `server/startup` carries the steps out.
+//! Start reading in `decision`, which maps the flags, the data directory, the peers' status reports and the backup to
+//! the next step. It uses no clock, disk or network, so the simulation in `tests` runs the same code. `server/startup`
+//! executes the steps.
+//!
+//! - `inputs`, `persisted` and `report` define the data that the decision reads.
+//! - `history` checks whether two members have the same committed log.
+//! - `waits` contains the messages for the operator.
+//! - `poll` fetches the reports of other processes. `status` and `reporter` produce this process's report.
 
 mod decision;
 mod history;

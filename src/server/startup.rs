@@ -1,5 +1,5 @@
-//! Carries out the steps of `cluster/start`, until the data directory has a member that may serve. Decides nothing.
-//! `watch` continues with the same decision while the member runs.
+//! Executes the steps that `cluster/start` decides on, until the data directory holds a member that may serve. This
+//! module makes no decisions itself. `monitor` keeps running the same decision while the member serves.
 
 mod backup;
 mod damage;
@@ -35,11 +35,12 @@ pub(super) use directory::record_restore;
 pub(super) use probes::EarlyResponders;
 pub(super) use standby::check_standby_flag;
 
-/// The pause between two rounds grows while nothing changes.
+/// The bounds of the pause between two decision rounds. The pause grows while the reason for waiting stays the same.
 const MIN_PAUSE: Duration = Duration::from_millis(200);
 const MAX_PAUSE: Duration = Duration::from_secs(2);
-/// The advice after a lost majority waits this long for the backup, and reads it again after the other time.
+/// How long to wait for the backup before giving advice about a lost quorum without it.
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a reading of the backup's last revision is reused before the backup is read again.
 const BACKUP_END_MAX_AGE: Duration = Duration::from_secs(10);
 const SPLIT_BRAIN_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -49,25 +50,25 @@ pub(super) struct Startup {
     decider: Decider,
     pub status: StartStatus,
     started_at: Instant,
-    /// The notes that the directory has.
+    /// The contents of `auto.json` as last read or written.
     stored_state: Option<PersistedState>,
-    /// Keeps a second process out while this one decides.
+    /// Locks the data directory against a second process while this one decides.
     lock: Option<UnopenedDir>,
-    /// The result of the step `Examine`. It counts while the lock does.
+    /// The result of `NextStep::Inspect`. It is valid only while `lock` is held.
     inspected: Option<LocalMember>,
     damage: Option<FoundDamage>,
     backup: BackupReader,
     backup_end: Option<(BackupEnd, Instant)>,
     metrics: Metrics,
-    /// When the present split brain was last logged.
+    /// When the current split brain was last logged.
     split_logged_at: Option<Instant>,
     wait_log: WaitLog,
 }
 
-/// The last step before a member serves.
+/// How to open the member once the startup decision allows it to serve.
 enum Opening {
     Existing,
-    /// With the time at which the log was last written before.
+    /// The WAL and the store are already open. The number is the WAL's modification time before it was opened.
     Opened(Box<(OpenedLog, OpenedStore)>, u64),
     New(MemberIdentity),
     Recover(ForcedRecovery),
@@ -76,7 +77,7 @@ enum Opening {
 impl Startup {
     pub fn new(config: &Config, tls: &Tls, metrics: Metrics) -> Self {
         let flags = flags::of(config);
-        // `decklog doctor` cannot read flags, so it learns of these from the metrics.
+        // `decklog doctor` cannot read a member's flags, so these settings are exported as metrics.
         metrics.internal().max_learners.set(i64::try_from(config.member.max_learners).unwrap_or(i64::MAX));
         metrics.internal().unsafe_no_fsync.set(config.member.skips_wal_fsync.into());
         metrics.internal().standby.set(config.member.is_standby.into());
@@ -98,8 +99,8 @@ impl Startup {
         }
     }
 
-    /// Returns the member that may serve. Waits as long as that takes, and reads changed certificates meanwhile.
-    /// `config` may have other founders than at `new`, from discovery.
+    /// Runs decision rounds until a member may serve, and opens it. Waits without a time limit, and reloads changed
+    /// certificates meanwhile. After discovery, `config` may list other initial members than the one passed to `new`.
     ///
     /// # Errors
     /// See `Error`.
@@ -212,9 +213,10 @@ impl Startup {
         space: &DiskSpace,
         responses: Option<Vec<PeerResponse>>,
     ) -> NextStep {
-        // A member that has called during the survey must be asked before a founding.
+        // A process that made contact during the poll may have data, so it must be polled before a bootstrap.
         self.decider.add_callers(self.status.take_callers());
-        // Only a round with answers uses the backup, and a reading stays until one has.
+        // Only a round with responses uses the backup. Reading the content here may consume it, so other rounds must
+        // not.
         let backup = responses.as_ref().and_then(|_| self.backup.content());
         let backup_end = match self.config.member.features.backup {
             Some(_) => self.backup_end.map(|(end, _)| end),
@@ -263,7 +265,8 @@ impl Startup {
         self.damage.take_if(|found| found.retry_at <= Instant::now());
     }
 
-    /// A backup that is down must not keep a survivor from continuing.
+    /// Reads how far the backup extends for `cluster`. A failure or a timeout counts as an empty backup, because an
+    /// unavailable backup must not block `--continue-alone`.
     async fn read_backup_end(&mut self, cluster: u64) {
         let config = self.config.clone();
         let reading = spawn_blocking(move || backup::end_of(&config, cluster).map_err(|it| it.to_string()));

@@ -1,5 +1,6 @@
-//! The data directory. Only its owner has access, and a lock keeps a second process out. This module owns the layout
-//! and the format number. `storage` owns the files of log and store.
+//! Manages the data directory: its layout, its identity file and its format number. Only the directory's owner has
+//! access, and a lock keeps a second process out. The files of the WAL and the store are managed by the rest of
+//! `storage`.
 
 mod directory_lock;
 mod diverged;
@@ -49,21 +50,21 @@ pub(crate) use unopened::{
 pub(crate) use v2_data::V2DataMark;
 pub(crate) use votes::VoteFile;
 
-/// The format of a new directory. Data that needs release N (`src/base/version.rs`) raises it by N.
+/// The format number of a new data directory. Data that requires release N (see `src/base/version.rs`) raises it by N.
 const FORMAT: u32 = 5;
 const NEWEST_FORMAT: u32 = FORMAT + RELEASE;
-/// The oldest format that this version reads. Format 3 has no salts in the log. Formats below 5 have no outlines of
-/// blocks.
+/// The oldest format that this version reads. Format 3 has no salts in the WAL. Formats below 5 have no block
+/// summaries.
 const OLDEST_FORMAT: u32 = 3;
 const IDENTITY: &str = "decklog.json";
 pub(crate) const LOCK: &str = "lock";
-/// The raft log, unless `--wal-dir` names another directory.
+/// The name of the WAL directory, unless `--wal-dir` specifies another one.
 pub const LOG: &str = "wal";
 pub const STORE: &str = "store";
-/// The file that becomes the identity file once it is complete.
+/// The temporary file that is renamed to the identity file once it is complete.
 const IDENTITY_NEW: &str = "lock.new";
 
-/// Why the directory cannot be used. Nothing in it was changed.
+/// Why the data directory cannot be used. Nothing in it was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("cannot use the data directory {path}: {source}")]
@@ -113,21 +114,21 @@ pub enum Error {
     TwoMembers { path: String },
 }
 
-/// The incarnation of a member: a random number, drawn when the member starts with an empty directory. The same
-/// member id with another number means that the member has lost its votes. Directories without this number have 0.
+/// The random ID of one data directory, generated when a member starts with an empty directory. A member ID that
+/// reappears with a different incarnation has lost its data, including its votes. 0 for directories that have none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Incarnation(pub u64);
 
-/// The identity of a member at its first start.
+/// The identity that a member gets at its first startup. It is stored in `decklog.json`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberIdentity {
     pub member: MemberId,
     pub cluster: ClusterId,
-    /// The first members of the cluster. A joining member stores the members that it found, to reach them until it
-    /// knows more.
+    /// The initial members of the cluster. A member that joins stores the membership that it found instead, in order to
+    /// reach its peers until it has newer information.
     pub members: Vec<InitialMember>,
     pub joins: bool,
-    /// The log was created and may contain a vote. If it is missing later, that vote is lost.
+    /// The WAL was created and may contain a vote. If the WAL is missing later, that vote is lost.
     pub has_log: bool,
     pub incarnation: Incarnation,
 }
@@ -136,25 +137,25 @@ pub struct MemberIdentity {
 #[derive(Debug)]
 pub struct DataDir {
     paths: DataDirPaths,
-    /// The log was created but is missing now.
+    /// The WAL was created earlier, but is missing.
     log_is_missing: bool,
     identity: MemberIdentity,
     known: Arc<KnownMembers>,
     format: Format,
-    /// Holds the lock.
+    /// Keeps the directory locked.
     _lock: DirectoryLock,
 }
 
-/// The format number of a directory. Clones are cheap and share the number.
+/// The format number of a data directory. Clones are cheap and share the number.
 #[derive(Clone, Debug)]
 pub struct Format {
     root: PathBuf,
-    /// Locked while the identity is written, because two threads may raise the format.
+    /// Locked while the identity file is written, because two threads may raise the format at the same time.
     current: Arc<Mutex<u32>>,
 }
 
 impl Format {
-    /// Raises the format, so that releases without users refuse the directory.
+    /// Raises the format, so that releases that do not support user accounts refuse the directory.
     ///
     /// # Errors
     /// `Io`, `Damaged`.
@@ -162,8 +163,8 @@ impl Format {
         self.raise_for(RELEASE_OF_USERS)
     }
 
-    /// Raises the format, so that releases before this one refuse the directory. Callers do this before the store gets
-    /// data that those releases do not know.
+    /// Raises the format, so that releases before `release` refuse the directory. Must be called before the store gets
+    /// data that those releases do not understand.
     pub(crate) fn raise_for(&self, release: u32) -> Result<(), Error> {
         let current = &mut *self.current.lock();
         if *current < FORMAT + release {
@@ -185,8 +186,8 @@ impl Format {
 }
 
 impl DataDir {
-    /// Creates or opens the data directory of a configuration. Only a new directory uses `first`. Later starts read
-    /// the identity from the directory.
+    /// Creates or opens the data directory of a configuration. `initial` is used only for a new directory. An existing
+    /// one keeps its stored identity.
     ///
     /// # Errors
     /// See `Error`.
@@ -217,14 +218,14 @@ impl DataDir {
         let current = Arc::new(Mutex::new(format.max(FORMAT)));
         let known_format = Format { root: member_dir.clone(), current };
         if format < FORMAT {
-            // Raised before new data is written, so that earlier versions refuse the directory.
+            // Raise the format before any new data is written, so that earlier versions refuse the directory.
             known_format.write(&initial)?;
         }
         let known = Arc::new(KnownMembers::of(member_dir)?);
         Ok(Self { paths, log_is_missing, identity: initial, known, format: known_format, _lock: lock })
     }
 
-    /// Records that the log was created. From now on, it must exist.
+    /// Records that the WAL was created, so that later startups detect if it is missing.
     ///
     /// # Errors
     /// `Io`.
@@ -236,12 +237,13 @@ impl DataDir {
         self.write_identity()
     }
 
-    /// Whether the log is missing. The directory opens without it only with `--force-new-cluster`.
+    /// Returns whether the WAL is missing. The directory opens without a WAL only with `--force-new-cluster`.
     pub fn log_is_missing(&self) -> bool {
         self.log_is_missing
     }
 
-    /// Stores a new incarnation, because this member has lost its votes. Other members then recognise the loss.
+    /// Stores a new incarnation (data directory ID) for a member that has lost its votes, so that its peers can detect
+    /// the loss.
     ///
     /// # Errors
     /// `Io`.
@@ -266,22 +268,22 @@ impl DataDir {
         self.identity.cluster
     }
 
-    /// The first members of the cluster, or `None` for a member that joined later.
+    /// Returns the initial members of the cluster, or `None` if this member joined later.
     pub fn initial(&self) -> Option<&[InitialMember]> {
         (!self.identity.joins).then_some(&*self.identity.members)
     }
 
-    /// The members that a joining member found. Empty for a first member.
+    /// Returns the membership that this member found when it joined. Empty for an initial member.
     pub fn found(&self) -> &[InitialMember] {
         if self.identity.joins { &self.identity.members } else { &[] }
     }
 
-    /// Stored information about the other members.
+    /// Returns the stored information about the other members.
     pub fn known(&self) -> &Arc<KnownMembers> {
         &self.known
     }
 
-    /// The last stored members of the cluster.
+    /// Returns the last stored membership of the cluster.
     pub fn remembered(&self) -> Vec<InitialMember> {
         self.known.members().unwrap_or_else(|| self.identity.members.clone())
     }
@@ -298,19 +300,19 @@ impl DataDir {
         &self.paths.root
     }
 
-    /// The directory of the raft log.
+    /// Returns the WAL directory.
     pub fn log(&self) -> &Path {
         &self.paths.wal_dir
     }
 
-    /// The directory of the store.
+    /// Returns the directory of the store.
     pub fn store(&self) -> PathBuf {
         self.paths.store()
     }
 }
 
-/// Completes a data directory whose log and store exist. `root` is the folder that holds the store. With `is_newest`,
-/// they contain users or a downgrade.
+/// Completes a data directory whose WAL and store exist, by writing its identity file. `root` is the directory that
+/// contains the store. Set `is_newest` if the data contains user accounts or a downgrade, which need a newer format.
 ///
 /// # Errors
 /// `Io`.
@@ -318,14 +320,14 @@ pub fn complete(root: &Path, identity: &MemberIdentity, is_newest: bool) -> Resu
     complete_for(root, identity, if is_newest { RELEASE_OF_USERS } else { 0 })
 }
 
-/// The same for a log and a store that need this release.
+/// Completes a data directory by writing its identity file, in the format for data that requires `release`.
 pub(crate) fn complete_for(root: &Path, identity: &MemberIdentity, release: u32) -> Result<(), Error> {
     write_identity(root, identity, FORMAT + release)
         .map_err(|source| Error::Io { path: root.display().to_string(), source })
 }
 
-/// Makes the checks of a first start, and creates the empty folders. A caller does this before a step that cannot be
-/// undone.
+/// Runs the checks for a first startup, and creates the empty directories. Callers use this to fail early, before a
+/// step that cannot be undone.
 pub(crate) fn prepare_first_start(config: &Config) -> Result<(), Error> {
     let paths = DataDirPaths::of(&config.data_dir, config.wal_dir.as_deref());
     RestoreMark::check(&paths.root)?;
@@ -333,17 +335,17 @@ pub(crate) fn prepare_first_start(config: &Config) -> Result<(), Error> {
     paths.create_with_wal()
 }
 
-/// Whether a directory already belongs to a member, of Decklog or of etcd. Changes nothing.
+/// Returns whether a directory already belongs to a Decklog or etcd member. Changes nothing.
 pub fn is_initialised(root: &Path) -> bool {
     DataDirPaths::of(root, None).identity().exists() || matches!(ServerKind::of(root), Ok(Some(_)))
 }
 
-/// The user who owns the files of the member in a directory.
+/// Returns the ID of the user who owns the member's files in a data directory.
 pub(crate) fn owner(root: &Path) -> Option<u32> {
     fs::metadata(DataDirPaths::of(root, None).member_dir).ok().map(|metadata| metadata.uid())
 }
 
-/// Reads the identity from a directory without opening it.
+/// Reads the identity from a data directory without opening or locking it.
 ///
 /// # Errors
 /// `Io`, `Damaged`, `Format`.
@@ -366,7 +368,7 @@ pub(crate) fn lock(DataDirPaths { root, member_dir, .. }: &DataDirPaths) -> Resu
     }
 }
 
-/// Returns the identity and the format of the directory.
+/// Reads the identity file, and returns the identity and the directory's format number.
 fn read_identity(path: &Path) -> Result<(MemberIdentity, u32), Error> {
     let name = path.display().to_string();
     let text = fs::read(path).map_err(|source| Error::Io { path: name.clone(), source })?;
@@ -396,7 +398,8 @@ fn read_identity(path: &Path) -> Result<(MemberIdentity, u32), Error> {
     Ok((MemberIdentity { member, cluster, members, joins, has_log, incarnation }, format))
 }
 
-/// Covers all fields. Otherwise, a changed id could be that of another member.
+/// Returns the checksum of the identity file. It covers every field of the identity, because a corrupted ID could be
+/// that of another member.
 fn checksum(
     (member, cluster): (MemberId, ClusterId),
     members: &serde_json::Value,
@@ -448,12 +451,13 @@ fn write_identity(root: &Path, identity: &MemberIdentity, format: u32) -> io::Re
     replace_file(root, IDENTITY_NEW, IDENTITY, &text.to_string())
 }
 
-/// Replaces a file by one line of text. See `whole_file::replace`.
+/// Atomically replaces the file `name` with one line of text, using `new` as the temporary file.
 fn replace_file(root: &Path, new: &str, name: &str, text: &str) -> io::Result<()> {
     whole_file::replace(&root.join(name), &root.join(new), format!("{text}\n").as_bytes())
 }
 
-/// Warns if other users can access or own the directory. The mode and the owner may be intended, so they stay.
+/// Warns if other users can access the data directory, or if another user owns it. The mode and the owner may be
+/// intentional, so they are not changed.
 fn warn_about_access(root: &Path) {
     let Ok(metadata) = fs::metadata(root) else { return };
     let (path, owner) = (root.display(), metadata.uid());

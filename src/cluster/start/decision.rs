@@ -1,8 +1,11 @@
-//! Decides the next step of a process, before it serves and while it serves. It has no clock, disk or network.
-//! The caller repeats a round: read the directory, `decide`, store `notes`, publish `report`, and carry the step out.
+//! Decides the next step of a process, both at startup and while it serves. Uses no clock, disk or network.
 //!
-//! Each round computes the `facts`, and runs the rules of a `member` or of an `applicant` on them. A rule changes nothing.
-//! It returns a `verdict`, which `decide` applies. `docs/internals/start.md` defines the words, and has the table of outcomes.
+//! The caller repeats a *round*: it reads the data directory, calls `Decider::decide`, saves `Decider::persisted`,
+//! publishes `Decider::report` and executes the returned step.
+//!
+//! Each round computes the `facts`, and runs either the `member` rules or the `non_member` rules on them. Rules have no
+//! side effects. Each returns a `Verdict`, whose changes `decide` applies. `docs/internals/start.md` defines the terms
+//! and has a table of outcomes.
 
 mod bootstrap;
 mod damage;
@@ -28,131 +31,140 @@ use crate::cluster::peers::add_caller_urls;
 use facts::{Facts, MemberFacts};
 use verdict::{Change, Verdict};
 
-/// A process that would act alone waits this long for others. Members that miss it call each second.
+/// How long after startup a process waits to be contacted before it acts alone, for example by bootstrapping a
+/// single-member cluster. A member that expects a peer at this address tries to connect every second.
 const PEER_CONTACT_WINDOW: Duration = Duration::from_millis(2500);
-/// A settled member decides in this second after its start, and then with one of the two periods.
+/// A member that has a leader and is connected to all peers runs a decision round this many seconds after startup, and
+/// otherwise every `FAST_POLL_SECONDS` or `IDLE_POLL_SECONDS`.
 const FIRST_ROUND_SECOND: u64 = 3;
 const FAST_POLL_SECONDS: u64 = 2;
 const IDLE_POLL_SECONDS: u64 = 300;
-/// Without `auto`, the answers only serve to report a split brain, which is less urgent.
+/// The interval between decision rounds outside auto mode, where polling only serves to report a split brain and is
+/// less urgent.
 const REPORT_ONLY_SECONDS: u64 = 5;
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum NextStep {
-    /// Open the member in the directory and serve, or continue to.
+    /// Open the member in the data directory and serve, or keep serving.
     Serve,
-    /// End the process with this cause.
+    /// Exit the process with this reason.
     Refuse(Wait),
-    /// Log the reason, and decide again. A running member keeps running, but is not ready.
+    /// Log the reason, and run another round. A running member keeps running, but reports that it is not ready.
     Wait(Wait),
-    /// The notes now forbid this member to serve. A running one stops, and starts again. Any other decides again.
+    /// The persisted state forbids this member to serve, because it was removed or fenced. A running member shuts down
+    /// and restarts. A process that is still starting runs another round.
     Stop,
-    /// Decide again soon.
+    /// Run another round after a short pause.
     Repeat,
 
-    /// Decide again with the answers.
+    /// Poll other processes for their reports, and run another round with the responses.
     Poll(PollRequest),
-    /// Read the log and the store, and decide again.
+    /// Read the WAL and the store without serving, and run another round with the resulting view of the cluster.
     Inspect,
-    /// Decide again with the content of the backup.
+    /// Determine what the backup offers to restore, and run another round.
     ReadBackup,
-    /// Decide again with the last revision that the backup has of this cluster.
+    /// Read the last revision that the backup has for this cluster ID, and run another round.
     ReadBackupEnd(u64),
 
-    /// Convert the data of etcd.
+    /// Convert the etcd data in the data directory to Decklog's format.
     TakeOver,
-    /// Become a member as the flags say, with etcd's checks.
+    /// Outside auto mode: create the member as the flags specify, with the same checks as etcd.
     InitFromFlags(FixedClusterState),
-    /// Become the founder with the id in the notes. Restore the plan's point, if it has one.
+    /// Become the initial member with the ID `PersistedState::chosen_id`. If the plan has a restore point, restore it
+    /// first.
     Bootstrap(BootstrapPlan),
+    /// Delete the data of an interrupted restore.
     DiscardRestore,
-    /// Ask the leader for this change.
+    /// Request a membership change from the leader of the given cluster.
     RequestChange(Box<ClusterView>, JoinRequest),
-    /// Become the member with the id in the notes.
+    /// Join the cluster, which already lists `PersistedState::chosen_id` as a member.
     Join(Box<ClusterView>),
-    /// Drop all other members, and serve.
+    /// Perform a forced recovery: drop all other members, and serve as a single-member cluster.
     Recover(ForcedRecovery),
-    /// Move the store aside, and fetch another one. Old stores may be deleted to get `room` bytes, if that is set.
-    RepairStore {
-        cause: String,
-        needed_bytes: Option<u64>,
-    },
-    /// Move the member's data into a folder. `covered_by` is the history that has all its writes.
-    SetAside {
-        covered_by: Option<u64>,
-    },
-    /// Delete the folder of this earlier member.
+    /// Move the damaged store aside, and fetch a snapshot from a peer. If `needed_bytes` is set, stores from earlier
+    /// repairs may be deleted to free that much space.
+    RepairStore { cause: String, needed_bytes: Option<u64> },
+    /// Move the removed member's data to `removed-ID`. `covered_by` is the `ClusterView::history_id` of a cluster that
+    /// provably has all of that member's writes. Without it, the data is never deleted automatically.
+    SetAside { covered_by: Option<u64> },
+    /// Delete the `removed-ID` directory of the former member with this ID.
     DeleteSetAside(u64),
 }
 
+/// A membership change that a process requests in order to join or rejoin a cluster.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum JoinRequest {
-    /// Add a learner with this id, and the URLs of this process.
+    /// Add a learner with this ID and the peer URLs of this process.
     Add(u64),
     Remove(u64),
 }
 
+/// Specifies which processes to poll for their reports, and how long to wait.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct PollRequest {
     pub urls: BTreeSet<String>,
-    /// Also ask every address of `--initial-cluster-service`.
+    /// Also poll every address that `--initial-cluster-service` resolves to.
     pub polls_service: bool,
     pub timeout: PollTimeout,
-    /// The others should ask this URL in return, because a rival or an empty founder may not know of this member.
+    /// A peer URL of this member, which the polled processes should poll in return. A conflicting cluster or an empty
+    /// initial member may have no other way to learn that this member exists.
     pub callback_url: Option<String>,
 }
 
-/// How long silent members are waited for.
+/// How long a poll waits for processes that do not respond.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum PollTimeout {
-    /// An ordinary restart waits briefly, and only for the answers from these URLs.
+    /// For an ordinary restart: wait briefly, and only for the responses from these URLs.
     Restart(BTreeSet<String>),
-    /// A member with a leader must hear of a rival soon, even if that is slower than its own cluster.
+    /// For a member with a leader: use a short timeout, but do not stop at the first response that shows a leader. A
+    /// conflicting cluster must be detected even if it responds more slowly than this member's peers.
     Serving,
-    /// Silence has consequences.
+    /// Wait for the full timeout, because a missing response affects the decision.
     Full,
 }
 
-/// What a process keeps between its rounds.
+/// Makes the startup decision for one process, and holds the state that is kept between decision rounds.
 #[derive(Clone, Debug)]
 pub(crate) struct Decider {
     flags: StartFlags,
     run_id: u64,
     pub persisted: PersistedState,
-    /// The member in the directory, with its notes in the view.
+    /// The member in the data directory. Its view includes the fields that come from the persisted state.
     local: Option<LocalMember>,
-    /// See `StartRound::damage`.
+    /// The damage that made the last attempt to open the member fail.
     found_damage: Option<Damage>,
     pub volatile: VolatileState,
-    /// Lines for the log, which the caller takes.
+    /// Warnings from the rules. The caller drains and logs them.
     pub warnings: Vec<String>,
 }
 
-/// The results of earlier rounds on the same directory.
+/// The results of earlier decision rounds on the same data directory. They are lost at a restart.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct VolatileState {
+    /// The bootstrap plan that this process publishes in its report.
     plan: Option<BootstrapPlan>,
-    /// The URLs of members that have called here, or that an answer has pointed to.
+    /// Extra peer URLs to poll: those of processes that have contacted this one, and those learned from responses.
     callers: BTreeSet<String>,
-    /// The learners that do not answer, and since when.
+    /// For each unresponsive learner, by ID, the uptime of this process when the learner first failed to respond.
     unresponsive_since: BTreeMap<u64, Duration>,
+    /// The cluster registers the member in the data directory under other peer URLs than the flags specify.
     is_misplaced: bool,
-    /// Since this process started, another one has answered at its peer URL.
+    /// Another process has responded at this process's own peer URL at some time since startup.
     has_duplicate: bool,
-    /// The ids of the rivals that the last round has found.
+    /// The member IDs of the processes that the last round found to belong to a conflicting cluster.
     conflicting_ids: Vec<u64>,
-    /// The log line about a rival that two rounds in a row have found. A single round can mistake a member that was
-    /// removed just after its answer for a rival.
+    /// The log message about a conflicting cluster that two consecutive rounds have found. One round is not enough,
+    /// because a member that was removed just after it responded can look like a conflicting cluster.
     pub split_brain: Option<String>,
-    /// The last term in which another member has seen a vote of this one. A log without that vote is outdated.
+    /// The last term in which a peer saw this member vote. A WAL that lacks that vote is outdated.
     pub witnessed_vote_term: u64,
-    /// The members of this history, as its other members have listed them. A caller that is neither among them nor in
-    /// the own list may lead another history, so raft must not hear it.
+    /// The member IDs listed by peers that have the same history as this member. A sender that is neither in this set
+    /// nor in the local membership may lead a different cluster, so its raft messages must be rejected.
     pub trusted: BTreeSet<u64>,
 }
 
 impl Decider {
-    /// `process` is random.
+    /// Creates the decider for a new process. `run_id` must be random.
     pub fn new(flags: StartFlags, run_id: u64) -> Self {
         let (persisted, volatile, warnings) = Default::default();
         Self { flags, run_id, persisted, local: None, found_damage: None, volatile, warnings }
@@ -171,7 +183,8 @@ impl Decider {
         verdict.step.unwrap_or(NextStep::Serve)
     }
 
-    /// Notes that the member in the directory has been opened. No flag forces it from here on.
+    /// Records that the member in the data directory has been opened. From then on, neither `--force-new-cluster` nor
+    /// `--continue-alone` has any effect.
     pub fn mark_running(&mut self, view: ClusterView) {
         (self.flags.force_new_cluster, self.flags.recovery_code, self.volatile.is_misplaced) =
             (false, None, false);
@@ -229,15 +242,16 @@ impl Decider {
         add_caller_urls(&mut self.volatile.callers, urls);
     }
 
-    /// Whether a running member decides again in this second. `settled` is the number of members, if it has a leader
-    /// and all its links.
+    /// Returns whether a running member should run a decision round at `second` seconds after startup. `settled` is the
+    /// number of members if this member has a leader and is connected to every peer, and `None` if not.
     pub fn is_due(&self, second: u64, settled: Option<usize>) -> bool {
         let is_settled = settled == self.local.as_ref().map(|local| local.view.members.len());
         if self.flags.fixed_state.is_some() {
             return (settled.is_none() || !self.volatile.callers.is_empty())
                 && second.is_multiple_of(REPORT_ONLY_SECONDS);
         }
-        // A founder that is no member does not call, and could begin another cluster unnoticed.
+        // An initial member that is missing from the membership never contacts this cluster, and could bootstrap a
+        // second cluster unnoticed. Poll frequently while there is one.
         let mut others = self.flags.initial_members.iter().filter(|member| member.name != self.flags.name);
         let lacks_initial_member =
             self.local.as_ref().is_some_and(|local| others.any(|it| !local.view.lists(it)));
@@ -245,18 +259,19 @@ impl Decider {
         !is_settled || !self.volatile.callers.is_empty() || second % period == FIRST_ROUND_SECOND % period
     }
 
-    /// The member in the directory, unless it was removed.
+    /// Returns the member in the data directory. In auto mode, a member that was removed does not count.
     fn member(&self) -> Option<&LocalMember> {
         self.local.as_ref().filter(|local| {
             self.flags.fixed_state.is_some() || self.persisted.removed_id != Some(local.view.member_id)
         })
     }
 
-    /// The worst damage that this start has found, or that an earlier one has noted.
+    /// Returns the most severe damage that this process has found or that the persisted state records.
     fn damage(&self) -> Option<&Damage> {
         self.found_damage.iter().chain(&self.persisted.member.damage).max_by_key(|damage| damage.part)
     }
 
+    /// Returns the value of `--continue-alone`, unless the code is spent or is for a member with another name.
     fn unspent_code(&self) -> Option<&String> {
         let code = self
             .flags
@@ -266,7 +281,8 @@ impl Decider {
         code.filter(|code| code.rsplit_once(':').is_some_and(|(name, _)| name == self.flags.name))
     }
 
-    /// Takes the directory as it is now. Returns `false` if it is not that of the last round, as after a late mount.
+    /// Loads the round's persisted state and data directory. Returns `false` if the directory is not the one from the
+    /// previous round, for example because a volume was mounted late.
     fn load_round(&mut self, round: &RoundInput<'_>) -> bool {
         let identity = |decider: &Self| {
             (decider.persisted.chosen_id, decider.local.as_ref().map(|local| local.view.member_id))
@@ -278,7 +294,8 @@ impl Decider {
             _ => None,
         });
         self.found_damage = round.damage.cloned();
-        // Without `auto`, the operator vouches for the data, but only a force overrules a log that is known to be outdated.
+        // Outside auto mode, the operator vouches for the data, so recorded damage is forgotten. The exception is a WAL
+        // that is known to be outdated, which only `--force-new-cluster` overrides.
         let is_waived =
             |it: &Damage| it.part != DamagedPart::Wal || it.may_be_transient || self.flags.force_new_cluster;
         self.persisted.member.damage.take_if(|damage| self.flags.fixed_state.is_some() && is_waived(damage));
@@ -291,7 +308,8 @@ impl Decider {
             }
             self.persisted.chosen_for_urls.clone_from(&self.flags.urls);
         }
-        // A stale DNS record may lead to any process. Only one that also advertises this URL is a twin.
+        // A stale DNS record can route this process's own URL to any process. Only one that also advertises the URL is
+        // a duplicate.
         let at_own_url = round.responses.into_iter().flatten().filter(|it| self.flags.urls.contains(&it.url));
         let mut others = at_own_url.flat_map(|it| &it.report).filter(|it| it.run_id != self.run_id);
         self.volatile.has_duplicate |=
@@ -327,7 +345,8 @@ impl Decider {
 
     fn poll_request(&self, facts: &Facts<'_>, local: Option<&LocalMember>) -> PollRequest {
         let Facts { flags, persisted, volatile, .. } = facts;
-        // A process that may come to replace a member also asks its own URLs, to find a twin.
+        // A process that may end up replacing a member also polls its own URLs. If a duplicate process responds there,
+        // the member may still be running and must not be replaced.
         let may_replace =
             if local.is_some() { self.damage().is_some() } else { persisted.last_cluster.is_some() };
         let own_urls = flags.urls.iter().filter(|_| may_replace).cloned();
@@ -347,7 +366,8 @@ impl Decider {
         let all = members.iter().chain(conflict_urls).chain(initial_urls).chain(&volatile.callers);
         let urls = all.filter(|url| flags.may_poll(url)).cloned().chain(own_urls).collect();
         let timeout = match state {
-            // The founders may count this host as their member. It would then serve other data to their clients.
+            // The initial members may count this host as a member of their cluster, whose clients would then get
+            // different data from it. Wait for their responses before serving.
             DataState::MetadataOnly if view.seems_always_alone() => {
                 PollTimeout::Restart(members.into_iter().chain(flags.initial_urls().cloned()).collect())
             }
@@ -363,7 +383,8 @@ impl Decider {
     }
 }
 
-/// The steps that follow from the flags and the directory alone. Without `auto`, every start takes one of them.
+/// Returns the step that follows from the flags and the data directory alone, or `None` if peers must be polled first.
+/// Outside auto mode, startup always takes one of these steps.
 fn decide_locally(facts: &Facts<'_>, local: Option<&LocalMember>) -> Option<Verdict> {
     let (flags, record, state) = (facts.flags, &facts.persisted.member, facts.stored.map(|it| it.state));
     let last_recovery = facts.stored.and_then(|it| it.view.recoveries().last());
@@ -372,7 +393,8 @@ fn decide_locally(facts: &Facts<'_>, local: Option<&LocalMember>) -> Option<Verd
             return Some(NextStep::SetAside { covered_by }.into());
         }
         (Some(UnfinishedStep::Recover), Some(recovery)) => {
-            // A clone must not finish the force, because it would begin the same generation a second time.
+            // A clone of the volume must not finish the interrupted recovery. Two diverging clusters would then have
+            // the same recovery ID, and could not be told apart.
             let is_clone = !flags.as_member().has_any_url(&recovery.urls);
             let wait = NextStep::Wait(Wait::RecoveryStartedElsewhere(recovery.urls.join(",")));
             let step = if is_clone { wait } else { NextStep::Recover(recovery.clone()) };
@@ -400,7 +422,7 @@ fn decide_locally(facts: &Facts<'_>, local: Option<&LocalMember>) -> Option<Verd
         _ if flags.force_new_cluster && !lacks_wal => NextStep::Refuse(Wait::ForceWithWal),
         (Directory::Restoring, None) if facts.persisted.has_started_restore() => NextStep::DiscardRestore,
         _ if local.is_none() => NextStep::Refuse(Wait::UrlMismatch(flags.url_mismatch.clone()?)),
-        // Opening the directory finds the damage.
+        // Opening the data directory then detects the missing WAL and reports it as damage.
         _ if lacks_wal && !flags.force_new_cluster => NextStep::Serve,
         _ => return None,
     };

@@ -1,5 +1,7 @@
-//! Whether two members have the same history. A cluster id does not tell: a forced member keeps it, and so does a copy
-//! of a directory. So each force begins a generation, and members carry the list of these forces. Pure.
+//! Checks whether two members have the same *history*, which is one sequence of committed log entries. The cluster ID
+//! does not show this, because both a forced recovery and a copy of a data directory keep it. Each forced recovery
+//! therefore starts a new history, and members store the list of these recoveries in their `Lineage`. This module does
+//! no I/O.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,16 +12,20 @@ use crate::backup::{MAX_KNOWN_REVISION, REVISION_STEP};
 /// 2026-01-01, in milliseconds since 1970.
 const CLOCK_ORIGIN: u64 = 1_767_225_600_000;
 const REVISIONS_PER_MILLISECOND: u64 = 10;
-/// Clients in Lua print only 14 digits of a revision, so a wrong clock must not add more.
+/// Limits how much the clock adds to a revision. Lua clients print only 14 digits of a revision, so a wrong clock must
+/// not make it longer.
 const MAX_CLOCK_REVISIONS: u64 = 10_000_000_000_000;
 
-/// The origin of a member's data. Directories of earlier releases have none, and neither has a cluster founded without `auto`.
+/// The origin of a member's data: the cluster token and all forced recoveries since bootstrap. Data directories of
+/// earlier releases have no lineage, and neither do clusters bootstrapped outside auto mode.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Lineage {
-    /// The `--initial-cluster-token` of the founders. `None` if a command has made their directories.
+    /// The `--initial-cluster-token` of the initial members. `None` if a command such as a restore created their data
+    /// directories.
     pub token: Option<String>,
-    /// When the cluster was founded, and by whom. Only 0.4.0 reads them. It would yield to a cluster of unknown age.
+    /// When the cluster was bootstrapped. Only release 0.4.0 reads this field and `initial_members`. Without them, a
+    /// 0.4.0 member would fence itself in favour of a cluster of unknown age.
     #[serde(rename = "began")]
     pub bootstrapped_at: u64,
     #[serde(rename = "founders")]
@@ -28,38 +34,41 @@ pub(crate) struct Lineage {
     pub recoveries: Vec<ForcedRecovery>,
 }
 
-/// One member has continued without the others.
+/// The record of a forced recovery, in which one member, the survivor, dropped all other members and continued alone.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(expecting = "struct Force")]
 pub(crate) struct ForcedRecovery {
-    /// Random.
+    /// A random number that identifies this recovery.
     pub id: u64,
     pub survivor: u64,
-    /// The term and the index of the last entry that it had.
+    /// The term and index of the last entry in the survivor's log before the recovery.
     #[serde(rename = "kept")]
     pub last_entry: (u64, u64),
-    /// The other members that it knew.
+    /// The IDs of the other members that the survivor knew, and dropped.
     pub dropped: Vec<u64>,
-    /// The first revision of the generation. 0 without `auto`, where revisions continue as in etcd.
+    /// The first revision after the recovery. 0 outside auto mode, where revisions continue without a jump, as in etcd.
     pub revision: i64,
-    /// Set for a code, and `None` for `--force-new-cluster`. 0.4.0 reads a time here, and gives up all earlier writes.
+    /// `Some` for `--continue-alone`, and `None` for `--force-new-cluster`. This release stores 0, because 0.4.0 reads
+    /// the value as a time and gives up all writes before it.
     #[serde(rename = "shown_at")]
     pub code_shown_at: Option<u64>,
-    /// The survivor was not at its stored URLs.
+    /// The survivor was not at its registered peer URLs.
     pub has_moved: bool,
-    /// The operator has said that the survivor is only a copy. No member can tell that from a move.
+    /// The operator has declared the recovery a rehearsal on a copy. Members cannot tell a copy from a member that has
+    /// moved.
     pub is_drill: bool,
     /// The peer URLs in the survivor's flags.
     pub urls: Vec<String>,
 }
 
-/// The history of another member, as seen from one's own.
+/// How the history (committed log) of another member relates to the local member's.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Relation<'a> {
     Same,
-    /// A member of our history was forced to continue alone. The other member descends from it, and we do not.
+    /// The other member descends from a forced recovery of the local history, and the local member does not.
     RecoveredFromLocal(&'a ForcedRecovery),
-    /// Both began as one cluster, and have parted in another way: our side was forced, or both were, or one is a copy.
+    /// The two histories started as one cluster and diverged in some other way: the local side went through a forced
+    /// recovery, both sides did, or one side is a copy.
     Forked,
     Unrelated,
 }
@@ -69,21 +78,24 @@ impl ForcedRecovery {
         self.code_shown_at.is_some()
     }
 
-    /// Whether the survivor had this write of its old history, provided that the write was acknowledged.
+    /// Returns whether the survivor's log contained `write`. The result is valid only for an acknowledged write from
+    /// the history before the recovery.
     pub fn contains_write(&self, write: Option<LastWrite>) -> bool {
         write.is_some_and(|write| write.entry.0 <= self.last_entry.0 && write.entry.1 <= self.last_entry.1)
     }
 }
 
-/// The first revision of a generation. As after a restore, it is far above all `known` ones. It also grows with the
-/// clock, so that two survivors that do not know of each other use different revisions.
+/// Returns the first revision after a forced recovery. As after a restore, it is far above `known`, the highest known
+/// revision, so that clients never see a revision reused. It also grows with the clock, so that two survivors that are
+/// unaware of each other use different revisions.
 pub(crate) fn raised_above(known: i64, clock: u64) -> i64 {
     let by_clock = clock.saturating_sub(CLOCK_ORIGIN).saturating_mul(REVISIONS_PER_MILLISECOND);
     (known.clamp(0, MAX_KNOWN_REVISION) / REVISION_STEP + 2) * REVISION_STEP
         + by_clock.min(MAX_CLOCK_REVISIONS).cast_signed()
 }
 
-/// Compares two members. Each must have existed before the view of the other was taken.
+/// Compares the histories of two members. Each member must have existed before the other member's view was taken, or
+/// its absence from that view would look like a fork.
 pub(super) fn relation<'a>(local: &ClusterView, other: &'a ClusterView) -> Relation<'a> {
     if local.cluster != other.cluster || incarnations_differ(local, other) {
         return Relation::Unrelated;
@@ -95,8 +107,9 @@ pub(super) fn relation<'a>(local: &ClusterView, other: &'a ClusterView) -> Relat
     }
 }
 
-/// Without `auto`, all ids follow from the flags, so unrelated clusters can share them. But each data directory draws a
-/// random incarnation. Views are of two clusters if they disagree about one of their own, or about all that both know.
+/// Returns whether two views belong to unrelated clusters that happen to have equal IDs. Outside auto mode, all IDs are
+/// derived from the flags, but each data directory also has a random incarnation. The clusters are unrelated if the
+/// views disagree about the incarnation of either reporting member, or of every member that both know.
 fn incarnations_differ(local: &ClusterView, other: &ClusterView) -> bool {
     let [local_known, remote_known] =
         [local, other].map(|it| it.peer_incarnations.iter().copied().chain([(it.member_id, it.incarnation)]));
@@ -107,8 +120,9 @@ fn incarnations_differ(local: &ClusterView, other: &ClusterView) -> bool {
     local.incarnation != 0 && other.incarnation != 0 && different.iter().any(|(id, _)| is_decisive(*id))
 }
 
-/// Finds copies and forces that have no record. Within one history, a current view has a trace of each member. And a
-/// removed member can neither have a leader, nor see a later removal before its own.
+/// Returns whether `view` and `other` cannot belong to one history, which reveals copies and unrecorded forced
+/// recoveries. Within one history, a current view lists every member as present or removed. Also, a removed member that
+/// has not applied its own removal can neither have a confirmed leader nor know of a later removal.
 fn contradicts(view: &ClusterView, other: &ClusterView) -> bool {
     let has_missed_removal =
         view.removed.contains(&other.member_id) && !other.removed.contains(&other.member_id);
@@ -117,13 +131,15 @@ fn contradicts(view: &ClusterView, other: &ClusterView) -> bool {
         || (has_missed_removal && (other.is_confirmed() || has_removed_view))
 }
 
-/// The first force in the history of `forced` that is not in that of `view`.
+/// Returns the first forced recovery in the history of `recovered` that is not in the history of `view`.
 fn missed_recovery<'a>(view: &ClusterView, recovered: &'a ClusterView) -> Option<&'a ForcedRecovery> {
     let mut recoveries = recovered.recoveries().iter();
     if view.lineage.is_some() {
         return recoveries.find(|recovery| view.recoveries().iter().all(|known| known.id != recovery.id));
     }
-    // Unknown is not different. But no member of a generation lists one that its survivor has dropped.
+    // `view` has no lineage, which alone does not show that it missed a recovery. But it did miss one if it still lists
+    // a member that the recovery dropped, if it has the same member ID as `recovered`, or if `recovered` has no record
+    // of it.
     let was_left_behind = view.member_id == recovered.member_id
         || (view.member_id != 0 && recovered.has_no_record_of(view.member_id));
     recoveries

@@ -1,4 +1,4 @@
-//! Everything that the decision of a start depends on, as plain data.
+//! The inputs of the startup decision, as plain data.
 
 use std::time::Duration;
 
@@ -6,39 +6,40 @@ use super::persisted::{Damage, PersistedState};
 use super::report::{ClusterView, ListedMember, PeerResponse};
 use super::waits::Wait;
 
-/// The flags that the decision depends on.
+/// The flags that the startup decision depends on.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct StartFlags {
     pub name: String,
     pub urls: Vec<String>,
-    /// The names and URLs of `--initial-cluster`, ordered by name.
+    /// The names and peer URLs in `--initial-cluster`, ordered by name.
     pub initial_members: Vec<ListedMember>,
     pub token: String,
     pub service: Option<String>,
-    /// `None` with `--initial-cluster-state=auto`.
+    /// The configured way to initialize an empty data directory. `None` in auto mode (`--initial-cluster-state=auto`).
     pub fixed_state: Option<FixedClusterState>,
     pub takes_over: bool,
-    /// `--standby`.
+    /// Whether `--standby` is set.
     pub is_standby: bool,
-    /// `--expect-data` or `--accept-restore`.
+    /// Whether `--expect-data` or `--accept-restore` is set. Either flag forbids bootstrapping an empty cluster.
     pub expects_data: bool,
-    /// `--accept-restore`.
+    /// Whether `--accept-restore` is set.
     pub accepts_restore: bool,
-    /// `--force-new-cluster`.
     pub force_new_cluster: bool,
-    /// `--continue-alone`.
+    /// The value of `--continue-alone`.
     pub recovery_code: Option<String>,
-    /// The `Rival::tag` in `--resume`.
+    /// The number in `--resume`, which identifies the conflicting cluster that fenced this member.
     pub resume_code: Option<u64>,
-    /// Set if `--initial-cluster` has other URLs for this member than it advertises.
+    /// An error message if `--initial-cluster` lists other URLs for this member than it advertises.
     pub url_mismatch: Option<String>,
-    /// No peer listener takes plain text.
+    /// Every peer listener uses TLS.
     pub needs_tls: bool,
-    /// How long a silent learner may keep this member from joining.
+    /// How long an unresponsive learner may keep this member from joining. Also how long a member waits for a leader
+    /// after a read fault that may be transient.
     pub grace_period: Duration,
 }
 
-/// The meaning of an empty directory without `auto`.
+/// How an empty data directory is initialized outside auto mode: `--initial-cluster-state=new`, `existing`, or
+/// `--rejoin`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FixedClusterState {
     New,
@@ -50,33 +51,36 @@ pub(crate) enum FixedClusterState {
 #[derive(Clone, Debug)]
 pub(crate) enum Directory {
     Empty,
-    /// A restore into it has not finished.
+    /// A restore into the directory has not finished.
     Restoring,
-    /// `is_fresh`: no election has followed its restore.
+    /// The directory holds etcd's data. `is_fresh` means that the data was restored from a snapshot and has seen no
+    /// election since.
     Etcd {
         is_fresh: bool,
     },
-    /// A take-over has not finished.
+    /// A conversion of etcd's data (`--take-over`) has not finished.
     Importing,
-    /// Opening it fails, and names the cause.
+    /// The directory cannot be read. Opening it will fail and report the cause.
     Unreadable,
     Member(Box<LocalMember>),
 }
 
+/// The member in this process's data directory.
 #[derive(Clone, Debug)]
 pub(crate) struct LocalMember {
     pub view: ClusterView,
     pub state: DataState,
 }
 
-/// The source of a member's view of its cluster.
+/// How much of a member's data has been read, which determines how complete its view of the cluster is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DataState {
-    /// Only the small files were read. They have the ids, and a list of members that may be a second old.
+    /// Only the metadata files (`decklog.json` and `members.json`) were read. They contain the IDs, and a member list
+    /// that may be a second out of date.
     MetadataOnly,
-    /// The same, and the raft log is missing.
+    /// Only the metadata files were read, and the WAL is missing.
     WalMissing,
-    /// The log and the store were read, as far as they can be.
+    /// The WAL and the store were read as far as possible, but the member is not running.
     Inspected,
     Running,
 }
@@ -84,64 +88,67 @@ pub(crate) enum DataState {
 /// The space on the volume of the data directory.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DiskSpace {
-    /// The free bytes, and those of the present store. `None` if the file system does not tell.
+    /// The free bytes, plus those that the current store and WAL occupy. `None` if the file system does not report its
+    /// free space.
     pub bytes: Option<u64>,
-    /// From the oldest.
+    /// The `removed-ID` directories, oldest first.
     pub set_aside: Vec<SetAsideDir>,
 }
 
-/// A folder with the data of an earlier member.
+/// A `removed-ID` directory, which holds the data of a former member.
 #[derive(Clone, Debug)]
 pub(crate) struct SetAsideDir {
     pub member: u64,
-    /// The history that is known to have all its writes.
+    /// The `ClusterView::history_id` of a cluster that provably has all writes in the directory.
     pub covered_by: Option<u64>,
 }
 
-/// The content of `--backup-to`.
+/// What `--backup-to` or `--restore-from` offers to initial members that are about to bootstrap.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum BackupContent {
-    /// There is no such flag, or the backup has no timeline.
+    /// Neither flag is set, or the backup contains no data.
     Empty,
-    /// The point that the founders restore.
+    /// The restore point that the initial members restore, in text form.
     Restorable(String),
-    /// It has data or may have some, and the text says why that is not restored.
+    /// The backup has or may have data that cannot be restored without an operator. The text explains why.
     Blocked(String),
 }
 
-/// What `--backup-to` has of this cluster. The numbers are 0 if there is no backup, or it cannot be read.
+/// How far the backup in `--backup-to` extends for one cluster. `revision` and `segments` are 0 if there is no backup
+/// or it cannot be read.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct BackupEnd {
     pub revision: i64,
-    /// How many segments were ever written.
+    /// How many change log segments the cluster has ever written to the backup.
     pub segments: u64,
-    /// By the clock of this host.
+    /// When the backup was read, in milliseconds since 1970 by this host's clock.
     pub read_at: u64,
 }
 
-/// The input of one decision. The directory and its notes are read after the answers have arrived.
+/// The input of one decision round. The data directory and the persisted state must be read after the poll responses
+/// have arrived.
 pub(crate) struct RoundInput<'a> {
     pub directory: &'a Directory,
     pub persisted: Option<&'a PersistedState>,
     pub space: &'a DiskSpace,
-    /// Why the last step `Serve` could not open the member.
+    /// The damage that kept the last `NextStep::Serve` from opening the member.
     pub damage: Option<&'a Damage>,
-    /// Only after the step `Ask`.
+    /// The poll results. Set only in the round that follows `NextStep::Poll`.
     pub responses: Option<&'a [PeerResponse]>,
-    /// `None` if it has not been read lately.
+    /// What the backup offers to restore. `None` if the backup has not been read recently.
     pub backup: Option<&'a BackupContent>,
-    /// `None` if it has not been read lately.
+    /// How far the backup extends for this cluster. `None` if that has not been read recently.
     pub backup_end: Option<BackupEnd>,
-    /// The time since the start of this process.
+    /// The time since this process started.
     pub uptime: Duration,
-    /// Milliseconds since 1970.
+    /// The current time, in milliseconds since 1970.
     pub clock: u64,
-    /// A random number other than 0, in case a new id is needed.
+    /// A random non-zero number, in case the round needs a new ID.
     pub random: u64,
 }
 
 impl StartFlags {
-    /// This member's name and URLs, without an id.
+    /// Returns this process's name and peer URLs as a membership entry without an ID.
     pub fn as_member(&self) -> ListedMember {
         ListedMember { name: self.name.clone(), urls: self.urls.clone(), ..ListedMember::default() }
     }
@@ -150,7 +157,8 @@ impl StartFlags {
         self.initial_members.iter().any(|member| member.name == self.name)
     }
 
-    /// The refusal for a standby whose other flags would bootstrap a cluster. It applies to a directory without a member.
+    /// Returns the reason to refuse a standby whose other flags would bootstrap a cluster. Applies only if the data
+    /// directory holds no member.
     pub fn standby_bootstrap_error(&self) -> Option<Wait> {
         match self.fixed_state {
             Some(FixedClusterState::New) if self.is_standby => Some(Wait::StandbyIsNew),
@@ -163,7 +171,8 @@ impl StartFlags {
         self.initial_members.iter().flat_map(|member| &member.urls)
     }
 
-    /// Whether a member asks this URL. A report can stop it, so it needs a certificate wherever raft's messages do.
+    /// Returns whether a member may poll `url`, which excludes its own URLs. A report can make a member stop serving,
+    /// so a member whose peer listeners all use TLS does not poll plain-text URLs.
     pub fn may_poll(&self, url: &String) -> bool {
         !(self.urls.contains(url) || (self.needs_tls && url.starts_with("http://")))
     }

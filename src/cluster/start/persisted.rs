@@ -1,5 +1,5 @@
-//! The facts of the decision that must survive a restart: the file `member/auto.json`. They are lost together with the
-//! data directory. Earlier releases ignore the fields that they do not know. Times are milliseconds since 1970.
+//! The state of the startup decision that must survive a restart, stored in `member/auto.json`. It is lost together
+//! with the data directory. Earlier releases ignore fields that they do not know. Times are in milliseconds since 1970.
 
 use std::collections::BTreeSet;
 
@@ -11,34 +11,39 @@ use super::report::{BootstrapPlan, ClusterView, ListedMember};
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(expecting = "struct StartNotes")]
 pub(crate) struct PersistedState {
-    /// The id that this member will have. A cluster that lists it has been founded or joined with this directory.
+    /// The member ID that this process will use. A cluster that lists this ID was bootstrapped or joined with this data
+    /// directory.
     #[serde(rename = "id")]
     pub chosen_id: u64,
-    /// The peer URLs that the id was drawn for. A copy of the directory on another host draws its own.
+    /// The peer URLs for which `chosen_id` was generated. A copy of the data directory on another host sees different
+    /// URLs, and generates its own ID.
     #[serde(default)]
     #[serde(rename = "urls")]
     pub chosen_for_urls: Vec<String>,
-    /// The member of this directory that was removed, until the next one has joined.
+    /// The ID of this directory's member if it was removed from its cluster. Cleared when the process becomes a member
+    /// again.
     #[serde(rename = "removed")]
     pub removed_id: Option<u64>,
-    /// The cluster that was last seen.
+    /// The ID of the last cluster that this process saw.
     #[serde(rename = "cluster")]
     pub last_cluster: Option<u64>,
-    /// The peer URLs of its members. Their silence forbids a founding, even if no flag names them.
+    /// Peer URLs of the last cluster that this process saw. An unreachable one may still hold data, so bootstrapping
+    /// waits until each reports an empty data directory, even if `--initial-cluster` omits it.
     #[serde(rename = "seen")]
     pub last_peer_urls: BTreeSet<String>,
+    /// The plan with which this process has bootstrapped a cluster, or has started to.
     #[serde(rename = "founded")]
     pub bootstrap_plan: Option<BootstrapPlan>,
     #[serde(default)]
     #[serde(rename = "own")]
     pub member: MemberRecord,
-    /// When the recent repairs of this directory began.
+    /// The start times of this data directory's recent repairs.
     #[serde(default)]
     #[serde(rename = "repairs")]
     pub repair_times: Vec<u64>,
 }
 
-/// The notes about one member. They count only while the directory holds it.
+/// The persisted state of one member. It applies only while the data directory holds the member with this ID.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct MemberRecord {
@@ -46,10 +51,12 @@ pub(crate) struct MemberRecord {
     pub id: u64,
     pub lineage: Option<Lineage>,
     pub last_write: Option<LastWrite>,
-    /// This member serves no client while it is set.
+    /// The conflicting cluster because of which this member has stopped serving. The member serves no clients while
+    /// this is set.
     #[serde(rename = "yielded_to")]
     pub fenced_by: Option<ConflictingCluster>,
-    /// The tags of the rivals that cannot stop this member, because an operator has used `--resume` for them.
+    /// The codes that an operator has passed to `--resume`. The conflicting clusters that they identify cannot fence
+    /// this member again.
     #[serde(rename = "resumed")]
     pub resume_codes: BTreeSet<u64>,
     #[serde(rename = "quiet_backup")]
@@ -58,30 +65,31 @@ pub(crate) struct MemberRecord {
     pub code_offer: CodeOffer,
     /// A value of `--continue-alone` that will never be valid again.
     pub spent_code: Option<String>,
-    /// `--force-new-cluster` was refused, so it must not act at a later start that meets only silence.
+    /// `--force-new-cluster` was refused once. The flag must then not act at a later restart at which the peers merely
+    /// fail to respond.
     #[serde(rename = "was_refused")]
     pub was_force_refused: bool,
     pub unfinished: Option<UnfinishedStep>,
-    /// Damage that opening the data may not show.
+    /// Damage that was found earlier, and that opening the data may not reveal again.
     pub damage: Option<Damage>,
-    /// It has asked for its own removal, because of damage.
+    /// This member has requested its own removal, because its WAL is damaged.
     #[serde(rename = "has_resigned")]
     pub requested_removal: bool,
 }
 
-/// A part of a member's data is damaged, unreadable or outdated.
+/// Describes a part of a member's data that is damaged, unreadable or outdated.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Damage {
     pub part: DamagedPart,
     pub cause: String,
-    /// A running member has met it in a read. The disk may have recovered since.
+    /// A running member hit the damage during a read. The disk may have recovered since.
     #[serde(rename = "may_have_passed")]
     pub may_be_transient: bool,
-    /// The entry that a snapshot must have to replace the store.
+    /// The raft index that a snapshot must reach in order to replace the store.
     pub needed_entry: u64,
 }
 
-/// The worst comes last.
+/// The part of a member's data that is damaged, ordered from least to most severe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum DamagedPart {
     Store,
@@ -91,34 +99,35 @@ pub(crate) enum DamagedPart {
     Wal,
 }
 
-/// Upper bounds for the last write of a client in the log.
+/// Upper bounds for the position and time of the last client write in the raft log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct LastWrite {
-    /// Term and index.
+    /// The term and index of the log entry.
     pub entry: (u64, u64),
     pub time: u64,
 }
 
-/// Another history that has taken the place of this member's.
+/// A cluster with a different history that has replaced this member's cluster, and made this member stop serving.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(expecting = "struct Rival")]
 pub(crate) struct ConflictingCluster {
-    /// The number in the code for `--resume`.
+    /// The number that an operator passes to `--resume` to let the fenced member serve again.
     #[serde(rename = "tag")]
     pub resume_code: u64,
     pub members: Vec<ListedMember>,
-    /// An operator has chosen it by `--continue-alone`.
+    /// An operator has created the conflicting cluster with `--continue-alone`.
     #[serde(rename = "is_chosen")]
     pub is_by_code: bool,
-    /// `ClusterView::written_at` of this member when it yielded.
+    /// When the fenced member had last seen a write (`ClusterView::written_at`), as of the time it stopped serving.
     #[serde(rename = "own_written_at")]
     pub local_written_at: Option<u64>,
-    /// No rule reads these two, but 0.4.0 cannot read a report or the notes without them.
+    /// No rule reads `revision` or `is_foreign`, but release 0.4.0 cannot parse a report or `auto.json` without them.
     pub revision: i64,
     pub is_foreign: bool,
 }
 
-/// Since when the backup has had this many segments, and which process has last seen that.
+/// Tracks when the backup last grew, to detect members that are unreachable but still running. The backup has had
+/// `segments` segments since the time `since`, as last seen by the process `run_id`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(expecting = "struct QuietBackup")]
 pub(crate) struct BackupActivity {
@@ -126,7 +135,7 @@ pub(crate) struct BackupActivity {
     pub since: u64,
     #[serde(rename = "process")]
     pub run_id: u64,
-    /// That process has seen another one extend the backup.
+    /// The process `run_id` has seen another process extend the backup.
     pub has_other_writer: bool,
 }
 
@@ -134,17 +143,18 @@ pub(crate) struct BackupActivity {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(expecting = "struct Offer")]
 pub(crate) struct CodeOffer {
-    /// The end of the log that the other fields are about.
+    /// The term and index of the last log entry. The other fields apply only while the log ends there.
     pub entry: (u64, u64),
-    /// When the code was first shown.
+    /// When the recovery code was first shown to the operator.
     #[serde(rename = "since")]
     pub shown_at: Option<u64>,
-    /// How often newer data has withdrawn the code. The code depends on this number.
+    /// How often the recovery code was revoked, for example because a member with newer data returned. The code depends
+    /// on this number.
     #[serde(rename = "withdrawals")]
     pub revocations: u64,
 }
 
-/// A step that the next start repeats.
+/// A step that was started but not completed, and that the next startup must repeat.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum UnfinishedStep {
     #[serde(rename = "Force")]
@@ -161,7 +171,8 @@ impl Damage {
 }
 
 impl PersistedState {
-    /// Notes that this founder has been restored, unless the decision has noted more. `id` is random.
+    /// Records that the initial member `member` was restored. Does nothing if the startup decision has chosen that ID,
+    /// because it has already recorded more. `new_id` must be random.
     pub fn record_restore(&mut self, member: u64, members: Vec<ListedMember>, clock: u64, new_id: u64) {
         if self.chosen_id != member {
             let lineage = Lineage { bootstrapped_at: clock, initial_members: members, ..Lineage::default() };
@@ -173,7 +184,8 @@ impl PersistedState {
         }
     }
 
-    /// Records that the member with this view was removed. `id` is random.
+    /// Records that the member with this view was removed. `new_id` must be random, and is the ID with which the
+    /// process will rejoin.
     pub fn record_removal(&mut self, view: &ClusterView, new_id: u64) {
         (self.chosen_id, self.removed_id, self.last_cluster) =
             (new_id, Some(view.member_id), Some(view.cluster));
@@ -185,7 +197,8 @@ impl PersistedState {
         self.bootstrap_plan.as_ref().is_some_and(|plan| plan.restore_point.is_some())
     }
 
-    /// Whether storing these notes would add anything. An empty record does not.
+    /// Returns whether this state differs from `stored` and must be saved. An empty `MemberRecord` for a new member is
+    /// not a difference.
     pub fn differs_from(&self, stored: Option<&Self>) -> bool {
         let mut stored = stored.cloned().unwrap_or_default();
         if stored.member.id != self.member.id {
@@ -200,21 +213,24 @@ impl MemberRecord {
         Self { id: member, lineage, ..Self::default() }
     }
 
-    /// Keeps the earliest time that is known for an entry, because elections and restarts also touch the log.
+    /// Records the last client write. If its log entry is already recorded, the earlier time is kept, because elections
+    /// and restarts also update the WAL's modification time.
     pub fn record_last_write(&mut self, write: LastWrite) {
         self.last_write = self.last_write.filter(|known| known.entry == write.entry).or(Some(write));
     }
 
-    /// Begins a generation with the data of this view, unless it has begun. Returns its first revision.
+    /// Adds a forced recovery of the member in `view` to the lineage, unless it is already there. Returns the first
+    /// revision after the recovery.
     pub fn start_recovery(&mut self, recovery: ForcedRecovery, view: &ClusterView, clock: u64) -> i64 {
         let recoveries = &mut self.lineage.get_or_insert_default().recoveries;
-        // The decision does not know the revision of a member without a log.
+        // For a member without a WAL, the startup decision did not know the store's revision, so raise it again here.
         let revision = if recovery.revision == 0 {
             0
         } else {
             recovery.revision.max(raised_above(view.revision, clock))
         };
-        // The directory may be an old copy, whose original has used the noted revision.
+        // When repeating an interrupted recovery, update its revision. This directory may be an old copy whose original
+        // has already used the recorded one.
         if let Some(started) = recoveries.last_mut().filter(|last| last.id == recovery.id) {
             started.revision = revision;
             return revision;
@@ -233,7 +249,7 @@ impl MemberRecord {
         revision
     }
 
-    /// The offer for this end of the log.
+    /// Returns the state of the recovery code for a log that ends at `entry`.
     pub fn offer_at(&self, entry: (u64, u64)) -> CodeOffer {
         if self.code_offer.entry == entry {
             self.code_offer

@@ -1,4 +1,5 @@
-//! Asks other members what they hold, all at once, and asks their leader for a change. Decides nothing.
+//! The network side of the startup decision: polls other processes concurrently for their reports, and requests
+//! membership changes from their leader. Makes no decisions.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,23 +20,24 @@ use crate::state::command::MemberChange;
 use crate::wire::etcdserverpb::Member;
 use crate::wire::log::member_change::Kind as Change;
 
-/// The route of a `MemberReport` on the peer URLs.
+/// The HTTP path at which the peer URLs serve a `MemberReport`.
 pub(crate) const REPORT_PATH: &str = "/decklog/report";
-/// Long enough for a resolver that has to ask its second name server.
+/// The full poll timeout. It is long enough for a resolver to fall back to its second name server.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
-/// Silent members delay a restart by this time.
+/// How long unresponsive members delay an ordinary restart.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(2);
 const SERVING_TIMEOUT: Duration = Duration::from_secs(3);
-/// The time of a restart for hosts that are no members. The running member asks them again.
+/// How long a restart waits for non-members once all members have responded. The running member polls them again later.
 const NON_MEMBER_GRACE: Duration = Duration::from_millis(100);
 const CALLBACK_PARAMETER: &str = "caller";
-/// The time for the other answers, once one has a confirmed leader.
+/// How long to wait for the remaining responses once one response shows a confirmed leader.
 const LEADER_GRACE: Duration = Duration::from_millis(500);
 const MAX_REPORT_BYTES: usize = 4 << 20;
 const MAX_ADDRESSES: usize = 256;
 const TOO_SLOW: &str = "timed out";
 
-/// Returns an answer for each URL, and for each address of the service. A service without addresses has one, too.
+/// Polls the requested URLs and the addresses of the service, and returns one result for each. A service name that does
+/// not resolve yields one failed result.
 pub(crate) async fn poll_peers(request: &PollRequest, service: Option<&Url>, tls: &Tls) -> Vec<PeerResponse> {
     let PollRequest { urls, polls_service, timeout: poll_timeout, callback_url } = request;
     let failed =
@@ -45,7 +47,8 @@ pub(crate) async fn poll_peers(request: &PollRequest, service: Option<&Url>, tls
     if let Some(service) = service.filter(|_| *polls_service) {
         match addresses(service).await {
             Ok(addresses) => addresses.into_iter().for_each(|url| {
-                // Certificates have the name of the service, because addresses change.
+                // Peer certificates contain the service's host name instead of its addresses, because the addresses
+                // change.
                 targets.push(
                     Target::of(&url).map(|target| target.with_server_name(Some(service.host().to_owned()))),
                 );
@@ -90,7 +93,8 @@ pub(crate) async fn poll_peers(request: &PollRequest, service: Option<&Url>, tls
     }
 }
 
-/// The URL of a voter of `own` that has a leader. If most voters answer, they count even during an election.
+/// Returns the URL of a voter in `local` that may have a leader. If a majority of the voters responds, returns one of
+/// them even during an election.
 pub(crate) async fn serving_voter(local: &ClusterView, tls: &Tls) -> Option<String> {
     let urls = local.voters().flat_map(|voter| voter.urls.clone()).collect();
     let request = PollRequest { urls, polls_service: false, timeout: PollTimeout::Full, callback_url: None };
@@ -108,17 +112,18 @@ pub(crate) async fn serving_voter(local: &ClusterView, tls: &Tls) -> Option<Stri
         .map(|response| response.url)
 }
 
-/// The URL by which a question asks for a question in return.
+/// Extracts from a poll's query string the URL that the sender wants to be polled at in return.
 pub(super) fn callback_url_in(query: &str) -> Option<String> {
     form_urlencoded::parse(query.as_bytes())
         .find(|(name, _)| name == CALLBACK_PARAMETER)
         .map(|(_, url)| url.into_owned())
 }
 
-/// Asks the leader of a view, or each member in turn if the leader is unknown. `own` are the URLs of this process.
+/// Requests a membership change from the leader of `view`, or from each voter in turn if the leader is unknown.
+/// `own_urls` are the peer URLs of this process.
 ///
 /// # Errors
-/// The answer of each member that was asked.
+/// The error contains the response of each member that was tried.
 pub(crate) async fn request_change(
     view: &ClusterView,
     own_urls: &[String],
@@ -141,7 +146,7 @@ pub(crate) async fn request_change(
     peers::request_change((&known, &own_urls.iter().map(String::as_str).collect()), &change, tls).await
 }
 
-/// The URL of each address of the service.
+/// Resolves the service's host name, and returns a URL for each address.
 async fn addresses(service: &Url) -> Result<BTreeSet<String>, String> {
     let found = timeout(RESPONSE_TIMEOUT, lookup_host((service.host(), service.port()))).await;
     let found = found.map_err(|_elapsed| TOO_SLOW.to_owned())?.map_err(|error| error.to_string())?;
@@ -178,7 +183,8 @@ async fn fetch_report(
     }
 }
 
-/// etcd and earlier releases answer only while they are members, and tell only their list.
+/// Builds a report for etcd or an earlier release. These respond only while they are members, and provide only their
+/// member list.
 fn report_from_member_list(url: &str, known: KnownCluster) -> MemberReport {
     let ids = |ids: Vec<MemberId>| ids.into_iter().map(|id| id.0).collect();
     let view = ClusterView {

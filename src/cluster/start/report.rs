@@ -1,4 +1,5 @@
-//! The answer of a member to the question what it holds. It travels as JSON. Later releases may add optional fields.
+//! The status report that a process publishes on its peer URLs, which describes its flags and its data directory.
+//! Reports are sent as JSON. Later releases may add optional fields.
 
 use std::collections::BTreeSet;
 
@@ -11,177 +12,194 @@ use super::persisted::ConflictingCluster;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct MemberReport {
     pub name: String,
-    /// Its peer URLs. A name may resolve to the address of another member, so the asked URL proves nothing.
+    /// The reporting process's peer URLs. The polled URL does not identify the process, because a host name may resolve
+    /// to another member's address.
     pub urls: Vec<String>,
-    /// Its `--initial-cluster-service`.
+    /// The reporting process's `--initial-cluster-service`.
     pub service: Option<String>,
     #[serde(rename = "holds")]
     pub contents: DirContents,
-    /// Random for each start, so that a member recognises its own answer. Earlier releases send no field from here on.
+    /// A random number generated at each startup, by which a process recognises its own response. Earlier releases send
+    /// neither this field nor the following ones.
     #[serde(default)]
     #[serde(rename = "process")]
     pub run_id: u64,
-    /// 0.4.0 subtracts this from `Force::shown_at`. The largest value keeps it from giving up writes by their time.
+    /// Only for release 0.4.0, which subtracts this value from `ForcedRecovery::code_shown_at`. Sending the maximum
+    /// keeps 0.4.0 from giving up writes based on their time.
     #[serde(default)]
     pub clock: u64,
-    /// Its `--initial-cluster-token`, which may have changed since the founding.
+    /// The reporting process's `--initial-cluster-token`, which may have changed since bootstrap.
     pub token: Option<String>,
-    /// The member in its directory, while `holds` is `Unopened`.
+    /// The view of the member in the data directory, while `contents` is `Unopened`.
     #[serde(rename = "stored")]
     pub stored_view: Option<ClusterView>,
     #[serde(default)]
     #[serde(rename = "standing")]
     pub unopened_reason: UnopenedReason,
-    /// Its `--initial-cluster`, if it holds a member and has `auto`. 0.4.0 reads it under the name `founders`, and would
-    /// yield to an unrelated cluster with an equal list.
+    /// The reporting process's `--initial-cluster`, if it holds a member and is in auto mode. It is not sent under the
+    /// JSON name `founders`, because release 0.4.0 would then fence itself in favour of an unrelated cluster with an
+    /// equal list.
     #[serde(default, rename = "initial_cluster", alias = "founders")]
     pub initial_members: Vec<ListedMember>,
-    /// The URLs in its flags, if it runs and its cluster lists it under others.
+    /// The peer URLs in the flags, if the member is running and its cluster registers it under different ones.
     pub moved_to: Option<Vec<String>>,
-    /// It has a flag that lets it continue alone, and has not decided yet.
+    /// The process has `--force-new-cluster` or a usable `--continue-alone` code, and has not yet decided whether to
+    /// act on it.
     #[serde(default)]
     pub may_force: bool,
-    /// As `Standing::Misplaced`, but also while it has yielded.
+    /// The data directory's member is registered under other peer URLs. Unlike `UnopenedReason::Misplaced`, this is
+    /// also set while the member is fenced.
     #[serde(default)]
     pub is_misplaced: bool,
-    /// It has `--standby`, which it must drop to continue alone.
+    /// The process has `--standby`, which the operator must remove before using `--continue-alone`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_standby_flag: bool,
 }
 
-/// Why a member that is `Unopened` takes no part in elections.
+/// Why a member that reports `DirContents::Unopened` is not taking part in elections.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(expecting = "enum Standing")]
 pub(crate) enum UnopenedReason {
-    /// It will, in a moment.
+    /// The member is starting, and will take part shortly.
     #[default]
     Starting,
-    /// It has yet to receive a snapshot, or cannot read its data.
+    /// The member has not received its first snapshot yet, or cannot read its data.
     WithoutData,
-    /// Its directory is that of a member with other URLs.
+    /// The data directory belongs to a member that is registered under other peer URLs.
     Misplaced,
+    /// The member has stopped serving because of a conflicting cluster.
     #[serde(rename = "Yielded")]
     Fenced(ConflictingCluster),
 }
 
+/// What the data directory of the reporting process contains.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(expecting = "enum Holding")]
 pub(crate) enum DirContents {
     #[serde(rename = "Nothing")]
     Empty {
-        /// A random number, stored before it is told. It becomes the id of the member.
+        /// The random ID that the process will use as a member. It is persisted before it is reported.
         id: u64,
-        /// The peer URLs in its `--initial-cluster`, if it is a founder itself.
+        /// The peer URLs in the process's `--initial-cluster`, if the process is itself an initial member.
         #[serde(rename = "founders")]
         initial_urls: Vec<String>,
-        /// The only cluster that it may found next.
+        /// The only plan with which the process may bootstrap a cluster next.
         plan: Option<BootstrapPlan>,
     },
-    /// It is a member, but has not opened or received its data yet.
+    /// The directory holds a member that has not opened or received its data yet.
     #[default]
     Unopened,
-    /// The data of a member that was removed.
+    /// The directory holds the data of a member that was removed.
     Removed,
     #[serde(rename = "Member")]
     Running(Box<ClusterView>),
 }
 
-/// A cluster as one member knows it.
+/// A cluster as seen by one member, called the reporting member.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct ClusterView {
     pub cluster: u64,
-    /// The id of the member that answers. 0 for etcd and for earlier releases.
+    /// The ID of the reporting member. 0 for etcd and for earlier releases.
     #[serde(rename = "own")]
     pub member_id: u64,
     pub members: Vec<ListedMember>,
     pub removed: Vec<u64>,
-    /// The members that it has met. No message of another member has ever counted here.
+    /// The IDs of the peers that the reporting member has been in contact with. It has never accepted a raft message
+    /// from any other member.
     #[serde(rename = "begun")]
     pub started_peers: Vec<u64>,
     pub leader: Leadership,
+    /// The cluster size set by `decklog resize`.
     #[serde(rename = "size")]
     pub target_size: Option<u32>,
     #[serde(rename = "takes_learner")]
     pub accepts_learner: bool,
-    /// The term and the index of the last entry in its log. Zeros until it has read its data.
+    /// The term and index of the last entry in the reporting member's log. Zeros until the member has read its data.
     pub last_entry: (u64, u64),
-    /// Set if this member has founded the cluster with `auto`.
+    /// Set if the reporting member bootstrapped the cluster in auto mode.
     #[serde(rename = "founded")]
     pub bootstrap_plan: Option<BootstrapPlan>,
     pub lineage: Option<Lineage>,
-    /// 0 if it is unknown, and in a mixed cluster, where it may change.
+    /// The random ID of the reporting member's data directory. 0 if it is unknown, and in a cluster with etcd members,
+    /// where it may change.
     pub incarnation: u64,
-    /// The ids in `begun`, each with its incarnation.
+    /// The member ID and the incarnation (data directory ID) of each peer in `started_peers`.
     #[serde(rename = "met")]
     pub peer_incarnations: Vec<(u64, u64)>,
-    /// The members whose votes it has seen since its start, each with the last such term.
+    /// For each peer whose vote the reporting member has seen since startup, the peer's ID and the last term in which
+    /// it voted.
     pub votes: Vec<(u64, u64)>,
-    /// Its whole log was read, and has no other voter. So the view is current without a leader.
+    /// The reporting member has read its whole log and found no other voter, so this view is current even without a
+    /// leader.
     #[serde(rename = "is_alone")]
     pub is_sole_voter: bool,
     pub revision: i64,
     pub keys: Option<u64>,
-    /// When it last saw a write, and when its log was last touched before this start. Only operators read these times.
+    /// When the reporting member last saw a write. Only shown to operators, and never used by a rule.
     pub written_at: Option<u64>,
+    /// When the reporting member's WAL was last modified before startup, as an upper bound for its last write. Only
+    /// shown to operators.
     pub written_before: Option<u64>,
-    /// See `MemberRecord::resumed`.
+    /// The `--resume` codes of the conflicting clusters that can no longer fence the reporting member.
     #[serde(rename = "resumed")]
     pub resume_codes: BTreeSet<u64>,
-    /// The size of its data.
+    /// The size of the reporting member's data.
     #[serde(rename = "bytes")]
     pub data_bytes: u64,
-    /// Changes its code for `--continue-alone`, unless it is 0.
+    /// If not 0, this number is mixed into the member's `--continue-alone` code, which invalidates codes shown earlier.
     pub code_salt: u64,
 }
 
-/// Ordered by how far a view can be trusted.
+/// What a member knows about its leader, ordered from the least to the most trustworthy view.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Leadership {
     #[default]
     Absent,
-    /// etcd and earlier releases do not tell.
+    /// etcd and earlier releases do not report whether they have a leader.
     Unknown,
-    /// A majority has confirmed this leader since the question, so the view is current.
+    /// A majority has confirmed this leader after the poll request arrived, so the view is current.
     Confirmed(u64),
 }
 
+/// A member as listed in a cluster's membership or in `--initial-cluster`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ListedMember {
     pub id: u64,
-    /// In a view, it is empty until the member has started.
+    /// In a cluster's membership, the name is empty until the member has started.
     pub name: String,
     pub urls: Vec<String>,
     pub is_learner: bool,
-    /// Omitted when false, so that the notes of a cluster without a standby stay as they are.
+    /// Omitted from the JSON when false, so that `auto.json` is unchanged for clusters without a standby.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_standby: bool,
 }
 
-/// Everything that decides the first state of a cluster.
+/// Everything that determines the initial state of a new cluster. All initial members must agree on it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(expecting = "struct FoundingPlan")]
 pub(crate) struct BootstrapPlan {
-    /// Ordered by name.
+    /// The initial members with their chosen IDs, ordered by name.
     #[serde(rename = "founders")]
     pub initial_members: Vec<ListedMember>,
     pub token: String,
-    /// The point in the backup that the cluster is restored from.
+    /// The restore point from which the cluster gets its data. `None` for an empty cluster.
     #[serde(rename = "point")]
     pub restore_point: Option<String>,
 }
 
-/// The result of one question.
+/// The result of polling one URL for its report.
 #[derive(Clone, Debug)]
 pub(crate) struct PeerResponse {
-    /// The peer URL that was asked, or an address of the service.
+    /// The polled peer URL, or an address that `--initial-cluster-service` resolved to.
     pub url: String,
     pub via_service: bool,
     pub report: Result<MemberReport, String>,
 }
 
 impl MemberReport {
-    /// The report of a running member with this view. `self` is the last one of the decision, which has its notes.
+    /// Builds the report of a running member from its live `view`. `self` is the last report of the startup decision,
+    /// which supplies the fields from the persisted state.
     pub fn running(mut self, mut view: ClusterView) -> Self {
         let stored = self.stored_view.take().unwrap_or_default();
         if let Some(entry) = view.member(view.member_id).filter(|_| view.has_data()) {
@@ -208,19 +226,20 @@ impl MemberReport {
         self
     }
 
-    /// The peer URLs in its flags.
+    /// Returns the peer URLs in the reporting process's flags.
     pub fn advertised_urls(&self) -> &[String] {
         self.moved_to.as_ref().unwrap_or(&self.urls)
     }
 
-    /// Whether it holds the data of this member. etcd and earlier releases do not tell their id, so their URL counts.
+    /// Returns whether the reporting process holds the data of `member`. etcd and earlier releases do not report their
+    /// ID, so they are matched by URL.
     pub fn holds_member(&self, member: &ListedMember) -> bool {
         self.data_view().is_some_and(|view| {
             view.member_id == member.id || (view.member_id == 0 && member.has_any_url(&self.urls))
         })
     }
 
-    /// The view of a member that runs.
+    /// Returns the view of the reporting member if it is running.
     pub fn running_view(&self) -> Option<&ClusterView> {
         match &self.contents {
             DirContents::Running(running_view) => Some(running_view),
@@ -228,17 +247,17 @@ impl MemberReport {
         }
     }
 
-    /// The view of the member in its directory, whether that runs or not.
+    /// Returns the view of the member in the reporting process's data directory, whether or not it is running.
     pub fn data_view(&self) -> Option<&ClusterView> {
         self.running_view().or(self.stored_view.as_ref())
     }
 
-    /// Whether it serves its data, or is about to.
+    /// Returns whether the reporting member serves its data, or is about to.
     pub fn is_active(&self) -> bool {
         self.unopened_reason == UnopenedReason::Starting && self.data_view().is_some()
     }
 
-    /// Whether it has data, and cannot tell yet how new that is.
+    /// Returns whether the reporting member has data, but has not yet read how recent it is.
     pub fn is_opening(&self) -> bool {
         self.contents == DirContents::Unopened
             && self.unopened_reason != UnopenedReason::WithoutData
@@ -247,7 +266,8 @@ impl MemberReport {
 }
 
 impl BootstrapPlan {
-    /// Covers the random ids of all founders, so two clusters never have one id.
+    /// Returns the ID of the planned cluster. It is a hash that covers the random IDs of all initial members, so two
+    /// clusters never share an ID.
     pub fn cluster_id(&self) -> u64 {
         let ids: Vec<String> = self.initial_members.iter().map(|member| format!("{:x}", member.id)).collect();
         digest(&format!(
@@ -272,14 +292,16 @@ impl ClusterView {
         self.members.iter().any(|member| member.is_same_host(wanted))
     }
 
-    /// The founders in the flags of the member with this name, unless most are members anyway. It expects to be in their
-    /// cluster. A few that are left in a list may be hosts that another cluster has by now.
+    /// Returns the initial members that the member `name` still expects to join its cluster, given its
+    /// `--initial-cluster` list. That is the whole list, or nothing if most of the list already are members. The few
+    /// remaining entries may then be retired hosts that belong to another cluster.
     pub fn expected_members<'a>(&self, name: &str, initial: &'a [ListedMember]) -> &'a [ListedMember] {
         let known = initial.iter().filter(|member| self.lists(member) || member.name == name);
         if known.count() > initial.len() / 2 { &[] } else { initial }
     }
 
-    /// Whether it has no other member, and has never met one. The small files tell that, although they lack removals.
+    /// Returns whether the reporting member is the only member and has never been in contact with a peer. The metadata
+    /// files suffice for this check, although they do not record removals.
     pub fn seems_always_alone(&self) -> bool {
         self.members.len() == 1 && self.started_peers.is_empty()
     }
@@ -292,47 +314,51 @@ impl ClusterView {
         self.lineage.as_ref().map_or(&[], |lineage| &lineage.recoveries)
     }
 
-    /// Counts the forces that an operator marked as a drill. A drill has a higher count than its source.
+    /// Counts the forced recoveries that an operator marked as a drill. A drill has a higher count than the cluster it
+    /// was copied from.
     pub fn drill_count(&self) -> usize {
         self.recoveries().iter().filter(|recovery| recovery.is_drill).count()
     }
 
-    /// One number for the cluster and its generation.
+    /// Returns a number that identifies the cluster and its last forced recovery.
     pub fn history_id(&self) -> u64 {
         self.cluster ^ self.recoveries().last().map_or(0, |recovery| recovery.id)
     }
 
-    /// The token of the founders, if this member knows it.
+    /// Returns the token with which the cluster was bootstrapped, if the reporting member knows it.
     pub fn token(&self) -> Option<&String> {
         let of_lineage = self.lineage.as_ref().and_then(|lineage| lineage.token.as_ref());
         of_lineage.or(self.bootstrap_plan.as_ref().map(|plan| &plan.token))
     }
 
-    /// A view from the small files has no revision, but it has the first one of its generation.
+    /// Returns the highest revision that this view knows of. A view from the metadata files has no current revision,
+    /// but does have the first revision after each forced recovery.
     pub fn highest_revision(&self) -> i64 {
         self.recoveries().iter().map(|recovery| recovery.revision).fold(self.revision, i64::max)
     }
 
+    /// Returns whether a majority has just confirmed the reporting member's leader, which makes this view current.
     pub fn is_confirmed(&self) -> bool {
         matches!(self.leader, Leadership::Confirmed(_))
     }
 
-    /// Whether this view has no trace of a member that was added before the question. A current view of the same
-    /// history would list it, or have removed it.
+    /// Returns whether this view is current, but lists `id` neither as a member nor as removed. For a member that was
+    /// added before the poll, this proves that it belongs to a different history.
     pub fn has_no_record_of(&self, id: u64) -> bool {
         (self.is_confirmed() || self.is_sole_voter)
             && self.member(id).is_none()
             && !self.removed.contains(&id)
     }
 
-    /// Whether the cluster has continued without this member.
+    /// Returns whether the cluster has continued without the member `id`.
     pub fn has_dropped(&self, id: u64) -> bool {
         self.removed.contains(&id) || self.has_no_record_of(id)
     }
 }
 
 impl ListedMember {
-    /// The scheme does not count, because it differs while a cluster turns TLS on.
+    /// Returns whether this member has one of `urls`. The scheme is ignored, because it differs while a cluster is
+    /// switching to TLS.
     pub fn has_any_url(&self, urls: &[String]) -> bool {
         fn address(url: &str) -> &str {
             url.strip_prefix("http://").or(url.strip_prefix("https://")).unwrap_or(url)
@@ -340,13 +366,14 @@ impl ListedMember {
         self.urls.iter().any(|own| urls.iter().any(|url| address(url) == address(own)))
     }
 
-    /// Whether both have one name and a common URL. A member that has not started yet fits any name.
+    /// Returns whether the two entries have the same name and share a URL. A member that has not started yet has no
+    /// name, and matches any.
     pub fn is_same_host(&self, other: &Self) -> bool {
         (self.name == other.name || self.name.is_empty() || other.name.is_empty())
             && self.has_any_url(&other.urls)
     }
 
-    /// The name, or else the URLs.
+    /// Returns the member's name for messages, or its URLs if it has no name yet.
     pub fn label(&self) -> String {
         if self.name.is_empty() { self.urls.join(" ") } else { self.name.clone() }
     }
@@ -361,7 +388,8 @@ impl PeerResponse {
         self.report.as_ref().ok()?.running_view()
     }
 
-    /// See `MemberReport::data`.
+    /// Returns the report and the view of the member in the polled process's data directory, whether or not it is
+    /// running.
     pub fn report_and_view(&self) -> Option<(&MemberReport, &ClusterView)> {
         let report = self.report.as_ref().ok()?;
         Some((report, report.data_view()?))

@@ -1,5 +1,5 @@
-//! A member's view of its cluster, from its files or from the running stages. Every running member reports, also without
-//! `auto`, so that a cluster can change to it member by member.
+//! Builds a member's view of its cluster, either from its metadata files or from the running server. Running members
+//! publish reports outside auto mode as well, so that a cluster can switch to auto mode one member at a time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::state::mvcc::Reader;
 use crate::storage::datadir::{KnownMembers, MemberIdentity};
 use crate::wire::etcdserverpb::Member;
 
-/// How long a report waits for the confirmation of the leader.
+/// How long a report waits for a majority to confirm the leader.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) struct Reporter {
@@ -28,7 +28,7 @@ pub(crate) struct Reporter {
 }
 
 impl Reporter {
-    /// Answers a request with this query.
+    /// Returns the report for an HTTP request with the query string `query`.
     pub async fn report(&self, query: Option<&str>) -> MemberReport {
         let view = self.local_view().await;
         self.status.report(query).running(view)
@@ -59,7 +59,8 @@ impl Reporter {
         }
     }
 
-    /// With `auto`: why this member is neither a voter nor a standby that serves clients.
+    /// In auto mode, returns why this member is not ready. Returns `None` for a serving voter or standby, and outside
+    /// auto mode.
     pub fn why_not_ready(&self) -> Option<String> {
         let reason = self.status.is_auto().then(|| self.status.reason())?;
         reason.or_else(|| match self.members.get(self.identity.member) {
@@ -77,7 +78,7 @@ impl Reporter {
         self.consensus.status().leader != MemberId(0)
     }
 
-    /// The number of members, if this one has its data, a leader, and a link to every other one.
+    /// Returns the number of members if this member has its data, has a leader and is connected to every peer.
     pub fn settled(&self) -> Option<usize> {
         let (members, own) = (self.members.now(), self.identity.member);
         let is_connected =
@@ -88,7 +89,7 @@ impl Reporter {
     }
 }
 
-/// The view in the small files of a data directory.
+/// Returns the view of the cluster according to a data directory's metadata files, `decklog.json` and `members.json`.
 pub(crate) fn stored_view(identity: &MemberIdentity, known: &KnownMembers) -> ClusterView {
     let members = known.members().unwrap_or_else(|| identity.members.clone());
     let peer_incarnations = known.incarnations();

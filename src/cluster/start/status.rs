@@ -1,4 +1,4 @@
-//! The last result of the decision, as probes, systemd and other members see it.
+//! Publishes the latest result of the startup decision to health probes, systemd and other members.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,14 +16,15 @@ const STARTING: &str = "this member is opening its data, or waiting to sync with
 /// An unchanged reason is logged again after this time.
 const REPEAT_AFTER: Duration = Duration::from_secs(60);
 
-/// Cheap to clone. A lock, because the threads that answer differ from the one that decides.
+/// The shared startup status of this process. Clones are cheap and share it. It needs a lock, because probes and polls
+/// are served on other threads than the one that decides.
 #[derive(Clone)]
 pub(crate) struct StartStatus(Arc<Mutex<Shared>>);
 
 /// Why a standby of an etcd cluster cannot provide a complete backup.
 #[derive(Clone, PartialEq)]
 pub(crate) struct StandbyFault {
-    /// The check of `/readyz` that fails.
+    /// The name of the `/readyz` check that fails.
     pub check: &'static str,
     pub reason: String,
 }
@@ -60,7 +61,7 @@ impl Shared {
     }
 }
 
-/// Logs why a member waits, when the reason changes and each minute.
+/// Logs why a member is waiting, whenever the reason changes and once a minute while it does not.
 #[derive(Default)]
 pub(crate) struct WaitLog {
     reason: String,
@@ -69,14 +70,15 @@ pub(crate) struct WaitLog {
 }
 
 impl StartStatus {
-    /// Until the directory has been read, the member counts as one that opens its data.
+    /// Creates the status. Until the data directory has been read, the process reports itself as a member that is
+    /// opening its data.
     pub fn new(flags: &StartFlags) -> Self {
         let StartFlags { name, urls, service, fixed_state, .. } = flags.clone();
         let report = MemberReport { name, urls, service, ..MemberReport::default() };
         Self(Arc::new(Mutex::new(Shared { is_auto: fixed_state.is_none(), report, ..Shared::default() })))
     }
 
-    /// From now on, `systemctl status` shows why the member is not ready. `socket` is the value of `NOTIFY_SOCKET`.
+    /// Makes `systemctl status` show why the member is not ready. `socket` is the value of `NOTIFY_SOCKET`.
     pub fn report_to_systemd(&self, socket: Option<String>) {
         let mut shared = self.0.lock();
         shared.notify_socket = socket;
@@ -87,7 +89,7 @@ impl StartStatus {
         self.0.lock().is_auto
     }
 
-    /// Answers a request with this query.
+    /// Returns the last published report for an HTTP request, and records the callback URL in `query`, if any.
     pub fn report(&self, query: Option<&str>) -> MemberReport {
         self.record_caller(query.and_then(callback_url_in).into_iter().collect());
         self.0.lock().report.clone()
@@ -97,7 +99,7 @@ impl StartStatus {
         self.0.lock().report = report;
     }
 
-    /// Why the member is not ready, as far as the start and the other members tell.
+    /// Returns why the member is not ready, as far as startup and the peers' reports show.
     pub fn reason(&self) -> Option<String> {
         self.0.lock().reason().map(str::to_owned)
     }
@@ -128,7 +130,8 @@ impl StartStatus {
         shared.show_in_systemd();
     }
 
-    /// Takes the present revision, and returns when it last rose. The replay of the log at the start does not count.
+    /// Records the current revision, and returns when the revision last increased. Replaying the WAL at startup does
+    /// not count as an increase.
     pub fn record_revision(&self, revision: i64) -> Option<u64> {
         let mut shared = self.0.lock();
         if shared.serves_clients && shared.revision < revision {
@@ -137,7 +140,8 @@ impl StartStatus {
         shared.written_at
     }
 
-    /// Notes the peer URLs of a member that has tried to reach a member at this address.
+    /// Records the peer URLs of a process that has tried to reach a member at this address, so that the next round
+    /// polls it.
     pub fn record_caller(&self, urls: Vec<String>) {
         add_caller_urls(&mut self.0.lock().callers, urls);
     }
@@ -148,7 +152,7 @@ impl StartStatus {
 }
 
 impl WaitLog {
-    /// Returns how long the reason has been the same.
+    /// Logs `reason` if it has changed or is due to be repeated. Returns how long the reason has been unchanged.
     pub fn log(&mut self, reason: &str) -> Duration {
         let now = Instant::now();
         let since = match self.times.filter(|_| self.reason == reason) {
@@ -162,7 +166,7 @@ impl WaitLog {
     }
 }
 
-/// The clock of this host, in milliseconds since 1970.
+/// Returns this host's clock, in milliseconds since 1970.
 pub(crate) fn unix_millis() -> u64 {
     SystemTime::now()
         .duration_since(UNIX_EPOCH)

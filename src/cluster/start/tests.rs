@@ -1,6 +1,7 @@
-//! A seeded simulation of the real decision, and of the real choice in a backup. Each question, decision and step of a
-//! process is an event of its own, and opening data takes seconds. `faults` has the failures and the mistakes that come
-//! between them, `promises` the checks, and `operator` ends each wait by the words of its message.
+//! A seeded simulation that runs the real startup decision and the real choice of a restore point. Each poll request,
+//! decision and step of a process is a separate event, and opening data can take seconds. `faults` injects failures and
+//! operator mistakes between these events, `promises` checks the guarantees, and `operator` resolves each wait by
+//! following its message.
 //!
 //! A single run, as with `DECKLOG_SCALE=0`, prints its events.
 
@@ -28,14 +29,15 @@ use crate::tests::seeds::{cases, seed};
 use process::SimulatedProcess;
 use replica::Replica;
 
-/// Production has up to five hosts. The last one is for a second cluster, or for a standby.
+/// The number of simulated hosts. The production cluster uses up to five. The last is for a second cluster or a
+/// standby.
 const HOSTS: usize = 6;
 const SPARE: usize = HOSTS - 1;
 const RUNS: u64 = 100;
-/// With this many runs, each kind of event must have happened.
+/// With at least this many runs, every kind of event must have occurred.
 const RUNS_FOR_COVERAGE: u64 = 2000;
 const KINDS_OF_EVENTS: usize = 33;
-/// The runs of the gate have each of these dozens of times.
+/// Events that each occur dozens of times in the default number of runs, so the test always requires them.
 const FREQUENT_EVENTS: &[&str] = &[
     "foundings",
     "lost volumes",
@@ -50,21 +52,21 @@ const FREQUENT_EVENTS: &[&str] = &[
     "drills",
     "intruders",
 ];
-/// All times are milliseconds. An election timeout is a second.
+/// The length of one simulation step. All simulated times are in milliseconds, and the election timeout is one second.
 const TICK: u64 = 100;
 const SECOND: u64 = 1000;
 const TIME_WITH_FAULTS: u64 = 60 * SECOND;
 
-/// The faults of a run.
+/// The kind of faults that a run injects.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Scenario {
-    /// Restarts, cuts, a lost minority, and changes of the size.
+    /// Restarts, network partitions, the loss of a minority, and resizes.
     Ordinary,
-    /// Mistakes on one host of a healthy cluster.
+    /// Operator mistakes on one host of a healthy cluster.
     OneHostMistakes,
-    /// All of these on all hosts, lost majorities, forces and restores.
+    /// Failures and mistakes on all hosts, plus lost majorities, forced recoveries and restores.
     Disasters,
-    /// Another cluster or an old copy answers at addresses that production knows: see `intruders`.
+    /// Another cluster or an old copy responds at addresses that the production cluster knows.
     AddressConflicts,
 }
 
@@ -75,7 +77,7 @@ struct Volume {
     set_aside: Vec<(SetAsideDir, Replica)>,
 }
 
-/// A second cluster, which has taken the address of a host.
+/// An unrelated single-member cluster that has taken over the address of a host.
 #[derive(Clone, Copy)]
 struct ForeignCluster {
     has_same_name: bool,
@@ -83,7 +85,7 @@ struct ForeignCluster {
     uses_backup: bool,
 }
 
-/// Flags that were written for one host, and that do not follow the size of production.
+/// Flags that were written for one host, and that do not change when the production cluster is resized.
 struct FixedFlags {
     initial_hosts: Vec<usize>,
     token: &'static str,
@@ -94,16 +96,16 @@ struct SimulatedHost {
     process: Option<Box<SimulatedProcess>>,
     volume: Volume,
     mounted_at: u64,
-    /// Its own volume, while it has another one.
+    /// The host's own volume, while a different one is mounted.
     original: Option<Volume>,
-    /// When the shelved volume is mounted under the waiting process.
+    /// When the host's own volume gets mounted underneath the process that is already running.
     mounts_late_at: Option<u64>,
     down_until: u64,
     address: usize,
     clock_offset: u64,
     foreign: Option<ForeignCluster>,
     fixed_flags: Option<FixedFlags>,
-    /// Its `--resume`, which stays set.
+    /// The host's `--resume` code, which stays set across restarts.
     resume: Option<u64>,
 }
 
@@ -112,23 +114,23 @@ struct World {
     scenario: Scenario,
     now: u64,
     hosts: [SimulatedHost; HOSTS],
-    /// The hosts of production that exist. The others keep their volumes.
+    /// The number of production hosts that currently exist. Hosts beyond that number keep their volumes.
     replicas: usize,
-    /// The size that the operator is changing to.
+    /// The cluster size that the operator is resizing to.
     target: usize,
     has_service: bool,
-    /// `--initial-cluster` always names only the first host.
+    /// `--initial-cluster` always lists only the first host.
     lists_one_member: bool,
     has_faults: bool,
-    /// The spare host has `--standby`, until there is a code.
+    /// The spare host runs with `--standby`, until a recovery code is set.
     has_standby: bool,
     conflict: Option<address_conflicts::AddressConflict>,
-    /// The hosts that no intruder may stop.
+    /// The hosts that must keep serving, whatever else responds at their cluster's addresses.
     production: Vec<usize>,
     partitions: BTreeSet<(usize, usize)>,
-    /// `--continue-alone` of all hosts.
+    /// The value of `--continue-alone` on all hosts.
     code: Option<String>,
-    /// A host, and an earlier copy of its volume.
+    /// A host, and an earlier copy of its volume for a later rollback.
     old_copy: Option<(usize, Volume)>,
     backup: Option<backup::SimulatedBackup>,
     facts: promises::Facts,
@@ -170,7 +172,7 @@ impl World {
         let replicas =
             [1, 3, 3, 3, 5][random.random_range(usize::from(scenario == Scenario::OneHostMistakes)..5)];
         let lists_one_member = random.random_ratio(1, 4) && scenario != Scenario::AddressConflicts;
-        // The clocks are up to a day apart.
+        // The hosts' clocks differ by up to a day.
         let host = |address| {
             let clock_offset = 1_800_000_000_000 + random.random_range(0..86_400_000);
             SimulatedHost { address, clock_offset, ..SimulatedHost::default() }
@@ -253,7 +255,7 @@ impl World {
         })
     }
 
-    /// Whether all hosts of production vote in one cluster, and are in sync.
+    /// Returns whether all production hosts are voters of one cluster, and are in sync with its leader.
     fn is_complete(&self) -> bool {
         let is_complete = |host| {
             self.running(host).is_some_and(|own| own.is_voter() && own.voters().count() >= self.target)

@@ -1,5 +1,6 @@
-//! Every reason why a start waits or is refused, with its text. The reader may have just been woken, so each text says
-//! what was found, and then a step that works if it is followed literally. The operator of the simulation does just that.
+//! Every reason why startup waits or is refused, with its message. The reader may be an operator who has just been
+//! paged, so each message says what was found, and then gives a remedy that works if followed literally. The simulated
+//! operator in `tests` follows the messages in exactly that way.
 
 use super::report::{ClusterView, ListedMember, MemberReport};
 use crate::backup::format_time;
@@ -93,7 +94,7 @@ pub(crate) enum Wait {
     #[error("--force-new-cluster is deferred. Wait until {0} has opened its data. If it cannot, stop {0}")]
     ForceDeferred(String),
 
-    // The directory or the process is in the wrong place
+    // A data directory or a process on the wrong host
     #[error(
         "{HOLDS} {0}. That member is running, so this is a copy. Mount this host's volume, or see {WRONG_VOLUME}"
     )]
@@ -125,7 +126,7 @@ pub(crate) enum Wait {
     )]
     DuplicateProcess,
 
-    // Damage. Each text begins with its cause.
+    // Damaged data. Each message starts with the cause.
     #[error("{0}: wipe its data directory and start it with --rejoin")]
     OutdatedWal(String),
     #[error(
@@ -159,7 +160,7 @@ pub(crate) enum Wait {
     )]
     FailingDisk { cause: String, repairs: usize, minutes: u64 },
 
-    // Founding
+    // Bootstrap
     #[error("{0}")]
     UrlMismatch(String),
     #[error(
@@ -291,7 +292,8 @@ pub(crate) enum Wait {
     StandbyHasSpentCode,
 }
 
-/// The first half of `Wait::Both`. After an address change, it omits `member update`, which needs a quorum.
+/// Returns the first half of the message for `Wait::MisplacedWithoutQuorum`. After an address change, it omits the
+/// advice to run `member update`, which needs a quorum.
 fn without_quorum(misplacement: &Wait) -> String {
     match misplacement {
         Wait::ChangedAddress { found, .. } => {
@@ -301,7 +303,8 @@ fn without_quorum(misplacement: &Wait) -> String {
     }
 }
 
-/// The last resort of `Wait::NoMajority`. `revision` is that of the survivor, and `saved` that of the backup.
+/// Returns the last-resort remedy in the message for `Wait::NoMajority`. `revision` is the survivor's revision, and
+/// `saved` is the backup's.
 pub(super) fn remedy_for_loss(survivor: &MemberReport, code: &str, revision: i64, saved: i64) -> String {
     let (name, suffix) = (&survivor.name, if survivor.is_misplaced { MOVED_SUFFIX } else { "" });
     let flag = format!("with --continue-alone={code}{suffix}; writes that only they had are then lost");
@@ -324,7 +327,8 @@ pub(super) fn remedy_for_loss(survivor: &MemberReport, code: &str, revision: i64
     )
 }
 
-/// The log line about a rival. It is no wait, because a side with a majority keeps serving.
+/// Returns the log message about a conflicting cluster. It is not a `Wait`, because a side that has a majority keeps
+/// serving.
 pub(super) fn split_brain(remote: &MemberReport, local: &str, other: &str) -> String {
     format!(
         "split brain: {} has different data from this member. This side: {local}. The other side: {other}. Decklog \
@@ -334,7 +338,8 @@ pub(super) fn split_brain(remote: &MemberReport, local: &str, other: &str) -> St
     )
 }
 
-/// The facts by which an operator chooses a side. A member that was down has missed writes, so its mates count, too.
+/// Describes one side of a split brain, with the facts that an operator needs to choose a side. A member that was down
+/// has missed writes, so the time of the last write also comes from its `peers`.
 pub(super) fn describe_side<'a>(
     view: &'a ClusterView,
     peers: impl IntoIterator<Item = &'a ClusterView>,

@@ -1,5 +1,6 @@
-//! The data with which founders begin when all are empty: a point of their own backup, or of `--restore-from`.
-//! `backup/choice` has the rules. This file reads for them, words their doubts, and restores.
+//! Finds and restores the data that a cluster starts with when all initial members are empty: a restore point from the
+//! cluster's own backup, or the data in `--restore-from`. The rules for choosing a restore point are in
+//! `backup/choice`. This module reads the backup for them, formats their messages, and performs the restore.
 
 use std::fmt;
 use std::path::Path;
@@ -18,9 +19,10 @@ use crate::server;
 use crate::state::etcd_files::{self, Restore};
 use crate::storage::datadir::MemberIdentity;
 
-/// The backup is read again after this time.
+/// How long a reading of the backup is reused before the backup is read again.
 const MAX_AGE: Duration = Duration::from_secs(5);
-/// An obstacle may last for days, so reading takes only one of this many parts of that time.
+/// A blocked restore may wait for days. To limit the load on the backup, the pause before the next reading is at least
+/// this many times as long as the last reading took.
 const RETRY_FACTOR: u32 = 5;
 
 #[derive(Debug, thiserror::Error)]
@@ -47,20 +49,20 @@ pub(in crate::server) enum Error {
 
 pub(in crate::server) struct BackupReader {
     config: Config,
-    /// With the time until which it counts.
+    /// The last reading of the backup, and the time at which it expires.
     last: Option<(BackupContent, Instant)>,
-    /// The point of the reading before.
+    /// The restore point that the previous reading found, to detect a backup that is still growing.
     previous: Option<String>,
 }
 
-/// The data that founders agree on, by its text.
+/// The data that a new cluster starts with. The initial members agree on it by comparing its text form.
 enum InitialData {
     OwnBackup(RestoreTarget),
     Source(RestoreTarget),
     Snapshot { digest: String, raised: i64 },
 }
 
-/// A backup after its listing.
+/// An open backup whose timelines have been listed.
 struct Listing {
     archive: Archive,
     timelines: Vec<Timeline>,
@@ -72,7 +74,8 @@ impl BackupReader {
         Self { config: config.clone(), last: None, previous: None }
     }
 
-    /// `None` unless it was read lately. A content stays until a decision has used it, however slow the survey is.
+    /// Returns the last reading, or `None` if the backup must be read again. An expired reading is returned one last
+    /// time, so that a slow poll cannot make every reading expire before it is used.
     pub fn content(&mut self) -> Option<BackupContent> {
         let member = &self.config.member;
         match &self.last {
@@ -106,10 +109,10 @@ impl BackupReader {
         self.last = Some((content, Instant::now() + age));
     }
 
-    /// Creates the data directory of a founder.
+    /// Creates the data directory of an initial member by restoring `point`.
     ///
     /// # Errors
-    /// See `Error`. The directory then has the mark of an unfinished restore.
+    /// See `Error`. After an error, the directory is still marked as an unfinished restore.
     pub async fn restore(
         &self,
         config: &Config,
@@ -123,7 +126,7 @@ impl BackupReader {
     }
 }
 
-/// What `--backup-to` has of a cluster. Blocks.
+/// Reads how far the backup in `--backup-to` extends for a cluster. Does blocking I/O.
 ///
 /// # Errors
 /// `Archive`.
@@ -138,7 +141,8 @@ pub(in crate::server) fn end_of(config: &Config, cluster: u64) -> Result<BackupE
     })
 }
 
-/// `None` if the founders begin empty. The error is the reason to wait, with its remedy.
+/// Chooses the data to restore, or returns `None` if the cluster starts empty. An error is the reason to wait,
+/// including its remedy.
 fn choose_initial_data(config: &Config) -> Result<Option<InitialData>, String> {
     let (flags, configured_id) = (&config.member.features.restore, config.member.cluster_id.0);
     let location =
@@ -198,7 +202,8 @@ fn choose_initial_data(config: &Config) -> Result<Option<InitialData>, String> {
     }
 }
 
-/// The data in `--restore-from`, and its description. Its revision is also raised above those in the `own` backup.
+/// Returns the data in `--restore-from`, and its description. The restored revision is also raised above all revisions
+/// in the cluster's `own` backup, so that clients never see one reused.
 fn choose_from_source(
     source: &RestoreSource,
     configured_id: u64,
@@ -264,7 +269,7 @@ fn restore(config: &Config, text: &str) -> Result<(), Error> {
     Ok(())
 }
 
-/// Returns the raised revision.
+/// Restores `point` into the data directory, and returns the raised revision that the cluster starts at.
 fn restore_point(
     config: &Config,
     Listing { archive, .. }: &Listing,
@@ -292,7 +297,7 @@ fn snapshot_file(source: &RestoreSource) -> Option<&Path> {
     }
 }
 
-/// The digest and the revision of an intact snapshot.
+/// Verifies a snapshot file, and returns its digest and revision.
 fn identify(file: &Path) -> Result<(String, i64), Error> {
     let digest = etcd_files::checked_digest(file, &mut |_| {})?;
     Ok((hex(&digest), Restore::open(file, None)?.revision().0))
@@ -309,7 +314,8 @@ impl Listing {
         Ok(Self { summary: archive.summary(&timelines)?, archive, timelines })
     }
 
-    /// Reads the earlier timelines only if they become candidates.
+    /// Chooses a restore point, verifying timelines from the newest backwards. An older timeline is read only if the
+    /// newer ones leave the choice open.
     fn choose(&mut self, configured_id: u64, code: Option<&str>) -> Result<RestoreChoice, Error> {
         for (index, timeline) in self.timelines.iter().enumerate().rev() {
             self.summary.timelines[index] = self.archive.verified_summary(timeline)?;

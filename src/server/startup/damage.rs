@@ -1,6 +1,7 @@
-//! With `auto`, damage does not end the process. This module tells it from other errors, and hands it to the decision:
-//! directly at a start, and through the notes from a running member. A failed write is no damage, because a new copy
-//! would fail, too.
+//! Distinguishes damaged data from other errors, and passes it to the startup decision. In auto mode, damage leads to a
+//! repair instead of terminating the process. Damage found at startup is passed directly, and damage found by a running
+//! member is passed through `auto.json`. A failed write does not count as damage, because writing a new copy would fail
+//! as well.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -17,12 +18,12 @@ use crate::server::repair_store::{fetch_store, reason_to_keep_store, set_store_a
 use crate::storage;
 use crate::storage::datadir::{self, DataDir, DataDirPaths};
 
-/// A damaged member that waits opens its data again, because a disk may recover or be mounted late. The pause is this
-/// many times as long as the last attempt, which spares a failing disk.
+/// A member that waits because of damage retries opening its data, because the disk may recover or be mounted late. To
+/// spare a failing disk, the pause is this many times as long as the last attempt took.
 const RETRY_FACTOR: u32 = 10;
 const MIN_RETRY_PAUSE: Duration = Duration::from_secs(10);
 
-/// The damage that has kept a member from opening.
+/// The damage that has kept a member from opening, and when to try again.
 pub(super) struct FoundDamage {
     pub damage: Damage,
     pub retry_at: Instant,
@@ -30,7 +31,8 @@ pub(super) struct FoundDamage {
 }
 
 impl Startup {
-    /// `None` if the member is damaged, and the decision has yet to learn that.
+    /// Opens the WAL and the store. If they are damaged, records the damage for the next decision round and returns
+    /// `None`. If the decision already knew of the damage, returns the error.
     pub(super) async fn open_if_intact(&mut self) -> Result<Option<Opening>, Error> {
         (self.lock, self.inspected) = (None, None);
         self.status.end_wait();
@@ -53,14 +55,15 @@ impl Startup {
         }
     }
 
-    /// See `NextStep::RepairStore`.
+    /// Moves the damaged store aside and fetches a snapshot from a peer. If `needed_bytes` is set, stores from earlier
+    /// repairs may be deleted to free that much space.
     pub(super) async fn repair_store(&mut self, cause: &str, needed_bytes: Option<u64>) -> Result<(), Error> {
         (self.lock, self.inspected) = (None, None);
         let is_empty = self.damage.as_ref().is_some_and(|found| found.store_is_empty);
         let repair = async {
             let mut wal = self.open_wal()?;
             if let Some(reason) = reason_to_keep_store(&mut wal, is_empty, &self.tls).await? {
-                // An attempt that has found no source does not count as a repair.
+                // An attempt that finds no peer with a snapshot does not count towards the daily limit on repairs.
                 self.decider.persisted.repair_times.pop();
                 self.wait(&format!("{cause}. This member keeps its data, because {reason}")).await;
                 return Ok(());
@@ -77,7 +80,8 @@ impl Startup {
         repaired.or_else(|error| self.remember_damage(error, 0, Duration::ZERO))
     }
 
-    /// Creates the file for votes, which also shows later starts that there were notes. A full disk may prevent both.
+    /// Saves `auto.json` and creates the vote file, unless the vote file exists. That file also tells later startups
+    /// that `auto.json` must exist. A failure, such as a full disk, is only logged.
     pub(super) async fn create_vote_file(&mut self, data_dir: &DataDir) {
         let file = data_dir.vote_file();
         if file.read().is_none()
@@ -93,8 +97,10 @@ impl Startup {
         Ok(wal)
     }
 
+    /// Stores `error` as damage for the next decision round.
+    ///
     /// # Errors
-    /// The error itself, unless it is damage.
+    /// Returns `error` if it does not indicate damage.
     fn remember_damage(&mut self, error: Error, needed_entry: u64, took: Duration) -> Result<(), Error> {
         let Some(damage) = damage_of(&self.config, &error) else { return Err(error) };
         let damage = Damage { needed_entry, ..damage };
@@ -104,7 +110,7 @@ impl Startup {
     }
 }
 
-/// Records the damage that has stopped a member. Returns whether a new start can heal it.
+/// Records in `auto.json` the damage that has stopped a running member. Returns whether a restart can repair it.
 pub(in crate::server) fn record_damage(config: &Config, error: &Error) -> bool {
     let may_repair = config.member.auto.is_some() && !config.member.force_new_cluster;
     let Some(damage) = damage_of(config, error).filter(|_| may_repair) else { return false };
@@ -126,7 +132,8 @@ pub(in crate::server) fn record_damage(config: &Config, error: &Error) -> bool {
     })
 }
 
-/// The cause leaves out the remedies of the error, which are for members without `auto`.
+/// Returns the damage that `error` indicates, if any. The cause omits the remedies in the error's message, because they
+/// do not apply in auto mode.
 fn damage_of(config: &Config, error: &Error) -> Option<Damage> {
     let paths = DataDirPaths::of(&config.data_dir, config.wal_dir.as_deref());
     let is_in_wal =
@@ -135,14 +142,15 @@ fn damage_of(config: &Config, error: &Error) -> Option<Damage> {
     let cause = match error {
         Error::DamagedLog(fault) => fault.to_string(),
         Error::DataDir(datadir::Error::LogGone { path }) => format!("the raft log in {path} is gone"),
-        // The disk of the log was mounted only after its member had been replaced.
+        // The WAL belongs to a former member of this directory: its disk was mounted only after that member had been
+        // replaced.
         Error::Log(fault @ storage::Error::ForeignLog { found, .. }) if was_here(found.member.0) => {
             fault.to_string()
         }
         Error::Consensus(consensus::Error::LostEntries { announced, last }) => {
             format!("this member acknowledged entry {announced}, but its log ends with entry {last}")
         }
-        // The store's thread also verifies the log.
+        // The store's thread also verifies the WAL, so a store error can report WAL damage.
         Error::Store(fault @ storage::Error::Damaged { place: location, .. })
             if is_in_wal(Path::new(location)) =>
         {

@@ -1,4 +1,4 @@
-//! Reads the data directory for the decision, in every round, and stores its notes.
+//! Reads the data directory for each round of the startup decision, and saves the decision's persisted state.
 
 use std::time::UNIX_EPOCH;
 
@@ -26,7 +26,7 @@ impl Startup {
         }
         let mut directory = classify(&self.config);
         match &mut directory {
-            // The damage includes a missing log.
+            // A missing WAL has already been recorded as damage, and is handled as such.
             Directory::Member(local) if self.damage.is_some() => local.state = DataState::MetadataOnly,
             _ => self.damage = None,
         }
@@ -53,7 +53,8 @@ impl Startup {
         Ok(self.lock.insert(lock))
     }
 
-    /// A start that is refused at once leaves nothing behind, and a full disk does not keep a member from serving.
+    /// Saves the persisted state before `step` is executed. A startup that is refused immediately writes nothing. A
+    /// failure is only logged before serving or repairing, so that a full disk does not keep a member from serving.
     pub(super) async fn save_state_before(&mut self, step: &NextStep) -> Result<(), Error> {
         if self.lock.is_none() && self.stored_state.is_none() {
             return Ok(());
@@ -76,7 +77,9 @@ impl Startup {
         Ok(())
     }
 
-    /// Data that cannot be read may have any write. A start that opens it reports the error, or repairs it.
+    /// Reads the WAL and the store to get the member's full view of its cluster and its last client write. Unreadable
+    /// data is assumed to contain the latest possible write, so that no forced recovery appears to contain all its
+    /// writes. The read error is reported or repaired when the member is opened.
     pub(super) async fn inspect(&mut self, directory: Directory) -> Result<(), Error> {
         let Directory::Member(local) = directory else { unreachable!("only a member is examined") };
         self.lock = None;
@@ -111,8 +114,8 @@ impl Startup {
     }
 }
 
-/// Records that the member in the data directory was removed, so that the next start waits until a cluster wants it.
-/// Returns `false` without `--initial-cluster-state=auto`, and records nothing then.
+/// Records that the member in the data directory was removed, so that the next startup waits until a cluster admits it
+/// again. Without `--initial-cluster-state=auto`, records nothing and returns `false`.
 ///
 /// # Errors
 /// `DataDir`.
@@ -121,7 +124,7 @@ pub fn note_removal(config: &Config) -> Result<bool, Error> {
         return Ok(false);
     }
     let (view, mut persisted) = (metadata_view(config)?, read_state(config)?.unwrap_or_default());
-    // The decision has noted its own reason for a stop.
+    // If the startup decision stopped the member, it has already recorded the removal or the fence.
     if persisted.removed_id != Some(view.member_id) && persisted.member.fenced_by.is_none() {
         persisted.record_removal(&view, new_id());
         write_state(config, &persisted)?;
@@ -129,7 +132,7 @@ pub fn note_removal(config: &Config) -> Result<bool, Error> {
     Ok(true)
 }
 
-/// Gives a restored member a lineage.
+/// Records a lineage for a restored member, so that later forced recoveries of its cluster can be recognised.
 pub(in crate::server) fn record_restore(config: &Config) -> Result<(), Error> {
     let mut persisted = read_state(config)?.unwrap_or_default();
     let members = config.member.initial.iter().cloned().map(Into::into).collect();
@@ -137,7 +140,7 @@ pub(in crate::server) fn record_restore(config: &Config) -> Result<(), Error> {
     write_state(config, &persisted)
 }
 
-/// Reads only small files, and changes nothing.
+/// Determines what the data directory holds. Reads only metadata files, and changes nothing.
 fn classify(config: &Config) -> Directory {
     let root = &config.data_dir;
     match ServerKind::of(root) {
@@ -161,7 +164,7 @@ pub(super) fn metadata_view(config: &Config) -> Result<ClusterView, Error> {
     Ok(stored_view(&datadir::identity(&config.data_dir)?, &known))
 }
 
-/// The view that the member would have after applying all that it knows to be committed.
+/// Returns the view that the member would have after applying all entries that it knows to be committed.
 pub(super) fn inspected_view(wal: &OpenedLog, store: &OpenedStore) -> Result<ClusterView, Error> {
     let (applied, stored) = (store.store.applied(), Membership::clone(&store.state.tables.members.now()));
     let metadata = stored_view(wal.data_dir.identity(), wal.data_dir.known());
@@ -178,20 +181,21 @@ pub(super) fn inspected_view(wal: &OpenedLog, store: &OpenedStore) -> Result<Clu
         revision: store.state.keyspace.revision().0,
         ..metadata.clone().with_members(&committed)
     };
-    // The store may not have the names yet.
+    // The store may not have the members' names yet, so take them from the metadata files.
     for member in view.members.iter_mut().filter(|member| member.name.is_empty()) {
         member.name = metadata.member(member.id).map(|known| known.name.clone()).unwrap_or_default();
     }
     Ok(view)
 }
 
-/// `time` is from `log_written_at`, before the log was opened.
+/// Returns upper bounds for the last client write. `time` must come from `wal_written_at` before the WAL was opened,
+/// because opening it changes its modification time.
 pub(super) fn last_write(wal: &OpenedLog, store: &OpenedStore, time: u64) -> LastWrite {
     let position = consensus::last_client_write(&wal.content, store.store.applied());
     LastWrite { entry: (position.term.0, position.index.0), time }
 }
 
-/// In milliseconds since 1970. An unknown time counts as the latest.
+/// Returns the WAL's modification time in milliseconds since 1970, or `u64::MAX` if it is unknown.
 pub(super) fn wal_written_at(config: &Config) -> u64 {
     let time = DataDirPaths::of(&config.data_dir, config.wal_dir.as_deref()).wal_written_at();
     time.and_then(|time| u64::try_from(time.duration_since(UNIX_EPOCH).ok()?.as_millis()).ok())

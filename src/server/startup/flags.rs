@@ -1,9 +1,9 @@
-//! The part of the configuration that the decision of a start depends on.
+//! Extracts from the configuration the flags that the startup decision depends on.
 
 use crate::cluster::start::{FixedClusterState, ListedMember, StartFlags};
 use crate::config::{Config, Url};
 
-/// A learner that is silent for this many election timeouts makes room for another one.
+/// A learner that is unresponsive for this many election timeouts is removed if another member is waiting to join.
 const GRACE_ELECTION_TIMEOUTS: u32 = 10;
 
 pub(super) fn of(config: &Config) -> StartFlags {
@@ -29,7 +29,8 @@ pub(super) fn of(config: &Config) -> StartFlags {
     };
     let Some(auto) = member.auto.clone() else { return common };
     StartFlags {
-        // The list may still have the old address of a member that has moved.
+        // `--initial-cluster` may still list the old address of a member that has moved. The advertised URLs then
+        // apply.
         urls: if auto.url_mismatch.is_some() { common.urls.clone() } else { auto.urls },
         resume_code: auto.resume,
         service: auto.service.as_ref().map(Url::to_string),

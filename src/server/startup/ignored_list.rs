@@ -1,7 +1,9 @@
-//! Warns about a member that once ran alone, and whose `--initial-cluster` now names others. Without `auto`, only the
-//! first start reads that list, as in etcd. So such members would all serve, each with its own data.
+//! Warns if a member has only ever run alone, but its `--initial-cluster` lists other members. Outside auto mode, only
+//! the first startup reads that list, as in etcd. Several such members would therefore all serve, each with its own
+//! data.
 //!
-//! A cluster that has ever had a second member gets no warning, because changes of members outdate the list anyway.
+//! A cluster that has ever had a second member gets no warning, because membership changes make the list outdated
+//! anyway.
 
 use super::directory::inspected_view;
 use crate::cluster::start::{ClusterView, stored_view};
@@ -10,11 +12,11 @@ use crate::server::open::{OpenedLog, OpenedStore};
 
 pub(super) fn warn_if_contradicted(config: &Config, wal: &OpenedLog, store: &OpenedStore) {
     let Some(ignored) = &config.member.ignored_list else { return };
-    // The small files settle this for most members. Only the log has the latest changes.
+    // The metadata files rule out most members cheaply. The rest need the WAL, which has the latest membership changes.
     if !stored_view(wal.data_dir.identity(), wal.data_dir.known()).seems_always_alone() {
         return;
     }
-    // The start reports a log that cannot be read.
+    // An unreadable WAL is reported later during startup.
     let Ok(ClusterView { is_sole_voter: true, members, removed, .. }) = inspected_view(wal, store) else {
         return;
     };

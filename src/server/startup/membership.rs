@@ -1,4 +1,4 @@
-//! The steps that make this process a member of a cluster: it founds one, joins one, or continues alone.
+//! Executes the startup steps that make this process a member of a cluster: bootstrap, join and forced recovery.
 
 use super::directory::inspected_view;
 use super::{MIN_PAUSE, Opening, Startup};
@@ -13,8 +13,9 @@ use crate::server::open::{OpenedLog, OpenedStore};
 use crate::storage::datadir::{MemberIdentity, UnopenedDir};
 
 impl Startup {
-    /// `None` if the backup could not be restored this time. The report stays as it is until the data is open, because
-    /// the other founders need to see the plan.
+    /// Creates an initial member according to `plan`. Returns `None` if the restore failed and must be retried. The
+    /// published report stays unchanged until the data is open, because the other initial members still need to see the
+    /// plan.
     pub(super) async fn bootstrap(&mut self, plan: &BootstrapPlan) -> Result<Option<Opening>, Error> {
         let identity = self.identity(plan.cluster_id(), &plan.initial_members);
         let Some(point) = plan.restore_point.clone() else { return Ok(Some(Opening::New(identity))) };
@@ -26,7 +27,7 @@ impl Startup {
             return Ok(None);
         }
         tracing::info!("restored the backup");
-        // The restore has added to the notes.
+        // The restore has updated `auto.json`, so reload it.
         self.read_directory()?;
         self.decider.persisted = self.stored_state.clone().unwrap_or_default();
         Ok(Some(Opening::Existing))
@@ -63,19 +64,20 @@ impl Startup {
         identity
     }
 
-    /// The notes get the new generation first, so a start after a crash finishes the work.
+    /// Performs a forced recovery. In auto mode, the recovery is recorded in `auto.json` before the data changes, so
+    /// that a restart after a crash completes it.
     pub(super) async fn recover(
         &mut self,
         recovery: ForcedRecovery,
     ) -> Result<(OpenedLog, OpenedStore), Error> {
         let mut wal = OpenedLog::open(&self.config, None)?;
-        // No other member can provide a lost store, because their data may differ.
+        // A lost store cannot be fetched from another member here, because that member's data may differ.
         let store = match wal.open_store_when_unlocked().await {
             Err(lost) if lost.is_lost_store() => return Err(Error::LostAlone(Box::new(lost))),
             opened => opened?,
         };
         let view = inspected_view(&wal, &store)?;
-        // A force that has begun cannot be taken back.
+        // A recovery that has already started cannot be undone, so only a new one may be refused.
         if self.decider.persisted.member.unfinished.is_none() {
             self.check_learner_recovery(&view, &wal, &store).await?;
         }

@@ -1,5 +1,6 @@
-//! Runs the decision while a member runs. A member with a leader and with all its links has nothing to ask,
-//! so it only looks at these, once per second.
+//! Keeps running the startup decision while a member serves, to detect a removal, a lost quorum or a split brain. A
+//! member that has a leader and is connected to all peers rarely polls them, and otherwise only checks these two
+//! conditions once per second.
 
 use std::time::Duration;
 
@@ -10,22 +11,24 @@ use crate::cluster::peers::Peers;
 use crate::cluster::start::{DataState, Directory, DiskSpace, LocalMember, NextStep, Reporter, WaitLog};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// An election takes less than this many checks.
+/// A missing leader is reported only after this many checks, which is longer than an election takes.
 const ELECTION_CHECKS: u64 = 3;
 
 impl Startup {
-    /// Lets the decision, and not the links, judge callers and refusals. This comes before any member is served.
+    /// In auto mode, tells the peer transport which unknown members to accept. The transport then leaves it to the
+    /// startup decision to evaluate unknown senders and reports of a removal. Must be called before the first peer
+    /// connection is served.
     pub(in crate::server) fn update_trusted_peers(&self, peers: &Peers) {
         if self.status.is_auto() {
             peers.trust_only(self.decider.volatile.trusted.clone());
         }
     }
 
-    /// Runs until it is dropped, or has stopped the member.
+    /// Runs decision rounds for the serving member, until the future is dropped or a round stops the member.
     pub(in crate::server) async fn monitor(mut self, reporter: Reporter, peers: Peers) {
         self.try_to_save_state().await;
         let (mut ticks, mut without_leader) = (ticks::every(CHECK_INTERVAL), 0);
-        // The start has just asked.
+        // Skip the immediate first tick, because startup has just polled the peers.
         ticks.tick().await;
         for check in 1.. {
             ticks.tick().await;
@@ -36,14 +39,15 @@ impl Startup {
             if self.decider.is_due(check, reporter.settled()) {
                 let step = tokio::select! {
                     step = self.round(&reporter) => step,
-                    // Silent members must not keep this one from being ready.
+                    // Abandon the round when a leader appears, so that unresponsive peers do not delay readiness.
                     () = async { while !reporter.has_leader() { ticks.tick().await; } }, if !had_leader => NextStep::Serve,
                 };
                 let is_stored = self.try_to_save_state().await;
                 self.status.publish(self.decider.report());
                 self.update_trusted_peers(&peers);
                 match step {
-                    // Without the reason in its notes, a stopped member would count as removed. The next round tries again.
+                    // A member that stops without its fence in `auto.json` would be recorded as removed. If saving the
+                    // fence failed, keep running and retry in the next round.
                     NextStep::Stop if is_stored || self.decider.persisted.removed_id.is_some() => {
                         return peers.signal_removal();
                     }
@@ -63,7 +67,8 @@ impl Startup {
         }
     }
 
-    /// The own view is taken after the answers, so that it is at least as new.
+    /// Runs the decision until it returns a step other than a poll or a backup read. The local view is taken after the
+    /// responses, so that it is at least as recent as they are.
     async fn round(&mut self, reporter: &Reporter) -> NextStep {
         let mut responses = None;
         loop {

@@ -1,4 +1,5 @@
-//! Chooses the sockets that answer before the server does: the metrics and client URLs, and with `auto` the peer URLs.
+//! Chooses the listeners that respond while the server is still starting: the metrics and client URLs, and in auto mode
+//! also the peer URLs.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +12,8 @@ use crate::telemetry::metrics::Metrics;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Each part is dropped when the server takes over its sockets.
+/// The temporary handlers that respond to probes during startup. Each is dropped when the server takes over its
+/// sockets.
 pub(in crate::server) struct EarlyResponders {
     pub for_clients: StartupProbes,
     pub for_others: StartupProbes,
@@ -41,8 +43,9 @@ impl EarlyResponders {
     }
 }
 
-/// Scripts start a member and call it at once, and etcd lets them wait until it serves. So a member looks dead only when
-/// it has a reason to wait, or has taken as long as a request may.
+/// Completes when client connections should stop waiting in the listen backlog. Scripts start a member and call it
+/// immediately, and etcd lets them wait until it serves. Clients are therefore turned away only once the member has a
+/// reason to wait, or startup has taken as long as a request may.
 async fn hold_client_connections(status: StartStatus, request_timeout: Duration) {
     let started_at = Instant::now();
     while !status.is_waiting() && started_at.elapsed() < request_timeout {

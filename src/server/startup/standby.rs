@@ -1,5 +1,5 @@
-//! Keeps a standby from beginning a cluster of its own by mistake. A forced standby tells the voters that they are
-//! removed, which can stop them.
+//! Keeps a standby from starting a cluster of its own by mistake. After a forced recovery, a standby tells the voters
+//! that they were removed, which can stop them.
 
 use super::directory::inspected_view;
 use super::{Startup, flags};
@@ -19,15 +19,17 @@ pub(in crate::server) fn check_standby_flag(config: &Config) -> Result<(), Error
     {
         return Err(Error::startup_refused(format!("cannot start without --standby: {reason}")));
     }
-    // The decision refuses this, too, but only after the start has created certificates and registered for discovery.
+    // The startup decision makes the same check, but by then the process has created certificates and registered for
+    // discovery.
     let refusal =
         flags::of(config).standby_bootstrap_error().filter(|_| !datadir::is_initialised(&config.data_dir));
     refusal.map_or(Ok(()), |why| Err(Error::startup_refused(why.to_string())))
 }
 
 impl Startup {
-    /// Refuses a forced start of a standby while its voters serve. In a mixed cluster, no learner is ever forced: silent
-    /// voters may return, and etcd exits as soon as one peer says that it was removed. `view` is the examined one.
+    /// Refuses a forced recovery of a standby while its voters still serve. In a cluster with etcd members, refuses it
+    /// for every learner, because unresponsive voters may return, and etcd exits as soon as one peer says that it was
+    /// removed. `view` must come from `inspected_view`.
     pub(super) async fn check_learner_recovery(
         &self,
         view: &ClusterView,
@@ -54,8 +56,9 @@ impl Startup {
         Err(Error::startup_refused(Wait::StandbyIsForced { flag, url }.to_string()))
     }
 
-    /// Other members ignore a code that has not acted. A standby must not, because it lacks `--standby` in such a
-    /// start, and would become a voter. The notes have the code as spent, so a restart during a partition cannot use it.
+    /// Refuses to start a standby whose `--continue-alone` code had no effect. Other members simply ignore such a code,
+    /// but a standby is started without `--standby` in order to use it, and would be promoted to a voter. The code is
+    /// already recorded as spent, so a restart during a partition cannot use it.
     pub(super) async fn refuse_spent_code(&self, wal: &OpenedLog, store: &OpenedStore) -> Result<(), Error> {
         if self.config.member.auto.as_ref().is_none_or(|auto| auto.recovery_code.is_none()) {
             return Ok(());
@@ -68,7 +71,8 @@ impl Startup {
         Err(Error::startup_refused(Wait::StandbyHasSpentCode.to_string()))
     }
 
-    /// Logs how a standby without a leader fails over. With `auto`, the decision does that.
+    /// Logs how to fail over to a standby that has no leader. In auto mode, the startup decision gives that advice
+    /// instead.
     pub(super) fn advise_standby(&mut self, reporter: &Reporter) {
         let members = reporter.members.now();
         if !self.status.is_auto() && members.get(reporter.identity.member).is_some_and(|own| own.is_standby())
@@ -79,12 +83,13 @@ impl Startup {
     }
 }
 
-/// `view` is the examined one. After a crash, only the WAL may have the client URLs that the member has published.
+/// Returns whether the data belongs to a standby, which is a learner that has published no client URLs. After a crash,
+/// only the WAL may have the latest published URLs. `view` must come from `inspected_view`.
 fn holds_standby(view: &ClusterView, wal: &OpenedLog, store: &OpenedStore) -> bool {
     let Some(own) = view.member(view.member_id).filter(|own| own.is_learner) else { return false };
     let applied = store.store.applied().index.0;
     let entries = wal.content.entries.iter().filter(|entry| entry.index > applied);
-    // Applying the WAL reports an entry that cannot be decoded.
+    // Skip entries that cannot be decoded. They are reported when the WAL is applied.
     let batches = entries.filter_map(|entry| command::decode(entry.index, &entry.data).ok());
     let published = batches.flat_map(|batch| batch.commands).rev().find_map(|command| match command.kind {
         Some(Kind::MemberAttributes(request)) if request.member_id == own.id => request.member_attributes,

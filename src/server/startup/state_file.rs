@@ -1,5 +1,5 @@
-//! Reads and writes the notes of the start. The last field of their JSON is a checksum of the bytes before it. Earlier
-//! releases ignore that field, and write none.
+//! Reads and writes `member/auto.json`, the persisted state of the startup decision. The last field of its JSON object
+//! is a checksum of the preceding bytes. Earlier releases ignore that field, and do not write it.
 
 use rustix::io::Errno;
 
@@ -17,7 +17,8 @@ enum StateFile {
     Damaged(String),
 }
 
-/// For a directory without a member. Damaged notes count as lost ones there, which the rules allow for.
+/// Reads the persisted state of a data directory that holds no member. A damaged file is treated as missing, which the
+/// rules for an empty directory tolerate.
 pub(super) fn read_state(config: &Config) -> Result<Option<PersistedState>, Error> {
     match read(config)? {
         StateFile::Intact(state) => return Ok(Some(*state)),
@@ -27,12 +28,13 @@ pub(super) fn read_state(config: &Config) -> Result<Option<PersistedState>, Erro
     Ok(None)
 }
 
-/// If the notes of this member are lost, the result says only that.
+/// Reads the persisted state of a data directory that holds `member`. If the file is damaged or has disappeared,
+/// returns a state that records only that damage.
 pub(super) fn read_member_state(
     config: &Config,
     member: &ClusterView,
 ) -> Result<Option<PersistedState>, Error> {
-    // That file is written after the first notes.
+    // The vote file is created after `auto.json`, so its existence proves that `auto.json` once existed.
     let had_state = || VoteFile::of(&config.data_dir, member.member_id, member.incarnation).read().is_some();
     let path = config.data_dir.join("member/auto.json");
     let cause = match read(config)? {

@@ -1,5 +1,6 @@
-//! Marks the data of a standby as different from the voters'. A restart may skip the comparison, or find no voter, so
-//! without this file it would put that data back into service. The file is deleted with the member's data.
+//! A marker file that records that a standby's data differs from the voters'. A restart may skip the comparison or find
+//! no voter, so without the marker it would put the diverged data back into service. The file is deleted together with
+//! the member's data.
 
 use std::path::{Path, PathBuf};
 
@@ -16,7 +17,7 @@ impl DivergedMark {
         Self { directory: DataDirPaths::of(root, None).member_dir }
     }
 
-    /// The message for the operator, if the mark is set.
+    /// Returns the message for the operator if the marker file exists.
     pub fn reason(&self) -> Option<String> {
         let path = self.directory.join(FILE);
         path.exists().then(|| {
@@ -27,7 +28,7 @@ impl DivergedMark {
         })
     }
 
-    /// `details` are only for the operator.
+    /// Creates the marker file. `details` is written to it for the operator, and is never parsed.
     pub fn set(&self, details: &str) -> Result<(), Error> {
         replace_file(&self.directory, &format!("{FILE}.new"), FILE, details)
             .map_err(|source| io_error(&self.directory.join(FILE), source))

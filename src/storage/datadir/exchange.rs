@@ -1,8 +1,9 @@
-//! Replaces the files of etcd by those of Decklog, or the reverse. At any moment, exactly one of the programs can start.
+//! Replaces etcd's files in a data directory with Decklog's, or the reverse. At any time, exactly one of the two
+//! servers can start on the directory.
 //!
-//! The new files are written to a second folder. One system call exchanges it with `member/`. Then the old files get
-//! their final name. A log outside `member/` cannot be exchanged. Both logs share its folder for a while, because each
-//! program ignores the names of the other's segments.
+//! The new files are written to a staging directory. One atomic system call exchanges it with `member/`, and the old
+//! files are then moved to their final name. A WAL outside `member/` cannot be exchanged. Instead, both WALs share that
+//! directory for a while, which works because each server ignores the other's segment names.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -18,27 +19,27 @@ use super::{DataDirPaths, Error, IDENTITY, LOG, io_error};
 use crate::base::system::is_mount_point;
 use crate::storage::disk::{check_free, fsync_dir, fsync_parent, make_directory};
 
-/// The program whose data a directory holds.
+/// The server whose data a directory holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ServerKind {
     Etcd,
     Decklog,
 }
 
-/// A data directory that no other conversion uses.
+/// A conversion of a data directory between etcd and Decklog. It holds a lock that keeps other conversions out.
 pub(crate) struct Exchange {
     root: PathBuf,
-    /// `member/` and the folder of the log, without links.
+    /// The paths of `member/` and of the WAL directory, with symbolic links resolved.
     member: PathBuf,
     wal_dir: PathBuf,
-    /// The folder of the new files. After the exchange, it has the old ones.
+    /// The directory for the new files. After the exchange, it holds the old ones.
     staging: PathBuf,
     from: ServerKind,
     locks: Vec<File>,
 }
 
 impl ServerKind {
-    /// The program that can start on a data directory. `None` if it holds no member.
+    /// Returns the server that can start on a data directory, or `None` if the directory holds no member.
     ///
     /// # Errors
     /// `Io`.
@@ -63,7 +64,7 @@ impl ServerKind {
         }
     }
 
-    /// Whether a file in the folder of a log belongs to this program.
+    /// Returns whether a file in a WAL directory belongs to this server.
     fn owns_wal_file(self, name: &str) -> bool {
         let is_segment = name.ends_with(".wal");
         match self {
@@ -76,7 +77,7 @@ impl ServerKind {
 }
 
 impl Exchange {
-    /// Prepares to replace the data of `from`. Changes nothing.
+    /// Locks a data directory in order to replace the data of `from`. Changes nothing.
     ///
     /// # Errors
     /// `Locked`, `Io`.
@@ -89,17 +90,18 @@ impl Exchange {
         Ok(Self { root: root.to_owned(), member, wal_dir: log, staging, from, locks: vec![lock] })
     }
 
-    /// Whether a conversion from etcd was interrupted, before or after its exchange.
+    /// Returns whether a conversion from etcd was interrupted, either before or after the directories were exchanged.
     pub fn import_has_started(root: &Path) -> bool {
         resolve_links(&root.join(MEMBER)).is_ok_and(|member| staging_of(&member, ServerKind::Etcd).exists())
     }
 
-    /// The folder `member/`, and that of its log.
+    /// Returns the paths of `member/` and of the WAL directory.
     pub fn dirs(&self) -> (&Path, &Path) {
         (&self.member, &self.wal_dir)
     }
 
-    /// Keeps etcd from starting. etcd locks its database, but not during a defragmentation. So its log is tried, too.
+    /// Locks etcd's database, which keeps etcd from starting. A running etcd does not hold that lock during a
+    /// defragmentation, so the locks on its WAL segments are checked as well.
     ///
     /// # Errors
     /// `Locked`, `Io`.
@@ -120,7 +122,8 @@ impl Exchange {
         Ok(())
     }
 
-    /// Checks that the folders can be exchanged, and that the new data and the new log fit. Changes nothing.
+    /// Checks that the directories can be exchanged, and that the disk has space for the new data and WAL. Changes
+    /// nothing.
     ///
     /// # Errors
     /// `Io`.
@@ -143,7 +146,7 @@ impl Exchange {
         check_space(parent, data_bytes + wal_bytes)
     }
 
-    /// Creates empty folders for the new files. The caller has checked that the log is that of this member.
+    /// Creates empty directories for the new files. The caller must have checked that the WAL belongs to this member.
     ///
     /// # Errors
     /// `Io`.
@@ -163,7 +166,8 @@ impl Exchange {
         self.discard()?;
         self.set_wal_aside(self.from.other())?;
         make_directory(&self.staging).map_err(|source| io_error(&self.staging, source))?;
-        // After a take-over by root, Decklog continues as root. Only the folder keeps the owner, until the export.
+        // After a take-over by root, Decklog keeps running as root. Only the directory keeps etcd's owner, so that an
+        // export can give the files back to that user.
         if let Some(user) = ServiceUser::of(&self.member).filter(|_| self.from == ServerKind::Etcd) {
             user.chown_tree(&self.staging)?;
         }
@@ -199,7 +203,7 @@ impl Exchange {
         fs::remove_dir_all(&self.staging).map_err(|source| io_error(&self.staging, source))
     }
 
-    /// Makes the new files the data of this directory. They must be durable.
+    /// Exchanges the staging directory with `member/`, which makes the new files current. They must already be durable.
     ///
     /// # Errors
     /// `Io`.
@@ -207,31 +211,32 @@ impl Exchange {
         if let Some(user) = ServiceUser::of(&self.member).filter(|_| self.from == ServerKind::Decklog) {
             self.give_export_to(user)?;
         }
-        // The first releases have no such folder.
+        // Data directories created by the earliest releases have no `member/` directory.
         make_directory(&self.member).map_err(|source| io_error(&self.member, source))?;
         let exchanged = exchange(&self.staging, &self.member).and_then(|()| fsync_parent(&self.member));
         exchanged.map_err(|source| io_error(&self.member, source))
     }
 
-    /// Gives the old files their final place after the exchange, and returns the folders that now hold them. Does
-    /// nothing if that is done.
+    /// Moves the old files to their final location after the exchange, and returns the directories that hold them. Does
+    /// nothing if they were already moved.
     ///
     /// # Errors
     /// `Io`.
     pub fn finish(&self) -> Result<Vec<PathBuf>, Error> {
-        // The first releases have their files at the top of the directory.
+        // Data directories created by the earliest releases keep their files at the top level instead of in `member/`.
         let is_at_top = self.from == ServerKind::Decklog && self.root.join(IDENTITY).exists();
         if !is_at_top && !self.has_old_data() {
             return Ok(Vec::new());
         }
         if !self.staging.exists() {
-            // No export has made `member/`. etcd was started next to Decklog's files.
+            // Without a staging directory, no export has created `member/`, so etcd was started next to Decklog's
+            // files.
             return Err(Error::TwoMembers { path: self.root.display().to_string() });
         }
         let log = self.set_wal_aside(self.from)?;
         let kept = self.kept_dir();
         if is_at_top {
-            // The identity is last. Until then, a repeated call continues here.
+            // The identity file is moved last, so that a call after a crash still finds it and resumes here.
             let is_old = |name: &str| name != IDENTITY && (is_member_file(name) || name == LOG);
             let old = files_in(&self.root, is_old)?;
             let in_use = |path: &&PathBuf| resolve_links(path).is_ok_and(|path| path == self.wal_dir);
@@ -244,7 +249,8 @@ impl Exchange {
         Ok(std::iter::once(kept).chain(log).collect())
     }
 
-    /// etcd returns as the owner of `member/`, and could not use files of root.
+    /// Makes `user` the owner of the exported files. etcd will run as the owner of `member/`, and could not use files
+    /// that belong to root.
     fn give_export_to(&self, user: ServiceUser) -> Result<(), Error> {
         if self.has_external_wal() {
             for path in files_in(&self.wal_dir, |name| ServerKind::Etcd.owns_wal_file(name))? {
@@ -269,7 +275,7 @@ impl Exchange {
         unused(|number| with_suffix(&self.member, &format!(".{}-{number}", self.from.name())))
     }
 
-    /// Moves a program's files in a log folder outside `member/` into a new folder there.
+    /// Moves the server's files in a WAL directory outside `member/` into a new subdirectory, and returns its path.
     fn set_wal_aside(&self, server: ServerKind) -> Result<Option<PathBuf>, Error> {
         let files = files_in(&self.wal_dir, |name| server.owns_wal_file(name))?;
         if files.is_empty() || !self.has_external_wal() {
@@ -281,7 +287,7 @@ impl Exchange {
         Ok(Some(kept))
     }
 
-    /// Some file systems cannot exchange folders. This finds out before the long work.
+    /// Tests whether the file system can exchange two directories, so that a conversion fails before its lengthy work.
     fn try_exchange(&self) -> Result<(), Error> {
         let dirs = ["a", "b"].map(|name| self.staging.join(name));
         let tried = dirs.iter().try_for_each(fs::create_dir).and_then(|()| exchange(&dirs[0], &dirs[1]));
@@ -305,7 +311,7 @@ fn unused(numbered: impl Fn(u64) -> PathBuf) -> PathBuf {
     (1..u64::MAX).map(numbered).find(|path| !path.exists()).expect("some number is free")
 }
 
-/// The absolute path without links. Its last parts need not exist.
+/// Returns the absolute path with symbolic links resolved. The trailing components need not exist.
 fn resolve_links(path: &Path) -> Result<PathBuf, Error> {
     let path = std::path::absolute(path).map_err(|source| io_error(path, source))?;
     match (fs::canonicalize(&path), path.parent(), path.file_name()) {
@@ -335,7 +341,7 @@ fn check_space(dir: &Path, bytes: u64) -> Result<(), Error> {
     })
 }
 
-/// The disk space of the files below a folder.
+/// Returns the disk space used by the files below a directory.
 fn bytes_in(dir: &Path) -> u64 {
     let bytes = |entry: fs::DirEntry| match entry.metadata() {
         Ok(metadata) if metadata.is_dir() => bytes_in(&entry.path()),
@@ -344,7 +350,7 @@ fn bytes_in(dir: &Path) -> u64 {
     fs::read_dir(dir).into_iter().flatten().flatten().map(bytes).sum()
 }
 
-/// The entries of a folder with such names. A missing folder has none.
+/// Returns the entries of a directory whose names satisfy `is_wanted`. A missing directory has none.
 fn files_in(dir: &Path, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<PathBuf>, Error> {
     let entries = match fs::read_dir(dir).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
@@ -368,7 +374,7 @@ fn rename(from: &Path, to: &Path) -> Result<(), Error> {
 
 fn exchange(one: &Path, other: &Path) -> io::Result<()> {
     rustix::fs::renameat_with(CWD, one, CWD, other, RenameFlags::EXCHANGE).map_err(|errno| match errno {
-        // The last two are the same on Linux.
+        // `OPNOTSUPP` and `NOTSUP` have the same value on Linux.
         errno if [Errno::INVAL, Errno::NOSYS, Errno::OPNOTSUPP, Errno::NOTSUP].contains(&errno) => io::Error::other(
             "its file system cannot swap two directories atomically; convert a copy on another one, such as ext4 \
              or XFS",

@@ -1,6 +1,7 @@
-//! Stored information about the other members. If the store is lost, a start gets a snapshot from their last known
-//! URLs. Their incarnations reveal a member that returns with an empty directory. This information is in one small
-//! file next to the log. The file is rarely written, and always replaced as a whole. All threads may use this module.
+//! Stores the peer URLs and incarnations of the other members in `members.json`, a small file next to the WAL. If the
+//! store is lost, startup fetches a snapshot from the last known URLs. An *incarnation* is the random ID of a data
+//! directory, and reveals a member that returns with an empty one. The file is rarely written, and always replaced as a
+//! whole. This module is thread-safe.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -24,19 +25,20 @@ pub struct KnownMembers {
     root: PathBuf,
     /// The contents of the file. Readers never wait for the disk.
     remembered: ArcSwap<Remembered>,
-    /// Held while the file is written. Peers connect at any time, and an older version must not replace a newer one.
+    /// Held while the file is written. Peers connect at any time, and an older version of the file must not replace a
+    /// newer one.
     writing: Mutex<()>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Remembered {
-    /// `None` until they are stored for the first time.
+    /// `None` until the membership is stored for the first time.
     members: Option<Vec<InitialMember>>,
     incarnations: BTreeMap<MemberId, Incarnation>,
 }
 
 impl KnownMembers {
-    /// Reads the file from the folder that holds the identity. A missing file counts as empty.
+    /// Reads `members.json` from the directory that contains the identity file. A missing file counts as empty.
     ///
     /// # Errors
     /// `Io`, `Damaged`.
@@ -53,12 +55,12 @@ impl KnownMembers {
         Ok(Self { root: root.to_owned(), remembered, writing: Mutex::new(()) })
     }
 
-    /// The last stored members of the cluster.
+    /// Returns the last stored membership of the cluster.
     pub fn members(&self) -> Option<Vec<InitialMember>> {
         self.remembered.load().members.clone()
     }
 
-    /// Stores the members of the cluster. They are durable when this returns.
+    /// Stores the membership of the cluster. It is durable when this returns.
     ///
     /// # Errors
     /// `Io`.
@@ -66,22 +68,23 @@ impl KnownMembers {
         self.change(|remembered| remembered.members = Some(members))
     }
 
-    /// The members with a known incarnation. Each of them has started.
+    /// Returns the members whose incarnation is known, which proves that they have started.
     pub fn begun(&self) -> Vec<MemberId> {
         self.remembered.load().incarnations.keys().copied().collect()
     }
 
-    /// The id and the incarnation of each of them.
+    /// Returns the ID and the incarnation of each member that has been in contact with this one.
     pub(crate) fn incarnations(&self) -> Vec<(u64, u64)> {
         self.remembered.load().incarnations.iter().map(|(id, incarnation)| (id.0, incarnation.0)).collect()
     }
 
-    /// Whether a member has the incarnation of its first contact. `None` without an earlier contact.
+    /// Returns whether `incarnation` is the one stored for `member`, or `None` if that member has never made contact.
     pub fn is_same(&self, member: MemberId, incarnation: Incarnation) -> Option<bool> {
         self.remembered.load().incarnations.get(&member).map(|known| *known == incarnation)
     }
 
-    /// Like `is_same`, but a first contact stores the incarnation. It is durable when this returns.
+    /// Returns whether `incarnation` is the one stored for `member`. At the first contact, stores it durably and
+    /// returns `true`.
     ///
     /// # Errors
     /// `Io`. The caller must then ignore the member's messages.
@@ -92,7 +95,7 @@ impl KnownMembers {
         Ok(self.is_same(member, incarnation) == Some(true))
     }
 
-    /// Replaces the incarnation of a member.
+    /// Replaces the stored incarnation of a member.
     pub(crate) fn replace_incarnation(
         &self,
         member: MemberId,
@@ -188,7 +191,7 @@ mod tests {
         let known = Arc::new(KnownMembers::of(dir.path()).expect("nothing is there"));
         known.meet(MemberId(7), Incarnation(1)).expect("noted");
         known.set_members(vec![member(7)]).expect("noted");
-        // As during a write of the file.
+        // Hold the lock that a write of the file would hold.
         let writing = known.writing.lock();
         let (sender, receiver) = std::sync::mpsc::sync_channel(1);
         let reader = known.clone();

@@ -1,6 +1,7 @@
-//! The places of a member's files, and the checks before a start touches them. A new directory has all its data below
-//! `member/`, as with etcd. Runbooks delete that folder to reset a member, and installers look for it. A directory with
-//! `decklog.json` at its top keeps its files there. So the release that created it can still open it.
+//! Defines the paths of a member's files, and the checks that run before startup touches them. As in etcd, a new data
+//! directory keeps all its data below `member/`, because runbooks delete that directory to reset a member and
+//! installers look for it. A data directory with `decklog.json` at its top level keeps its files there, so that the
+//! release that created it can still open it.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -16,9 +17,10 @@ use crate::storage::check_writable;
 use crate::storage::disk::{make_directory, make_private};
 
 pub(super) const MEMBER: &str = "member";
-/// The notes of the start. Always in `member/`, so that they are deleted with the data.
+/// The file with the persisted state of the startup decision. It is always in `member/`, so that it is deleted together
+/// with the data.
 pub(super) const STARTUP_STATE: &str = "auto.json";
-/// All that a member keeps next to its log. A file has the ending `.new` while it is written.
+/// Everything that a member keeps next to its WAL. A file has the suffix `.new` while it is being written.
 const MEMBER_FILES: [&str; 11] = [
     IDENTITY,
     LOCK,
@@ -32,21 +34,24 @@ const MEMBER_FILES: [&str; 11] = [
     "backup.unsaved",
     "etcd-versions",
 ];
-/// The folder of etcd's database below `member/`, and the name of that file.
+/// The directory below `member/` that contains etcd's database, and the name of the database file.
 pub(super) const ETCD_SNAP_DIR: &str = "snap";
 pub(super) const ETCD_DATABASE: &str = "db";
-/// The text in place of etcd's database. etcd refuses to start on it. Without it, etcd could serve an empty store.
+/// The text that is written in place of etcd's database file, so that etcd refuses to start. Without it, etcd could
+/// serve an empty store from this directory.
 const PLACEHOLDER: &str = "This directory holds data of Decklog. This file only keeps etcd out. It is NOT a backup: use \
                     etcdctl snapshot save FILE.\nTo move to etcd, run: decklog export DATA-DIR";
 const _: () = assert!(PLACEHOLDER.len() == 166, "a damaged note of any release is recognized by its length");
-/// Every wording of the note begins with this.
+/// The start of the placeholder text, which is the same in every release.
 const PLACEHOLDER_PREFIX: &[u8] = b"This directory holds data of Decklog.";
 
+/// The paths of a member's files.
 #[derive(Debug)]
 pub(crate) struct DataDirPaths {
     /// The data directory.
     pub root: PathBuf,
-    /// The folder of the identity and the store: `member/`, or the data directory itself.
+    /// The directory that contains the identity file and the store: `member/`, or the data directory itself in the old
+    /// layout.
     pub member_dir: PathBuf,
     pub wal_dir: PathBuf,
 }
@@ -66,7 +71,8 @@ impl DataDirPaths {
         self.member_dir.join(STORE)
     }
 
-    /// Refuses data that a start would hide, and files that this process cannot write. Other files do not matter.
+    /// Refuses a directory with data that startup would hide, or with files that this process cannot write. Unrelated
+    /// files are ignored.
     pub(super) fn check(&self) -> Result<(), Error> {
         if let Err(source) = fs::read_dir(&self.root)
             && source.kind() != io::ErrorKind::NotFound
@@ -84,7 +90,7 @@ impl DataDirPaths {
         if self.identity().exists() { self.check_wal_was_moved() } else { self.check_no_leftovers() }
     }
 
-    /// Creates the folders, without the log's.
+    /// Creates the data directory and the member directory, but not the WAL directory.
     pub fn create(&self) -> Result<(), Error> {
         create_dir(&self.root).and_then(|()| create_dir(&self.member_dir))
     }
@@ -93,7 +99,8 @@ impl DataDirPaths {
         self.create().and_then(|()| create_dir(&self.wal_dir))
     }
 
-    /// Puts the note in place of etcd's database, unless it is there.
+    /// Writes a placeholder in place of etcd's database file, so that etcd refuses to start here. Does nothing if that
+    /// file exists, or if the member's files are not in `member/`.
     pub fn keep_etcd_out(&self) -> Result<(), Error> {
         let dir = self.member_dir.join(ETCD_SNAP_DIR);
         let has_placeholder = fs::metadata(dir.join(ETCD_DATABASE)).is_ok_and(|metadata| metadata.len() > 0);
@@ -105,15 +112,16 @@ impl DataDirPaths {
         written.map_err(|source| io_error(&dir, source))
     }
 
-    /// Closes the member's files to other users. Earlier releases, and tools that copy, leave them readable.
+    /// Removes other users' access to the member's files. Earlier releases and copy tools leave them readable.
     pub(super) fn make_private(&self) {
         make_private(&self.member_dir, &|name| is_member_file(name) || name.starts_with(lost_stores::PREFIX));
-        // The store may be a link to another disk.
+        // The store may be a symbolic link to another disk, so it is handled separately.
         make_private(&self.store(), &|_| true);
         make_private(&self.wal_dir, &is_wal_file);
     }
 
-    /// An operator may have mounted a disk for the log at the top of the directory.
+    /// Warns about an unused `wal` directory at the top level of the data directory, where an operator may have mounted
+    /// a disk for the WAL.
     pub(super) fn warn_about_unused_wal(&self) {
         let unused = self.root.join(LOG);
         if self.member_dir != self.root && self.wal_dir == self.member_dir.join(LOG) && unused.is_dir() {
@@ -138,8 +146,8 @@ impl DataDirPaths {
         })
     }
 
-    /// Refuses a `--wal-dir` that was added without moving the log there. The log would otherwise count as lost, and a
-    /// repair or `--force-new-cluster` would discard the acknowledged writes that only the log has.
+    /// Refuses a `--wal-dir` that was added without moving the WAL there. The WAL would count as lost, and a repair or
+    /// `--force-new-cluster` would discard the acknowledged writes that exist only in the WAL.
     fn check_wal_was_moved(&self) -> Result<(), Error> {
         let usual = Self::of(&self.root, None);
         if self.has_segments() || !usual.has_segments() {
@@ -154,7 +162,8 @@ impl DataDirPaths {
         Err(io_error(&self.root, io::Error::other(why)))
     }
 
-    /// Without an identity, the start makes a new member. It must not take the place of one whose data is still there.
+    /// Refuses a directory that has a member's data but no identity file. Startup would create a new member there, and
+    /// hide the existing data.
     fn check_no_leftovers(&self) -> Result<(), Error> {
         let foreign = |path: PathBuf| Err(Error::Foreign { path: path.display().to_string() });
         let is_store_file =
@@ -183,7 +192,7 @@ impl DataDirPaths {
         Ok(())
     }
 
-    /// When a segment of the log was last changed.
+    /// Returns the latest modification time of any WAL segment.
     pub fn wal_written_at(&self) -> Option<SystemTime> {
         let entries = self.wal_dir.read_dir().ok()?.flatten();
         let segments = entries.filter(|entry| entry.file_name().to_string_lossy().ends_with(".wal"));
@@ -195,8 +204,8 @@ impl DataDirPaths {
     }
 }
 
-/// A missing permission is not reported as `NotWritable`, whose advice is a recursive `chown`. The folder above may be a
-/// shared one, such as `/var/lib`.
+/// Creates a directory. A permission error is not reported as `NotWritable`, because that message advises a recursive
+/// `chown`, and the parent may be a shared directory such as `/var/lib`.
 fn create_dir(dir: &Path) -> Result<(), Error> {
     let Err(source) = make_directory(dir) else { return Ok(()) };
     let path = full_path(dir);
@@ -224,13 +233,15 @@ pub(super) fn is_wal_file(name: &str) -> bool {
     name.ends_with(".wal") || name.ends_with(".spare") || name.ends_with(".kept")
 }
 
-/// Whether a folder has an entry with such a name. Counts an unreadable one as empty: `check_access` reports the error.
+/// Returns whether a directory has an entry whose name satisfies `is_wanted`. An unreadable directory counts as empty,
+/// because `check_access` reports that error.
 fn has_entry(dir: &Path, is_wanted: impl Fn(&str) -> bool) -> bool {
     let is_wanted = |entry: fs::DirEntry| is_wanted(&entry.file_name().to_string_lossy());
     dir.read_dir().is_ok_and(|entries| entries.flatten().any(is_wanted))
 }
 
-/// Whether `member/` has a database, a snapshot or a log of etcd. The names of its segments have two numbers.
+/// Returns whether `member/` contains an etcd database, snapshot or WAL. etcd's WAL segments are recognised by the two
+/// numbers in their names.
 pub(super) fn holds_etcd_data(member: &Path) -> Result<bool, Error> {
     let dir = member.join(ETCD_SNAP_DIR);
     let (database, mut start) = (dir.join(ETCD_DATABASE), Vec::new());
@@ -241,7 +252,7 @@ pub(super) fn holds_etcd_data(member: &Path) -> Result<bool, Error> {
     {
         return Err(io_error(&database, source));
     }
-    // Damage leaves the note its length or its beginning. No database of etcd is that short.
+    // A damaged placeholder still has either its length or its prefix. No etcd database is that short.
     let has_placeholder_size =
         fs::metadata(&database).is_ok_and(|metadata| metadata.len() == PLACEHOLDER.len() as u64 + 1);
     Ok(!(PLACEHOLDER_PREFIX.starts_with(&start) || has_placeholder_size)

@@ -1,5 +1,6 @@
-//! Where a data directory is, if no absolute path names it: its default name, and the folder that a relative path
-//! refers to. A member must be found where any image has put it, and a new one belongs into the volume meant for it.
+//! Locates the data directory when no absolute path is given: chooses its default name, and the directory that a
+//! relative path is resolved against. An existing member must be found wherever any version of the container image put
+//! it, and a new member must be created on the volume intended for it.
 
 use std::ffi::OsString;
 use std::fs;
@@ -9,22 +10,22 @@ use std::path::{Path, PathBuf, absolute};
 use super::is_initialised;
 use super::layout::MEMBER;
 
-/// An image names in this variable the working directory of its earlier versions.
+/// The environment variable in which a container image specifies the working directory of its earlier versions.
 const FORMER_WORKDIR: &str = "DECKLOG_FORMER_WORKDIR";
 
-/// The signs that a path is the intended one, from the weakest.
+/// The evidence that a path is the intended data directory, ordered from weakest to strongest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum PathUse {
     None,
-    /// The path exists, or would be created on a volume.
+    /// The path exists, or would be created on a mounted volume.
     Prepared,
-    /// `member/` has files, but no complete member. A start there says what is wrong.
+    /// `member/` has files, but no complete member. Starting there reports what is wrong.
     Leftovers,
     Member,
 }
 
 impl PathUse {
-    /// For a path as seen from the working directory `folder`.
+    /// Examines `path`, resolved against the working directory `dir`.
     pub fn of(dir: &Path, path: &Path) -> Self {
         let full = dir.join(path);
         let device = |path: &Path| fs::metadata(path).ok().map(|metadata| metadata.dev());
@@ -40,12 +41,14 @@ impl PathUse {
     }
 }
 
-/// Whether the program runs as `etcd`, `etcdctl` or `etcdutl`. Scripts then expect etcd's names of directories.
+/// Returns whether the binary was invoked as `etcd`, `etcdctl` or `etcdutl`. Scripts then expect etcd's directory
+/// names.
 pub(crate) fn is_named_like_etcd(binary: &Path) -> bool {
     binary.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"etcd"))
 }
 
-/// `NAME.decklog` or `NAME.etcd` in `folder`: the one that is in use, or else that of the program's name.
+/// Returns the default data directory in `dir`, which is `NAME.decklog` or `NAME.etcd`. Prefers the one that is in use,
+/// and otherwise the one that matches the binary's name.
 pub(crate) fn default_directory(binary: &Path, dir: &Path, name: &str) -> PathBuf {
     let [decklog_dir, etcd_dir] = ["decklog", "etcd"].map(|ending| PathBuf::from(format!("{name}.{ending}")));
     let (decklog_use, etcd_use) = (PathUse::of(dir, &decklog_dir), PathUse::of(dir, &etcd_dir));
@@ -56,13 +59,14 @@ pub(crate) fn default_directory(binary: &Path, dir: &Path, name: &str) -> PathBu
     if prefers_etcd_dir { etcd_dir } else { decklog_dir }
 }
 
-/// The working directory of earlier images, if this process runs in an image that has changed it.
+/// Returns the working directory of earlier container images, if this process runs in an image that has changed it.
 pub(crate) fn former_working_directory(env: &[(OsString, OsString)]) -> Option<&Path> {
     let (_, dir) = env.iter().find(|(name, _)| name == FORMER_WORKDIR)?;
     Some(Path::new(dir)).filter(|dir| dir.is_absolute())
 }
 
-/// A path for messages. It is absolute, because the reader may not know the working directory of a service or an image.
+/// Formats a path for a message. It is made absolute, because the reader may not know the working directory of a
+/// service or container.
 pub(crate) fn full_path(path: &Path) -> String {
     absolute(path).as_deref().unwrap_or(path).display().to_string()
 }

@@ -1,5 +1,6 @@
-//! The damaged stores that repairs have set aside. They stay for a diagnosis while there is room.
-//! A store that is a mount point cannot be renamed, so its contents move to such a folder inside it.
+//! Manages the damaged stores that repairs have moved to `store.lost-N`. They are kept for diagnosis while disk space
+//! permits. A store that is a mount point cannot be renamed, so its contents move to a `store.lost-N` directory inside
+//! it.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -13,7 +14,8 @@ pub(super) const PREFIX: &str = LOST_STORE_PREFIX;
 const KEPT_STORES: usize = 2;
 
 impl DataDir {
-    /// Renames what is left of a store, and returns its new path. `None` without a store.
+    /// Moves what is left of a damaged store to a new `store.lost-N` directory, and returns that path. Returns `None`
+    /// if there is no store.
     ///
     /// # Errors
     /// `Io`.
@@ -34,14 +36,16 @@ impl DataDir {
         Ok(Some(aside))
     }
 
-    /// Deletes such stores, from the oldest, until few are left and the member has room for `bytes`.
+    /// Deletes `store.lost-N` directories, oldest first, until at most `KEPT_STORES` remain and the member has `bytes`
+    /// of space.
     ///
     /// # Errors
     /// `Io`.
     pub(crate) fn delete_lost_stores(&self, bytes: u64) -> Result<(), Error> {
         let stores = self.lost_stores();
         for (deleted, (_, path)) in stores.iter().enumerate() {
-            // `room_for_member` counts all that is inside the store as room.
+            // `space_for_member` counts everything inside the store as available, so it does not apply to a directory
+            // there.
             let space =
                 if path.starts_with(self.store()) { free_bytes(path) } else { space_for_member(self.root()) };
             let has_space = space.is_none_or(|space| space >= bytes);
@@ -54,7 +58,7 @@ impl DataDir {
         Ok(())
     }
 
-    /// With their numbers, from the oldest.
+    /// Returns the number and path of each `store.lost-N` directory, oldest first.
     fn lost_stores(&self) -> Vec<(u32, PathBuf)> {
         let numbered = |entry: fs::DirEntry| {
             Some((entry.file_name().to_str()?.strip_prefix(PREFIX)?.parse().ok()?, entry.path()))
@@ -71,7 +75,8 @@ impl DataDir {
     }
 }
 
-/// After a crash in between, the store is still damaged, and the next repair moves the rest.
+/// Moves the contents of a store that is a mount point into `aside`. After a crash partway through, the store is still
+/// damaged, and the next repair moves the remaining files.
 fn move_contents(store: &Path, aside: &Path) -> io::Result<()> {
     make_directory(aside)?;
     for entry in fs::read_dir(store)?.collect::<io::Result<Vec<_>>>()? {
@@ -83,7 +88,7 @@ fn move_contents(store: &Path, aside: &Path) -> io::Result<()> {
     fsync_dir(aside).and_then(|()| fsync_dir(store))
 }
 
-/// `None` if the file system does not tell.
+/// Returns the free space at `path`, or `None` if the file system does not report it.
 fn free_bytes(path: &Path) -> Option<u64> {
     let stats = rustix::fs::statvfs(path).ok().filter(|stats| stats.f_blocks > 0)?;
     Some(stats.f_bavail.saturating_mul(stats.f_frsize))

@@ -1,6 +1,6 @@
-//! Looks for data that an operator may have meant when a new cluster begins: members, raft logs, snapshots and backups.
-//! It only reads, ignores errors, and does a bounded amount of work. A file system may hang, so callers must not wait
-//! for it without a limit.
+//! Searches for existing data that an operator may have meant to use when a new cluster is bootstrapped: members, WALs,
+//! snapshots and backups. The search only reads, ignores errors, and does a bounded amount of work. A file system may
+//! hang, so callers must use a timeout.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use super::layout::{MEMBER, holds_etcd_data};
 use super::{DataDirPaths, MemberIdentity, RestoreMark, ServerKind, identity};
 
-/// The data directories of packages, images and guides.
+/// The data directories that packages, container images and guides commonly use.
 const USUAL_DIRS: [&str; 7] = [
     "/var/lib/etcd",
     "/var/lib/decklog",
@@ -22,22 +22,23 @@ const USUAL_DIRS: [&str; 7] = [
     "/etcd-data",
     "/data",
 ];
-/// A folder with one of these words in its name is searched one level deeper.
+/// A directory with one of these words in its name is searched one level deeper.
 const KEYWORDS: [&str; 6] = ["etcd", "decklog", "data", "backup", "snap", "restore"];
-/// These folders at the top of the file system hold no data, or are mounted only when they are touched.
+/// Top-level directories that are skipped, because they hold no data or are automounted on access.
 const SYSTEM_DIRS: [&str; 10] = ["boot", "dev", "efi", "home", "misc", "net", "proc", "run", "sys", "usr"];
-/// macOS asks the user before a program may look into these, or into folders in them.
+/// Directories that are skipped on macOS, which prompts the user before a process may read them or their
+/// subdirectories.
 const GUARDED_BY_MACOS: [&str; 6] = ["Desktop", "Documents", "Downloads", "Library", "Pictures", "Volumes"];
 const MAX_LEVELS: usize = 3;
 const MAX_DIRS: usize = 500;
 const MAX_ENTRIES_PER_DIR: usize = 200;
 const MAX_FINDINGS: usize = 10;
-/// The first page of a bbolt file has this number after its header.
+/// The offset and value of the magic number in the first page of a bbolt file.
 const BBOLT_MAGIC: (u64, u32) = (16, 0xED0C_DAED);
-/// A snapshot consists of whole pages and a digest.
+/// The size of the digest that follows the whole pages of an etcd snapshot file.
 const DIGEST_BYTES: u64 = 32;
 
-/// Data that a new cluster does not use.
+/// Existing data that the search found, and that the new cluster does not use.
 pub(crate) struct NearbyData {
     what: &'static str,
     path: PathBuf,
@@ -52,15 +53,15 @@ impl fmt::Display for NearbyData {
 struct Search<'a> {
     local: &'a MemberIdentity,
     local_wal: Option<(u64, u64)>,
-    /// Each folder has the number of levels above it within the search.
+    /// The directories to visit, each with its depth below the starting point of the search.
     queue: VecDeque<(PathBuf, usize)>,
-    /// By device and inode, because links give a folder several paths.
+    /// The visited directories, by device and inode, because symbolic links can give one directory several paths.
     seen: BTreeSet<(u64, u64)>,
     found: Vec<NearbyData>,
 }
 
-/// Searches in and around the folders of the new member `own`, the working directory, and the usual places. The
-/// nearest data comes first. `backup` is the member's own, which the caller examines.
+/// Searches in and around the directories of the new member `local`, the working directory and `USUAL_DIRS`. Returns
+/// the nearest data first. Skips `backup`, the member's own backup directory, because the caller checks it.
 pub(crate) fn find_nearby(
     paths: &DataDirPaths,
     local: &MemberIdentity,
@@ -71,7 +72,7 @@ pub(crate) fn find_nearby(
         Search { local, local_wal, queue: VecDeque::new(), seen: BTreeSet::new(), found: Vec::new() };
     let skipped = [&*paths.member_dir].into_iter().chain(backup);
     search.seen.extend(skipped.filter_map(|dir| fs::metadata(dir).ok()).map(|found| id(&found)));
-    // A link hides nothing: the folders above both of its ends count.
+    // For a symbolic link, search the parent directories of both the link and its target.
     let variants = |path: &Path| [std::path::absolute(path), fs::canonicalize(path)].into_iter().flatten();
     let parents = |path: &Path| variants(path).filter_map(|path| Some(path.parent()?.to_owned()));
     let local_dirs = [&paths.root, &paths.wal_dir];
@@ -96,7 +97,7 @@ impl Search<'_> {
         let entries = match found {
             Ok(entries) => entries.flatten().take(MAX_ENTRIES_PER_DIR),
             Err(error) => {
-                // The directory of a packaged etcd is closed to all other users.
+                // The data directory of a packaged etcd is not readable by other users, so report it by its name alone.
                 if error.kind() == ErrorKind::PermissionDenied && has_word(dir, &["etcd", "decklog"]) {
                     self.add("a directory that this user cannot read", dir);
                 }
@@ -129,7 +130,8 @@ impl Search<'_> {
         }
     }
 
-    /// The members of a cluster on one host often have their directories in one folder.
+    /// Returns whether `dir` holds another member of the new cluster. Members on one host often have their data
+    /// directories side by side.
     fn is_peer(&self, dir: &Path) -> bool {
         identity(dir)
             .is_ok_and(|other| other.cluster == self.local.cluster && other.member != self.local.member)
@@ -140,7 +142,7 @@ impl Search<'_> {
     }
 }
 
-/// The data that a folder with these entries holds as a whole.
+/// Returns the kind of data that `dir` as a whole holds, such as a member or a backup. `paths` are its entries.
 fn kind_of(dir: &Path, paths: &[PathBuf]) -> Option<&'static str> {
     let has = |is_wanted: fn(&str) -> bool| {
         paths.iter().filter_map(|path| path.file_name()?.to_str()).any(is_wanted)
@@ -168,7 +170,8 @@ fn is_segment(name: &str) -> bool {
     name.strip_suffix(".wal").is_some_and(is_number)
 }
 
-/// Opens only files whose size or name fits. A copy of etcd's database has no digest.
+/// Returns whether a file is an etcd snapshot or a copy of etcd's database, which has no digest. Opens only files whose
+/// size or name is plausible.
 fn is_snapshot(path: &Path, metadata: &Metadata) -> bool {
     let is_plausible = match metadata.len() % 4096 {
         0 => has_word(path, &["db", "snap", "backup", "etcd"]),

@@ -1,5 +1,5 @@
-//! Gives the files that root creates in a data directory to the user of its service. Operators restore and convert
-//! with sudo, and the service could not start on root's files.
+//! Changes the owner of files that root creates in a data directory to the user who runs the service. Operators restore
+//! and convert with sudo, and the service could not start on files that belong to root.
 
 use std::fs::{self, File};
 use std::io;
@@ -13,10 +13,11 @@ use rustix::io::Errno;
 
 use super::{Error, io_error};
 
-/// The ids that `useradd` gives to people. Services have lower ones, or higher ones under systemd and in images.
+/// The user IDs that `useradd` assigns to people. Services have lower IDs, or higher ones under systemd and in
+/// containers.
 const HUMAN_UIDS: RangeInclusive<u32> = 1000..=60_000;
 
-/// The user who will run the server on a data directory, where that is not this process's user.
+/// The user who will run the server on a data directory, if that differs from this process's user.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ServiceUser {
     pub uid: u32,
@@ -24,8 +25,9 @@ pub(crate) struct ServiceUser {
 }
 
 impl ServiceUser {
-    /// The owner of the directory. For a missing directory it is the owner of the nearest folder above, unless that is
-    /// a person: a restore in a home directory must not reveal the data. `None` unless this process is root's.
+    /// Returns the owner of the directory. For a missing directory, returns the owner of the nearest existing ancestor,
+    /// unless that is a person, because a restore below a home directory must not expose the data. Returns `None` if
+    /// that owner is root, or if this process does not run as root.
     pub fn of(root: &Path) -> Option<Self> {
         if !rustix::process::geteuid().is_root() {
             return None;
@@ -37,7 +39,7 @@ impl ServiceUser {
         is_service.then(|| Self { uid: metadata.uid(), gid: metadata.gid() })
     }
 
-    /// Durably gives this user the path, and all files and folders of root below it.
+    /// Durably makes this user the owner of `path` and everything below it that belongs to root.
     ///
     /// # Errors
     /// `Io`.
@@ -45,8 +47,9 @@ impl ServiceUser {
         self.chown_entry(CWD, path).map_err(|source| io_error(path, source))
     }
 
-    /// The user may change the directory meanwhile. So this works on open files, follows no symbolic link, and skips
-    /// files with a second name.
+    /// Changes the owner of one entry, recursively. The service user may modify the directory meanwhile, and must not
+    /// be able to gain ownership of other files. This function therefore works on open file descriptors, follows no
+    /// symbolic links, and skips files with several hard links.
     fn chown_entry(self, dir: BorrowedFd<'_>, name: impl rustix::path::Arg) -> io::Result<()> {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let file = match openat(dir, name, flags, Mode::empty()) {

@@ -1,5 +1,5 @@
-//! The mark of a restore that has not finished. It is written before any data, and counts until the identity exists.
-//! A server refuses a directory with it, and the next restore may replace that directory's data.
+//! The marker file of an unfinished restore. It is written before any data, and applies until the identity file exists.
+//! A server refuses a directory with this marker, and the next restore may replace the data in it.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind};
@@ -12,19 +12,19 @@ use super::{DataDirPaths, Error, io_error};
 use crate::storage::access::LOST_AND_FOUND;
 use crate::storage::disk::{fsync_dir, private_file};
 
-/// The file in `member/`. It contains the path of the log, which may be outside.
+/// The name of the marker file in `member/`. The file contains the path of the WAL, which may be outside `member/`.
 const MARK: &str = "restoring";
 
-/// A restore in progress. Its lock keeps a second one out.
+/// A restore in progress. Its lock keeps a second restore out.
 pub(crate) struct RestoreMark {
     path: PathBuf,
-    /// `member/` had files before, such as the mark of an earlier restore. It then stays after a failure.
+    /// `member/` already had files, such as the marker of an earlier restore. It is then not deleted after a failure.
     was_used: bool,
     _lock: File,
 }
 
 impl RestoreMark {
-    /// Creates the folders and the mark. Removes the data of an unfinished restore.
+    /// Creates the directories and the marker file. Removes the data of an earlier, unfinished restore.
     ///
     /// # Errors
     /// `Locked`, `Io`.
@@ -57,7 +57,7 @@ impl RestoreMark {
         Ok(Self { path, was_used, _lock: file })
     }
 
-    /// Whether all that is in `member/` comes from this restore.
+    /// Returns whether everything in `member/` was created by this restore.
     pub fn owns_member_dir(&self) -> bool {
         !self.was_used
     }
@@ -68,16 +68,16 @@ impl RestoreMark {
         fs::remove_file(&self.path).map_err(|source| io_error(&self.path, source))
     }
 
-    /// Whether a restore into this data directory has begun and not finished.
+    /// Returns whether a restore into this data directory has started but not finished.
     pub fn is_in(root: &Path) -> bool {
         let paths = DataDirPaths::of(root, None);
         paths.member_dir.join(MARK).exists() && !paths.identity().exists()
     }
 
-    /// Whether a restore may write into this data directory: it is missing or empty, or has only an unfinished restore,
-    /// or the notes of a member that has waited for a cluster.
+    /// Returns whether a restore may write into this data directory. It must be missing or empty, or contain only an
+    /// unfinished restore or the startup state of a process that never became a member.
     pub fn is_free(root: &Path) -> bool {
-        // A restore that ended before its mark has left an empty `member/`.
+        // A restore that was interrupted before it wrote its marker leaves an empty `member/`.
         let is_left_over = |entry: fs::DirEntry| {
             entry.file_name() == LOST_AND_FOUND
                 || (entry.file_name() == MEMBER
@@ -89,8 +89,8 @@ impl RestoreMark {
         }
     }
 
-    /// Whether a restore may write into the folder of the log: it is missing, a fresh volume, or left by an unfinished
-    /// restore.
+    /// Returns whether a restore may write into the WAL directory. It must be missing, an empty volume, or left over
+    /// from an unfinished restore.
     pub fn is_wal_free(paths: &DataDirPaths) -> bool {
         let is_fresh = |mut entries: fs::ReadDir| {
             entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == LOST_AND_FOUND))
@@ -98,7 +98,7 @@ impl RestoreMark {
         !paths.wal_dir.exists() || fs::read_dir(&paths.wal_dir).is_ok_and(is_fresh) || Self::covers_wal(paths)
     }
 
-    /// Removes the log that a restore has written. Its folder stays, because it may be a volume.
+    /// Removes the WAL files that a restore has written. The directory stays, because it may be a mount point.
     pub fn remove_wal(paths: &DataDirPaths) -> io::Result<()> {
         let entries = match fs::read_dir(&paths.wal_dir) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
@@ -113,14 +113,14 @@ impl RestoreMark {
         Ok(())
     }
 
-    /// Whether the folder of the log was made by the unfinished restore of this data directory.
+    /// Returns whether the WAL directory belongs to the unfinished restore of this data directory.
     fn covers_wal(paths: &DataDirPaths) -> bool {
         let is_named = || Ok::<_, io::Error>(fs::read(paths.member_dir.join(MARK))? == marker_text(paths)?);
         Self::is_in(&paths.root)
             && (paths.wal_dir.starts_with(&paths.member_dir) || is_named().unwrap_or(false))
     }
 
-    /// Refuses the start of a server on an unfinished restore.
+    /// Refuses to start a server on a data directory with an unfinished restore.
     pub(super) fn check(root: &Path) -> Result<(), Error> {
         if Self::is_in(root) {
             let why =

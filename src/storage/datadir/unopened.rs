@@ -1,5 +1,6 @@
-//! A data directory while `--initial-cluster-state=auto` decides. Owns the file with the notes of that decision, and the
-//! folders with the data of removed members.
+//! Operations on a data directory whose member is not open, while the startup decision runs. This module manages
+//! `member/auto.json`, which holds that decision's persisted state, and the `removed-ID` directories, which hold the
+//! data of removed members.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -14,19 +15,20 @@ use crate::config::Config;
 use crate::storage::disk::{fsync_parent, make_directory};
 
 const STARTUP_STATE_NEW: &str = "auto.json.new";
-/// The folders with the data of removed members begin with this, before the id.
+/// The name prefix of a directory with the data of a removed member. The member ID follows it.
 const ASIDE_PREFIX: &str = "removed-";
-/// The file in such a folder that names the history with all its writes. Without it, only an operator deletes the folder.
+/// The file in a `removed-ID` directory that identifies a cluster history with all of that member's writes. Without
+/// this file, only an operator deletes the directory.
 const COVERED_BY: &str = "covered-by";
 
-/// The directory stays locked until this is dropped.
+/// A data directory whose member, if any, has not been opened. It stays locked until this value is dropped.
 pub(crate) struct UnopenedDir {
     paths: DataDirPaths,
     lock: DirectoryLock,
 }
 
 impl UnopenedDir {
-    /// Checks the directory as a start does, and creates its folders.
+    /// Runs the same checks as opening the data directory, creates its subdirectories if it is new, and locks it.
     ///
     /// # Errors
     /// See `Error`.
@@ -40,7 +42,8 @@ impl UnopenedDir {
         Ok(Self { lock: lock(&paths)?, paths })
     }
 
-    /// `false` when a volume was mounted over the directory, or its files were replaced.
+    /// Returns whether the locked file is still the data directory's lock file. It is not if a volume was mounted over
+    /// the directory, or if its files were replaced.
     pub fn is_still_locked(&self) -> bool {
         let file = |metadata: io::Result<fs::Metadata>| {
             metadata.ok().map(|metadata| (metadata.dev(), metadata.ino()))
@@ -60,15 +63,15 @@ impl UnopenedDir {
         RestoreMark::set(&DataDirPaths::of(&config.data_dir, config.wal_dir.as_deref()))?.remove()
     }
 
-    /// Moves the data of the removed member into a folder, and returns its path. The identity moves last, so a start
-    /// after a crash repeats the work.
+    /// Moves the data of the removed member to `removed-ID`, and returns that path. The identity file moves last, so
+    /// that a restart after a crash repeats the operation.
     ///
     /// # Errors
     /// `Io`.
     pub fn set_aside(&self, member: u64, covered_by: Option<u64>) -> Result<PathBuf, Error> {
         let DataDirPaths { root, member_dir, wal_dir } = &self.paths;
         let name = format!("{ASIDE_PREFIX}{member:016x}");
-        // A log outside may be on another disk.
+        // A WAL in another location may be on another disk, so it is set aside within its own directory.
         let wal_aside = if *wal_dir == member_dir.join(LOG) {
             member_dir.join(&name).join(LOG)
         } else {
@@ -80,7 +83,7 @@ impl UnopenedDir {
                 || name.starts_with(ASIDE_PREFIX)
                 || wal_dir.starts_with(member_dir.join(name))
         };
-        // The top of a data directory may have files of the user.
+        // In the old layout, the member's files share the top level with unrelated files, which must stay.
         let moves = |name: &str| !stays(name) && (member_dir != root || is_member_file(name));
         let aside = member_dir.join(&name);
         let mark =
@@ -93,6 +96,8 @@ impl UnopenedDir {
         Ok(aside)
     }
 
+    /// Deletes the `removed-ID` directories of a former member, including the one in the WAL directory.
+    ///
     /// # Errors
     /// `Io`.
     pub fn delete_set_aside(&self, member: u64) -> Result<(), Error> {
@@ -108,7 +113,8 @@ impl UnopenedDir {
     }
 }
 
-/// The ids of the members whose data was set aside, from the oldest, each with the history that has all its writes.
+/// Lists the `removed-ID` directories, oldest first. Returns each one's member ID and, if known, the ID of the cluster
+/// history that has all its writes.
 pub(crate) fn set_aside_dirs(root: &Path) -> Vec<(u64, Option<u64>)> {
     let number = |text: &str| u64::from_str_radix(text.trim_end(), 16).ok();
     let of_entry = |entry: fs::DirEntry| {
@@ -124,7 +130,8 @@ pub(crate) fn set_aside_dirs(root: &Path) -> Vec<(u64, Option<u64>)> {
     dirs.into_iter().map(|(_, member, covered_by)| (member, covered_by)).collect()
 }
 
-/// The bytes that are free, or that the present member takes. `None` if the file system does not tell.
+/// Returns the space available to a new member: the free bytes, plus those that the current store and WAL occupy.
+/// Returns `None` if the file system does not report its free space.
 pub(crate) fn space_for_member(root: &Path) -> Option<u64> {
     fn used(path: &Path) -> u64 {
         let Ok(stats) = fs::symlink_metadata(path) else { return 0 };
@@ -132,7 +139,7 @@ pub(crate) fn space_for_member(root: &Path) -> Option<u64> {
         stats.blocks() * 512 + inside.map(|entry| used(&entry.path())).sum::<u64>()
     }
     let paths = DataDirPaths::of(root, None);
-    // The store may be a link to another disk.
+    // The store may be a symbolic link to another disk.
     let store = fs::canonicalize(paths.store()).ok();
     let stats =
         rustix::fs::statvfs(store.as_ref().unwrap_or(&paths.member_dir)).ok().filter(|it| it.f_blocks > 0)?;
@@ -143,8 +150,10 @@ pub(crate) fn space_for_member(root: &Path) -> Option<u64> {
     )
 }
 
+/// Reads `member/auto.json`, or returns `None` if it is missing.
+///
 /// # Errors
-/// `Io`. A missing file is `None`.
+/// `Io`.
 pub(crate) fn read_startup_state(root: &Path) -> Result<Option<Vec<u8>>, Error> {
     let path = root.join(MEMBER).join(STARTUP_STATE);
     match fs::read(&path) {
@@ -154,7 +163,7 @@ pub(crate) fn read_startup_state(root: &Path) -> Result<Option<Vec<u8>>, Error> 
     }
 }
 
-/// The notes are durable when this returns.
+/// Replaces `member/auto.json`. The file is durable when this returns.
 ///
 /// # Errors
 /// `Io`.
@@ -165,13 +174,14 @@ pub(crate) fn write_startup_state(root: &Path, text: &str) -> Result<(), Error> 
     written.map_err(|source| io_error(&dir.join(STARTUP_STATE), source))
 }
 
-/// Whether the member in a directory has lost its raft log.
+/// Returns whether the member in the data directory has lost its WAL.
 pub(crate) fn lacks_wal(config: &Config) -> bool {
     let paths = DataDirPaths::of(&config.data_dir, config.wal_dir.as_deref());
     super::identity(&paths.root).is_ok_and(|identity| identity.has_log) && !paths.has_segments()
 }
 
-/// Whether `member/` has only the files of a member that has waited, and has been stopped.
+/// Returns whether `member/` contains only the files of a process that waited to become a member and is no longer
+/// running.
 pub(super) fn is_abandoned(root: &Path) -> bool {
     let paths = DataDirPaths::of(root, None);
     let is_left_over = |entry: fs::DirEntry| {

@@ -1,5 +1,5 @@
-//! Records that a standby has seen data of etcd's v2 API, which its backup lacks. The standby does not store that data,
-//! so it cannot tell when the data is gone, and an operator deletes the file.
+//! A marker file that records that a standby has seen writes to etcd's v2 API, which its backup does not include. The
+//! standby does not store v2 data and cannot tell when it is gone, so an operator must delete the file.
 
 use std::path::{Path, PathBuf};
 
@@ -17,7 +17,7 @@ impl V2DataMark {
         Self { directory: DataDirPaths::of(root, None).member_dir }
     }
 
-    /// The message for the operator, if the mark is set.
+    /// Returns the message for the operator if the marker file exists.
     pub fn reason(&self) -> Option<String> {
         let path = self.directory.join(FILE);
         path.exists().then(|| {
@@ -29,7 +29,7 @@ impl V2DataMark {
         })
     }
 
-    /// A failure is only logged, because the mark must not stop the backup of the v3 data.
+    /// Creates the marker file. A failure is only logged, because it must not stop the backup of the v3 data.
     pub fn set(&self) {
         if !self.directory.join(FILE).exists()
             && let Err(error) = replace_file(&self.directory, &format!("{FILE}.new"), FILE, "")

@@ -1,5 +1,6 @@
-//! A second record of a member's last vote, outside its log. A log that has lost its end, or was replaced by an older
-//! copy, may look intact. This file shows that it lacks a vote. A start with `auto` creates it.
+//! A second record of a member's last vote, outside the WAL. A WAL that has lost its end, or was replaced by an older
+//! copy, may look intact, and the member could then vote twice in one term. This file reveals the missing vote. It is
+//! created at startup in auto mode.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,7 +13,7 @@ pub(super) const FILE: &str = "auto.vote";
 
 pub(crate) struct VoteFile {
     dir: PathBuf,
-    /// The member's id and incarnation. The file of an earlier member does not count.
+    /// The member's ID and incarnation (data directory ID). A file written by an earlier member is ignored.
     owner: (u64, u64),
 }
 
@@ -27,14 +28,15 @@ impl VoteFile {
         Self { dir: root.join(MEMBER), owner: (member, incarnation) }
     }
 
-    /// The term of the vote. `None` if the file is missing or damaged, which leaves the log as the only record.
+    /// Returns the term of the last recorded vote. Returns `None` if the file is missing or damaged, which leaves the
+    /// WAL as the only record.
     pub fn read(&self) -> Option<u64> {
         let text = fs::read_to_string(self.dir.join(FILE)).ok()?;
         let term = text.split_once(' ')?.0.parse().ok()?;
         (text.trim_end() == self.line(term)).then_some(term)
     }
 
-    /// The log must have the vote by now.
+    /// Records a vote in `term`. The vote must already be in the WAL, or a crash would make the WAL look outdated.
     ///
     /// # Errors
     /// `Io`.

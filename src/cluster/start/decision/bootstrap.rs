@@ -1,8 +1,9 @@
-//! The rules while no cluster answers. Silence never founds one.
+//! The rules for bootstrapping a cluster, which apply when no existing cluster responds. An unresponsive member may
+//! hold data, so every initial member must confirm that it is empty.
 //!
-//! A founder that sees only empty members publishes a plan with the ids of all founders. It founds when a later round
-//! shows that plan at every founder. After that it publishes no other plan. So two plans cannot both be carried out,
-//! unless all directories that have carried out the first one are lost.
+//! An initial member that sees only empty members publishes a *plan* with the IDs of all initial members. It bootstraps
+//! when a later round shows the same plan at every initial member, and publishes no other plan afterwards. Two plans
+//! therefore cannot both be executed, unless every data directory that executed the first one is lost.
 
 use super::facts::Facts;
 use super::non_member::{FlagMatch, flag_match, urls_to_poll};
@@ -37,11 +38,11 @@ pub(super) fn without_cluster(facts: &Facts<'_>) -> Verdict {
     NextStep::Wait(wait).after([Change::Plan(None)])
 }
 
-/// The members that may have data, each with the reason.
+/// Returns a description of each process that prevents a bootstrap, usually because it may have data.
 fn blockers(facts: &Facts<'_>, responses: &[PeerResponse]) -> Vec<String> {
     let mut blockers = Vec::new();
     for url in urls_to_poll(facts) {
-        // The other URLs of a founder need not work.
+        // An initial member with several peer URLs only has to respond at one of them.
         let member = facts.flags.initial_members.iter().find(|member| member.urls.contains(&url));
         let is_expected = |report: &MemberReport| match member {
             Some(member) => report.name == member.name && report.urls == member.urls,
@@ -76,13 +77,14 @@ fn blockers(facts: &Facts<'_>, responses: &[PeerResponse]) -> Vec<String> {
             _ => blockers.push(format!("{} (a service address) {}", response.url, describe(facts, response))),
         }
     }
-    // Otherwise the list of addresses is too old to be complete.
+    // DNS records that lack this process's own address are stale, and may also omit a member that has data.
     if !has_own_address && blockers.is_empty() && facts.persisted.removed_id.is_none() {
         blockers.push(format!("{service} does not resolve to this member yet"));
     }
     blockers
 }
 
+/// Publishes this member's bootstrap plan, and bootstraps once every initial member publishes the same plan.
 fn agree_on_plan(facts: &Facts<'_>, restore_point: Option<String>) -> Verdict {
     let (mut members, mut plans) = (Vec::new(), Vec::new());
     for ListedMember { name, urls, .. } in &facts.flags.initial_members {
@@ -160,7 +162,7 @@ fn describe(facts: &Facts<'_>, response: &PeerResponse) -> String {
     }
 }
 
-/// The members without data, each with its id and its plan.
+/// Returns the report, the chosen member ID and the bootstrap plan of each process whose data directory is empty.
 fn empty_members(
     responses: &[PeerResponse],
 ) -> impl Iterator<Item = (&MemberReport, u64, Option<&BootstrapPlan>)> {

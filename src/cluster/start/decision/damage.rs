@@ -1,11 +1,11 @@
-//! A member whose data is damaged, unreadable or outdated. Its data stays as it is until the others can replace it, so
-//! members that are damaged at once lose nothing more.
+//! The rules for a member whose data is damaged, unreadable or outdated. The data stays untouched until peers can
+//! replace it, so that nothing more is lost if several members are damaged at the same time.
 //!
-//! | damaged | the member needs | and then |
+//! | damaged | the member waits for | and then |
 //! | --- | --- | --- |
-//! | the store | a running member that does not lag too far | fetches a snapshot. Its log has its votes, so it keeps its id |
-//! | the log | a leader that was confirmed without it | has its id removed, and joins like any removed member |
-//! | the notes | the same | serves, because its history is the one that counts |
+//! | the store | a running peer that is recent enough | fetches a snapshot. It keeps its ID, as the WAL has its votes |
+//! | the WAL | a leader confirmed without its help | has its ID removed, and rejoins like any removed member |
+//! | `auto.json` | a leader confirmed without its help | serves, because a majority has its history |
 
 use super::facts::MemberFacts;
 use super::joining::needed_bytes;
@@ -17,9 +17,9 @@ use crate::cluster::start::waits::Wait;
 
 const MINUTE_MILLIS: u64 = 60_000;
 const DAY_MILLIS: u64 = 24 * 60 * MINUTE_MILLIS;
-/// Each repair loads another member with a snapshot. So only this many in a day begin at once.
+/// How many repairs per day start without a delay. They are limited because each costs a peer a snapshot transfer.
 const UNDELAYED_REPAIRS: usize = 3;
-/// The minutes before each further one.
+/// The delay before each repair beyond `UNDELAYED_REPAIRS`. The last value repeats.
 const DELAY_MINUTES: [u64; 5] = [10, 40, 160, 640, 1440];
 
 pub(super) fn repair_or_wait(facts: &MemberFacts<'_>) -> Verdict {
@@ -30,13 +30,14 @@ pub(super) fn repair_or_wait(facts: &MemberFacts<'_>) -> Verdict {
         return misplacement.into();
     }
     let is_alone = facts.view.members.len() <= 1 && facts.peers.is_empty();
-    // Earlier releases do not tell where their log ends.
+    // etcd and earlier releases report member ID 0 and no last log entry, so they are assumed to be recent enough.
     let has_entry = |view: &ClusterView| view.member_id == 0 || view.last_entry.1 >= needed_entry;
     let has_source = facts.confirmed_view.is_some()
         || facts.peers.iter().filter_map(|(it, _)| it.running_view()).any(has_entry);
     let is_early = facts.round.uptime < facts.flags.grace_period;
     match (part, facts.confirmed_view) {
-        // A fault of shared storage may have stopped all members. The wait keeps a lasting one from causing a loop.
+        // A transient fault of shared storage may have stopped all members, so the data is reread if no leader appears.
+        // Waiting first keeps a permanent fault from causing a tight restart loop.
         (_, None) if may_be_transient && is_early => Wait::TransientFault(cause).into(),
         (_, None) if may_be_transient => NextStep::Repeat.after([Change::ForgetDamage]),
         (DamagedPart::PersistedState, Some(_)) => {
@@ -47,7 +48,7 @@ pub(super) fn repair_or_wait(facts: &MemberFacts<'_>) -> Verdict {
             NextStep::Refuse(Wait::LostPersistedState(cause)).into()
         }
         (DamagedPart::PersistedState, None) => Wait::LostPersistedState(cause).into(),
-        // Opening the directory names the cause, and the remedies of a single member.
+        // A single member has no peer to repair from. Opening the directory fails with the cause and the remedies.
         (DamagedPart::Wal, _) if is_alone && facts.round.damage.is_some() => NextStep::Serve.into(),
         (DamagedPart::Wal, Some(confirmed)) => request_own_removal(facts, cause, confirmed),
         (DamagedPart::Wal, None) => {
@@ -64,7 +65,8 @@ pub(super) fn repair_or_wait(facts: &MemberFacts<'_>) -> Verdict {
     }
 }
 
-/// The removal comes before any change of the data. Its commit proves that a majority has all acknowledged writes.
+/// Requests the removal of this member, whose WAL is damaged, so that it can rejoin with a new ID. No data is touched
+/// before the removal commits, because that commit proves that a majority has all acknowledged writes.
 fn request_own_removal(facts: &MemberFacts<'_>, cause: String, confirmed: &ClusterView) -> Verdict {
     let id = facts.view.member_id;
     let is_listed_here = confirmed.member(id).is_some_and(|listed| listed.has_any_url(&facts.flags.urls));
@@ -83,7 +85,7 @@ fn request_own_removal(facts: &MemberFacts<'_>, cause: String, confirmed: &Clust
     }
 }
 
-/// Counts a repair and begins it, or pauses if the disk keeps failing.
+/// Records a repair and returns `start`, or returns a wait if the disk has needed too many repairs in the last day.
 fn throttle_repair(facts: &MemberFacts<'_>, cause: String, start: Verdict) -> Verdict {
     let clock = facts.round.clock;
     let recent: Vec<_> =

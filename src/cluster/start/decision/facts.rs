@@ -1,4 +1,5 @@
-//! What the rules may read. The facts are computed once in each round, and do not change while its rules run.
+//! The facts that the startup rules read. They are computed once per decision round, and do not change while the rules
+//! run.
 
 use std::collections::BTreeSet;
 use std::ops::Deref;
@@ -16,29 +17,31 @@ pub(super) struct Facts<'a> {
     pub volatile: &'a VolatileState,
     pub round: &'a RoundInput<'a>,
     pub responses: &'a [PeerResponse],
-    /// The report of this process.
+    /// The status report that this process publishes.
     pub report: MemberReport,
-    /// The member in the directory, even if it was removed.
+    /// The member in the data directory, even if it was removed from its cluster.
     pub stored: Option<&'a LocalMember>,
 }
 
-/// The facts for a directory that holds a member.
+/// The facts for a data directory that holds a member.
 pub(super) struct MemberFacts<'a> {
     common: Facts<'a>,
     pub view: &'a ClusterView,
     pub state: DataState,
-    /// The other processes with the same history.
+    /// The other processes that have responded and have the same history (committed log) as this member.
     pub peers: Vec<(&'a MemberReport, &'a ClusterView)>,
-    /// The processes with another history that is in conflict with this one.
+    /// The processes that have a different history, but that clients could mistake for members of this cluster.
     pub conflicts: Vec<(&'a MemberReport, &'a ClusterView)>,
-    /// A view of this history that has a confirmed leader, and that still lists this member. It may be the own one.
+    /// A view of this cluster that has a majority-confirmed leader and still lists this member. It comes from this
+    /// member or from a peer.
     pub confirmed_view: Option<&'a ClusterView>,
-    /// Why the directory does not belong on this host.
+    /// Set if the data directory belongs to a member that is registered at other peer URLs. Holds the reason to wait.
     pub misplacement: Option<Wait>,
     pub damage: Option<&'a Damage>,
     /// The value of `--continue-alone`, unless it is known to have no effect.
     pub recovery_code: Option<&'a String>,
-    /// The rivals after which an operator has resumed this history, at this member or at a mate.
+    /// The `--resume` codes that an operator has used on this member or on a peer. The conflicting clusters that they
+    /// identify cannot fence this member again.
     pub resume_codes: BTreeSet<u64>,
 }
 
@@ -57,7 +60,7 @@ impl<'a> Facts<'a> {
         }
     }
 
-    /// The reports of all processes that have answered, and that of this one.
+    /// Returns the reports of all processes that have responded, followed by this process's own report.
     pub fn reports(&self) -> Vec<&MemberReport> {
         let reports = self.responses.iter().filter_map(|response| response.report.as_ref().ok());
         reports.filter(|it| it.run_id != self.report.run_id).chain([&self.report]).collect()
@@ -100,7 +103,8 @@ impl<'a> MemberFacts<'a> {
         self.state == DataState::Running
     }
 
-    /// Whether most of the voters that this member remembers have its history, and pass the test. It counts itself, too.
+    /// Returns whether a majority of the voters known to this member have its history and satisfy `test`. This member
+    /// counts if it is a voter.
     pub fn is_majority(&self, test: impl Fn(&MemberReport, &ClusterView) -> bool) -> bool {
         let passes = |voter: &&ListedMember| {
             let mut all = self.peers.iter().copied().chain([(&self.report, self.view)]);
@@ -118,8 +122,8 @@ impl<'a> Deref for MemberFacts<'a> {
     }
 }
 
-/// Whether clients could take another history for the `own` one. Equal flags do not show that, because a list of founders
-/// may name hosts that belong to another cluster by now.
+/// Returns whether clients could mistake the responding cluster, which has a different history, for the `local` one.
+/// Equal flags are not enough, because `--initial-cluster` may list hosts that have since moved to another cluster.
 fn is_in_conflict(
     flags: &StartFlags,
     local: &ClusterView,
@@ -131,7 +135,7 @@ fn is_in_conflict(
     let list_each_other = has(&flags.initial_members, there) && has(&report.initial_members, here);
     let is_fork = relation(local, other) != Relation::Unrelated && local.drill_count() == other.drill_count();
     let has_same_service = report.service.is_some() && report.service == flags.service;
-    // Otherwise a stale DNS record has led to it.
+    // A process that does not advertise the polled URL was reached only through a stale DNS record.
     let is_intended_target = response.via_service || there.contains(&response.url);
     let shares_member_url = has(&local.members, there) || has(&other.members, here);
     shares_member_url || list_each_other || (is_intended_target && (is_fork || has_same_service))

@@ -1,5 +1,6 @@
-//! The rules when a cluster answers. An id that may have voted is never used again: it is removed, and a learner is
-//! added. Each step follows from the members that the cluster lists, so any step may be repeated or interrupted.
+//! The rules for joining a cluster that has responded. A member ID that may have voted is never reused, because the
+//! member could vote twice in one term. The old ID is removed instead, and a new one is added as a learner. Each step
+//! is derived from the cluster's current membership, so any step can be interrupted or repeated.
 
 use std::collections::BTreeMap;
 
@@ -16,12 +17,12 @@ use crate::cluster::start::report::{
 use crate::cluster::start::waits::Wait;
 use crate::state::members::size::is_wanted;
 
-/// Of the folders whose writes the cluster has, this many are kept while there is room.
+/// How many `removed-ID` directories whose writes the cluster provably has are kept while disk space permits.
 const KEPT_SET_ASIDE_DIRS: usize = 2;
-/// The log and the reserve of a new member.
+/// The disk space that a new member needs for its WAL and its space reserve.
 const EMPTY_MEMBER_BYTES: u64 = 96 << 20;
 
-/// `view` is the best one among the answers.
+/// Decides the next step towards joining the cluster. `view` is the most trustworthy view among the responses.
 pub(super) fn join(facts: &Facts<'_>, view: &ClusterView) -> Verdict {
     let responses = facts.responses;
     let views =
@@ -37,14 +38,15 @@ pub(super) fn join(facts: &Facts<'_>, view: &ClusterView) -> Verdict {
     }
     let is_wanted = facts.flags.is_standby || is_wanted(&facts.flags.name, view.target_size);
     let existing = view.members.iter().find(|member| member.has_any_url(&facts.flags.urls));
-    // A standby neither replaces a voter nor becomes one. But a second voter that was added by mistake has cost the
-    // cluster its quorum, and only its start brings that back.
+    // A standby must neither replace a voter nor become one. The exception is a second voter that was added by mistake
+    // and has never started: the cluster has lost its quorum, and only starting that voter restores it.
     if let Some(voter) = existing.filter(|member| facts.flags.is_standby && !member.is_learner)
         && (is_used(voter.id) || view.voters().count() != 2)
     {
         return Wait::StandbyIsVoter(voter.id).into();
     }
-    // An operator has added this member, or its directory was lost before its first message.
+    // Adopt a listed ID that has never been used. Either an operator has added this member, or its data directory was
+    // lost before it sent its first raft message.
     if let Some(unused) = existing.filter(|member| member.urls == facts.flags.urls && !is_used(member.id))
         && (is_wanted || !unused.is_learner)
         && facts.persisted.chosen_id != unused.id
@@ -75,7 +77,8 @@ pub(super) fn join(facts: &Facts<'_>, view: &ClusterView) -> Verdict {
 
 fn without_leader(facts: &Facts<'_>, view: &ClusterView) -> Verdict {
     let Majority::Missing(loss) = majority(view, &facts.reports()) else { return Wait::Electing.into() };
-    // Continuing with the standby would keep the very writes that a point-in-time recovery is meant to undo.
+    // Do not advise failing over to the standby: that would keep the writes that the requested point-in-time restore is
+    // meant to undo.
     let standby = loss.survivor.filter(|(report, _)| report.has_standby_flag && facts.flags.accepts_restore);
     match (standby, facts.round.backup_end) {
         (Some((standby, _)), _) => Wait::StandbyBlocksRestore(standby.name.clone()).into(),
@@ -84,11 +87,13 @@ fn without_leader(facts: &Facts<'_>, view: &ClusterView) -> Verdict {
     }
 }
 
-/// `earlier` is the member that the cluster lists at the URLs of this one.
+/// Returns why this process must not be added to the cluster: the target size excludes it, or its name or URL is taken.
+/// `existing` is the member that the cluster lists at this process's peer URLs.
 fn why_not_admitted(facts: &Facts<'_>, view: &ClusterView, existing: Option<&ListedMember>) -> Option<Wait> {
     let name = facts.flags.name.clone();
     match (existing, view.members.iter().find(|member| member.name == name)) {
-        // The leader removes unwanted members by their names, so it would keep an id that never got one.
+        // Let this process replace an entry that has no name. A resize removes members by name, so the leader would
+        // keep that entry forever.
         (Some(entry), _) if entry.name.is_empty() => None,
         _ if !facts.flags.is_standby && !is_wanted(&name, view.target_size) => {
             view.target_size.map(|size| Wait::ExcludedBySize { name, size })
@@ -101,9 +106,13 @@ fn why_not_admitted(facts: &Facts<'_>, view: &ClusterView, existing: Option<&Lis
     }
 }
 
-/// Moves the data of the removed member into a folder, which may be deleted later only if the cluster has all its writes.
-/// The cluster's word of a removal does not show that, because this may be a copy that has taken writes of its own. Nor
-/// does a force, because a copy of the whole cluster can reach the same terms and indexes with other writes.
+/// Returns the step that moves the removed member's data aside. The data may be deleted later only if the cluster
+/// provably has all its writes: the member's own log contains its removal, the member requested it, or it has no
+/// writes.
+///
+/// The cluster's report of a removal is no proof, because this directory may be a copy that has accepted writes of its
+/// own. Neither is a forced recovery, because a copy of the whole cluster can reach the same terms and indexes with
+/// different writes.
 fn set_aside(facts: &Facts<'_>, local: &LocalMember, view: &ClusterView) -> Verdict {
     let (record, id) = (&facts.persisted.member, local.view.member_id);
     let is_covered = match relation(&local.view, view) {
@@ -118,8 +127,9 @@ fn set_aside(facts: &Facts<'_>, local: &LocalMember, view: &ClusterView) -> Verd
     NextStep::SetAside { covered_by }.after([Change::StartSetAside(covered_by)])
 }
 
-/// A late founder begins with the first state, like the others. If that takes a restore, it prefers a snapshot from
-/// the leader, because the backup may no longer have the point.
+/// Returns the step that turns this process into the member that the cluster already lists. An initial member that
+/// starts late bootstraps from the same plan as its peers. If that plan requires a restore and the cluster has a
+/// leader, it fetches a snapshot instead, because the backup may no longer have the restore point.
 fn become_member(facts: &Facts<'_>, view: &ClusterView, plan: Option<&BootstrapPlan>) -> Verdict {
     let plan =
         plan.filter(|plan| plan.initial_members.iter().any(|member| member.id == facts.persisted.chosen_id));
@@ -136,7 +146,7 @@ fn become_member(facts: &Facts<'_>, view: &ClusterView, plan: Option<&BootstrapP
 fn add_learner(facts: &Facts<'_>, view: &ClusterView) -> Verdict {
     let request = |change| NextStep::RequestChange(Box::new(view.clone()), change);
     if view.accepts_learner {
-        // Each request has a new id, so that a cluster and its copy never both list this directory.
+        // Each request uses a new ID, so that a cluster and a copy of it can never both list this data directory's ID.
         return request(JoinRequest::Add(facts.round.random)).after([Change::ChosenId(facts.round.random)]);
     }
     let (standbys, learners): (Vec<_>, Vec<_>) =
@@ -156,7 +166,8 @@ fn add_learner(facts: &Facts<'_>, view: &ClusterView) -> Verdict {
         learners.iter().filter(|it| !has_responded(it, view, facts.responses) && !is_starting(it));
     let since = |id| facts.volatile.unresponsive_since.get(&id).copied().unwrap_or(facts.round.uptime);
     let unresponsive: BTreeMap<_, _> = unresponsive.map(|learner| (learner.id, since(learner.id))).collect();
-    // A learner has no vote, so its removal loses nothing. The leader refuses it while it reaches the learner.
+    // Removing an unresponsive learner is safe, because it has no vote. The leader refuses the removal if it can still
+    // reach the learner.
     let names: Vec<_> = learners.iter().map(|learner| learner.label()).collect();
     let step =
         match unresponsive.iter().find(|(_, since)| facts.round.uptime >= **since + facts.flags.grace_period)
@@ -177,18 +188,20 @@ fn has_responded(member: &ListedMember, view: &ClusterView, responses: &[PeerRes
     })
 }
 
-/// Whether a snapshot of this cluster may not fit. The estimate is generous only where deleting old data can help.
+/// Returns whether a snapshot of the cluster may not fit on the disk. A safety margin is added only if there are
+/// `removed-ID` directories, whose deletion could free space.
 pub(super) fn lacks_space(view: &ClusterView, space: &DiskSpace) -> bool {
     let needed = if space.set_aside.is_empty() { view.data_bytes } else { needed_bytes(view) };
     space.bytes.is_some_and(|bytes| bytes < needed)
 }
 
-/// A generous estimate for a member of this cluster.
+/// Returns a generous estimate of the disk space that a member of this cluster needs.
 pub(super) fn needed_bytes(view: &ClusterView) -> u64 {
     view.data_bytes.saturating_add(view.data_bytes / 8 + EMPTY_MEMBER_BYTES)
 }
 
-/// A learner that cannot store its snapshot would keep all others from joining.
+/// Returns a step that deletes an old `removed-ID` directory or waits for disk space, or `None` if the process can
+/// join. A learner that cannot store its snapshot would occupy the learner slot and keep other members from joining.
 fn ensure_space(view: &ClusterView, space: &DiskSpace) -> Option<NextStep> {
     let is_short = lacks_space(view, space);
     let covered = space.set_aside.iter().filter(|dir| {

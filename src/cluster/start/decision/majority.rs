@@ -1,5 +1,5 @@
-//! Explains why a cluster has no leader, and names the member that could continue alone. Never forces a quorum: silent
-//! members may still serve clients.
+//! Explains why a cluster has no leader, and picks the *survivor*: the member that an operator could recover with
+//! `--continue-alone`. Recovery is never automatic, because unresponsive members may still be serving clients.
 
 use std::cmp::Reverse;
 
@@ -11,30 +11,33 @@ use crate::cluster::start::report::{
 use crate::cluster::start::waits::{Wait, remedy_for_loss};
 
 pub(super) enum Majority<'a> {
-    /// A majority has confirmed a leader to the member with this view.
+    /// A majority has confirmed a leader. Holds the view of the member that reported the confirmation.
     HasLeader(&'a ClusterView),
-    /// Enough voters answer with their data.
+    /// A majority of the voters responds and has its data, but no leader is confirmed yet.
     Present,
     Missing(QuorumLoss<'a>),
 }
 
 pub(super) struct QuorumLoss<'a> {
-    /// Each missing voter, with the reason.
+    /// The name of each missing voter, followed by the reason.
     missing: Vec<String>,
-    /// The member with the newest log, and a standby only if no voter has that log. All members name the same one.
+    /// The member with the newest log, which can be recovered with `--continue-alone`. A standby is chosen only if no
+    /// voter has an equally new log. Every member that sees the same reports picks the same survivor.
     pub survivor: Option<(&'a MemberReport, &'a ClusterView)>,
-    /// A member that is opening its data, or that has yielded. It may yet vote, so no code is offered meanwhile.
+    /// A member that is still opening its data, or is fenced. It may still vote, so no recovery code is offered while
+    /// there is one.
     pub undecided: Option<&'a MemberReport>,
 }
 
-/// The value of `--continue-alone` for a member. Each new entry in its log changes the code, so it works only once.
+/// Returns the value of `--continue-alone` for a member. Each new entry in the member's log changes the code, so a code
+/// works only once.
 pub(super) fn recovery_code(name: &str, view: &ClusterView) -> String {
     let ClusterView { cluster, member_id, last_entry: (term, index), code_salt, .. } = view;
     let salt = if *code_salt == 0 { String::new() } else { format!("/{code_salt:x}") };
     format!("{name}:{:08x}", digest(&format!("{cluster:x}/{member_id:x}/{term}/{index}{salt}")) >> 32)
 }
 
-/// Judges the history of `known` by the reports of all processes, including the one that asks.
+/// Checks whether the cluster in `known` has a quorum. `reports` must include this process's own report.
 pub(super) fn majority<'a>(known: &'a ClusterView, reports: &[&'a MemberReport]) -> Majority<'a> {
     let is_same_history = |view: &ClusterView| relation(known, view) == Relation::Same;
     let peers: Vec<_> = reports

@@ -1,5 +1,5 @@
-//! The rules for a directory that holds a member. The same rules run before it opens and while it serves. Silence never
-//! delays a start, because a whole cluster must be able to start at once.
+//! The rules for a data directory that holds a member. The same rules run before the member opens and while it serves.
+//! No rule waits for an unresponsive peer, because all members of a cluster must be able to restart at the same time.
 
 use super::facts::MemberFacts;
 use super::joining::lacks_space;
@@ -10,7 +10,8 @@ use crate::cluster::start::report::{ClusterView, ListedMember, UnopenedReason};
 
 type Rule = fn(&MemberFacts<'_>) -> Verdict;
 
-/// The first rule that names a step ends the round. If none does, the member serves.
+/// The rules in the order in which they run. The first that returns a step ends the round. If none does, the member
+/// serves.
 const RULES: &[Rule] = &[
     choose_urls_to_poll,
     split_brain::report,
@@ -37,15 +38,16 @@ pub(super) fn decide(facts: &MemberFacts<'_>) -> Verdict {
     Verdict { changes, step }
 }
 
-/// Ends the membership. The data stays until a cluster wants this process, which then applies like an empty one. It
-/// will ask its old members and the `successors`.
+/// Turns this member into a non-member, which joins a cluster as an empty process would. Its data stays in place until
+/// a cluster is ready to admit it. It will poll its former peers and `successors`.
 pub(super) fn leave(facts: &MemberFacts<'_>, successors: &[ListedMember]) -> Verdict {
     let mut persisted = facts.persisted.clone();
     persisted.record_removal(facts.view, facts.round.random);
     persisted.last_peer_urls.extend(successors.iter().flat_map(|member| member.urls.clone()));
     persisted.chosen_for_urls.clone_from(&facts.flags.urls);
     if facts.misplacement.is_some() {
-        // The directory may come from any cluster, so only the flags say which one to join.
+        // A directory that is registered at other URLs may come from any cluster, so only the flags decide which
+        // cluster to join.
         (persisted.last_cluster, persisted.last_peer_urls) = Default::default();
     }
     let warning = "this member was removed, and is waiting to rejoin a cluster".to_owned();
@@ -56,8 +58,9 @@ pub(super) fn leave(facts: &MemberFacts<'_>, successors: &[ListedMember]) -> Ver
     ])
 }
 
-/// Members and founders are always asked. The next round also asks callers that this one has missed, all members of
-/// rivals, and members that have joined while this one was away.
+/// Chooses the URLs that the next round polls in addition to the members and initial members: processes that have
+/// contacted this one and were not polled yet, all members of conflicting clusters, and members that joined while this
+/// one was down.
 fn choose_urls_to_poll(facts: &MemberFacts<'_>) -> Verdict {
     let is_pending =
         |url: &&String| facts.flags.may_poll(url) && facts.responses.iter().all(|it| it.url != **url);
@@ -75,7 +78,7 @@ fn choose_urls_to_poll(facts: &MemberFacts<'_>) -> Verdict {
     Verdict::pass().with([Change::Callers(urls.cloned().collect())])
 }
 
-/// Without `auto`, a member reports a split brain, but nothing that it hears changes what it does.
+/// Ends the round outside auto mode. The member then reports a split brain, but no response changes what it does.
 fn serve_without_auto(facts: &MemberFacts<'_>) -> Verdict {
     facts.flags.fixed_state.map_or_else(Verdict::pass, |_| NextStep::Serve.into())
 }
@@ -87,7 +90,8 @@ fn learn_from_peers(facts: &MemberFacts<'_>) -> Verdict {
     let trusted = accepting().flat_map(|peer| &peer.members).map(|member| member.id).collect();
     let votes = accepting().flat_map(|peer| &peer.votes).filter(|(id, _)| *id == local.member_id);
     let vote_term = votes.map(|(_, term)| *term).fold(facts.volatile.witnessed_vote_term, u64::max);
-    // A member that has joined with an earlier release, or without `auto`, has no lineage yet.
+    // A member that joined with an earlier release or outside auto mode has no lineage (the record of its cluster's
+    // token and forced recoveries). It adopts that of a peer with the same confirmed leader.
     let mut sources =
         accepting().filter(|it| local.lineage.is_none() && local.is_confirmed() && it.leader == local.leader);
     Verdict::pass()
@@ -101,17 +105,19 @@ fn learn_from_peers(facts: &MemberFacts<'_>) -> Verdict {
 
 fn leave_if_removed(facts: &MemberFacts<'_>) -> Verdict {
     let local = facts.view;
-    // A running member stops by itself, after it has told the others of its removal.
+    // A running member that applies its own removal shuts down by itself, after it has notified its peers.
     let is_in_own_log = !facts.is_running() && local.removed.contains(&local.member_id);
-    // The voters may not know of a removal that only a learner has applied, and may need this member to learn of it.
+    // Ignore a removal that only a leaderless learner has applied. The voters may not know that it is committed, and
+    // may need this member in order to find out.
     let has_removed = |peer: &ClusterView| {
         peer.removed.contains(&local.member_id)
             && (peer.member_id == 0
                 || peer.is_confirmed()
                 || peer.voters().any(|voter| voter.id == peer.member_id))
     };
-    // A forced member has removed all others, too. Only the lineages show that a mate was not forced. Without them,
-    // this member believes a removal that it has asked for, or that most voters confirm.
+    // A member that went through a forced recovery also reports all its former peers as removed. Only the lineages,
+    // which record such recoveries, rule that out. Without them, this member believes a removal only if it requested
+    // it, or if a majority of the voters confirms it.
     let is_credible = |peer: &ClusterView| {
         facts.persisted.member.requested_removal || (local.lineage.is_some() && peer.lineage.is_some())
     };
@@ -119,7 +125,8 @@ fn leave_if_removed(facts: &MemberFacts<'_>) -> Verdict {
         || facts.is_majority(|_, peer| has_removed(peer));
     let has_majority = facts.confirmed_view.is_some()
         || facts.is_majority(|report, it| report.is_active() && !it.has_dropped(local.member_id));
-    // A learner that has no room for its first snapshot would keep all others from joining.
+    // A learner that has no space for its first snapshot would occupy the learner slot and keep other members from
+    // joining.
     let is_stuck = facts.is_running()
         && !local.has_data()
         && facts.confirmed_view.is_some_and(|confirmed| lacks_space(confirmed, facts.round.space));
@@ -130,9 +137,11 @@ fn leave_if_removed(facts: &MemberFacts<'_>) -> Verdict {
     }
 }
 
-/// An ordinary restart decides by the small files alone. A code, and the advice that names one, need the end of the log.
+/// Requests a read of the WAL and the store if the metadata files are not enough to decide. They suffice for an
+/// ordinary restart, but checking or offering a recovery code requires the last log entry.
 fn inspect_if_in_doubt(facts: &MemberFacts<'_>) -> Verdict {
-    // A lone voter that does not know one of its mates may be an old copy. Its log tells.
+    // A sole voter that does not know one of its responding peers may be an old copy of the data directory. Its WAL
+    // shows whether it is.
     let is_unknown = |peer: &ClusterView| peer.member_id != 0 && facts.view.member(peer.member_id).is_none();
     let may_be_old_copy = facts.view.members.len() <= 2 && facts.peers.iter().any(|(_, it)| is_unknown(it));
     let has_doubt = may_be_old_copy || facts.misplacement.is_some() || facts.recovery_code.is_some();

@@ -1,5 +1,6 @@
-//! A process that is not a member chooses the cluster that its flags mean. An address may have been reused, so it may
-//! lead to any other cluster, and any other cluster may call here.
+//! The rules for a non-member: a process whose data directory is empty or holds a removed member. They choose the
+//! cluster that the flags refer to. Because addresses get reused, a configured URL may lead to an unrelated cluster,
+//! and an unrelated cluster may contact this process.
 
 use std::collections::BTreeSet;
 
@@ -12,17 +13,20 @@ use crate::cluster::start::waits::{Wait, labels};
 
 const DEFAULT_TOKEN: &str = "etcd-cluster";
 
-/// Whether a cluster is the one that the flags mean.
+/// Whether a cluster that has responded is the one that this process's flags refer to.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum FlagMatch {
     Intended,
-    /// It has only some of the founders, and none of those has confirmed that.
+    /// The cluster lists only some of the initial members, and the response is not from one of them.
     Partial,
+    /// The cluster has a different `--initial-cluster-token`, which the variant holds.
     OtherToken(String),
+    /// The cluster lists none of the initial members.
     OtherMembers,
 }
 
-/// The URLs at which the cluster may be.
+/// Returns the URLs at which the intended cluster may be: those of the initial members, of the last cluster seen, and
+/// of processes that have contacted this one.
 pub(super) fn urls_to_poll(facts: &Facts<'_>) -> BTreeSet<String> {
     let all =
         facts.flags.initial_urls().chain(&facts.persisted.last_peer_urls).cloned().chain(callers(facts));
@@ -35,7 +39,8 @@ pub(super) fn decide(facts: &Facts<'_>) -> Verdict {
     verdict.with([Change::Callers(callers(facts))])
 }
 
-/// Leaves out the callers from other clusters. They have only used an old address of one of their own members.
+/// Returns the URLs of the processes that have contacted this one, except those of unrelated clusters. An unrelated
+/// cluster only connects because one of its members once had this address.
 fn callers(facts: &Facts<'_>) -> Vec<String> {
     let is_unrelated = |response: &PeerResponse| {
         response.report_and_view().is_some_and(|it| {
@@ -67,7 +72,8 @@ fn choose_cluster(facts: &Facts<'_>) -> Verdict {
         let wait = Wait::TwoClusters(labels(&view.members), labels(&conflict.members));
         return Verdict::from(wait).with([Change::Plan(None)]);
     }
-    // A view without a leader may be old, so it only adds URLs.
+    // A view without a confirmed leader may be outdated, so its URLs extend the recorded ones instead of replacing
+    // them.
     let earlier = facts.persisted.last_peer_urls.iter().filter(|_| !view.is_confirmed());
     let urls = view.members.iter().flat_map(|member| &member.urls).chain(earlier).cloned().collect();
     let verdict =
@@ -75,6 +81,7 @@ fn choose_cluster(facts: &Facts<'_>) -> Verdict {
     verdict.with([Change::Plan(None), Change::LastCluster { cluster: view.cluster, urls }])
 }
 
+/// Checks whether the cluster in a response is the one that this process's flags refer to.
 pub(super) fn flag_match(
     facts: &Facts<'_>,
     response: &PeerResponse,
@@ -85,8 +92,9 @@ pub(super) fn flag_match(
     let is_named = listed().any(|initial| initial.has_any_url(&report.urls))
         || facts.persisted.last_cluster == Some(view.cluster)
         || (report.service.is_some() && report.service == flags.service);
-    // Without a lineage, only a member's flag tells its token. etcd ignores that flag after the founding, so later members
-    // often lack it. The default therefore says nothing against a cluster that the other flags name.
+    // A cluster that has not stored its token reveals it only through the responding member's flag. etcd ignores that
+    // flag after bootstrap, so members that joined later often do not set it. The default token is therefore no
+    // evidence against a cluster that the other flags point to.
     let is_significant =
         |token: &&String| !is_named || (*token != DEFAULT_TOKEN && flags.token != DEFAULT_TOKEN);
     let token = view.token().or(report.token.as_ref().filter(is_significant));
@@ -99,7 +107,8 @@ pub(super) fn flag_match(
         let mut known = view.members.iter().chain(from_flags);
         known.any(|member| member.name == initial.name && member.has_any_url(&initial.urls))
     });
-    // A drill has the id of its original, and may have all its flags. So only the own flags can lead to it.
+    // A drill (a recovery rehearsal on a copy) has the cluster ID of the original, and may have all of its flags. A
+    // process therefore joins a drill only if its own `--initial-cluster` or service leads there.
     let is_unnamed_drill = view.drill_count() > 0 && listed().count() == 0 && !response.via_service;
     match token {
         Some(token) if *token != flags.token && report.token.as_ref() != Some(&flags.token) => {
@@ -111,7 +120,8 @@ pub(super) fn flag_match(
     }
 }
 
-/// A single member may serve under other URLs than its stored ones. A second one could not answer it there.
+/// Returns a reason to wait if the cluster's only voter does not respond at its registered peer URL. A single member
+/// may serve at other URLs than its registered ones, but a member that joined could not reach it.
 fn unreachable_voter(view: &ClusterView, responses: &[PeerResponse]) -> Option<Wait> {
     let mut reports = responses.iter().filter_map(|response| response.report.as_ref().ok());
     let moved = reports.find(|it| {

@@ -1,5 +1,6 @@
-//! Whether a directory belongs on this host. A clone, a swapped volume and a changed address look alike: the cluster
-//! knows the member in the directory under other URLs than the flags have.
+//! Checks whether a data directory belongs on this host. A directory is *misplaced* if the cluster registers its member
+//! under other peer URLs than the flags specify. A cloned volume, a swapped volume and a changed address all look like
+//! this.
 
 use super::facts::{Facts, MemberFacts};
 use super::verdict::Verdict;
@@ -8,8 +9,9 @@ use crate::cluster::start::inputs::{DataState, LocalMember, StartFlags};
 use crate::cluster::start::report::{ClusterView, ListedMember, MemberReport, PeerResponse};
 use crate::cluster::start::waits::Wait;
 
-/// The stored name and URLs of a member that is about to start elsewhere. As with etcd, that does not matter for a
-/// single member whose flags name no other.
+/// Returns the stored membership entry of a member that is about to start at peer URLs other than its registered ones.
+/// As in etcd, a single member whose `--initial-cluster` lists only itself may change its URLs, so the result for it is
+/// `None`.
 pub(super) fn entry_if_moved<'a>(flags: &StartFlags, local: &'a LocalMember) -> Option<&'a ListedMember> {
     let is_single =
         local.view.members.len() == 1 && flags.initial_members.len() == 1 && flags.is_initial_member();
@@ -17,6 +19,8 @@ pub(super) fn entry_if_moved<'a>(flags: &StartFlags, local: &'a LocalMember) -> 
     stored.filter(|_| !is_single && local.state != DataState::Running)
 }
 
+/// Returns the reason to wait if the data directory's member is registered under other peer URLs than the flags
+/// specify.
 pub(super) fn misplacement(
     facts: &Facts<'_>,
     local: &LocalMember,
@@ -25,7 +29,7 @@ pub(super) fn misplacement(
 ) -> Option<Wait> {
     let (flags, id) = (facts.flags, local.view.member_id);
     let stored = entry_if_moved(flags, local)?;
-    // `member update` may have run while this member was down.
+    // An operator may have run `etcdctl member update` while this member was down.
     let lists_here = |view: &ClusterView| view.member(id).is_some_and(|it| it.has_any_url(&flags.urls));
     let is_updated = confirmed.map_or_else(|| peers.iter().any(|(_, view)| lists_here(view)), lists_here);
     let reaches_this_process = |response: &PeerResponse| {
@@ -47,7 +51,8 @@ pub(super) fn misplacement(
 }
 
 pub(super) fn wait_if_misplaced(facts: &MemberFacts<'_>) -> Verdict {
-    // A single member under another name and URL may be a wrong volume, on a host whose cluster is about to call.
+    // A single member that is stored under another name and URL may be on the wrong volume. Give the cluster that this
+    // host belongs to time to make contact before serving.
     let stored = facts.view.member(facts.view.member_id).filter(|it| !it.has_any_url(&facts.flags.urls));
     let is_renamed = stored.is_some_and(|it| it.name != facts.flags.name && !it.name.is_empty());
     match facts.misplacement.clone() {

@@ -1,6 +1,8 @@
-//! Split brain: another history answers in the place of this one. A member cannot know which side its clients need, so
-//! it reports the conflict and keeps serving. It yields, which means that it stops serving, only in the two cases of
-//! `reason_to_yield`. The yield is stored, and only an operator can undo it.
+//! The rules for a split brain, in which a conflicting cluster with a different history responds at this cluster's
+//! addresses. A member cannot know which side its clients need, so it reports the conflict and keeps serving.
+//!
+//! A member *fences* itself, which means that it stops serving but keeps its data, only in the two cases of
+//! `fencing_reason`. The fence is persisted, and only an operator can lift it, with `--resume`.
 
 use super::facts::MemberFacts;
 use super::verdict::{Change, Verdict};
@@ -12,7 +14,7 @@ use crate::cluster::start::report::{ClusterView, Leadership, ListedMember, Membe
 use crate::cluster::start::waits::{self, Wait, labels};
 
 pub(super) fn report(facts: &MemberFacts<'_>) -> Verdict {
-    // A rival that is still starting may be about to join this cluster.
+    // Ignore a conflicting process that is still starting, because it may be about to join this cluster.
     let is_lasting = |it: &MemberReport| {
         it.running_view().is_some() || matches!(it.unopened_reason, UnopenedReason::Fenced(_))
     };
@@ -38,7 +40,7 @@ pub(super) fn fence_on_proof(facts: &MemberFacts<'_>) -> Verdict {
     let Some((report, view, (resume_code, recovery))) = proofs.max_by_key(|(_, view, _)| view.leader) else {
         return Verdict::pass();
     };
-    // The small files do not tell which members were removed, and both cases depend on that.
+    // The metadata files do not record which members were removed, and both reasons for fencing depend on that.
     if facts.state == DataState::MetadataOnly {
         return NextStep::Inspect.into();
     }
@@ -93,7 +95,8 @@ pub(super) fn wait_until_resumed(facts: &MemberFacts<'_>) -> Verdict {
     }
 }
 
-/// For a member without a leader: the wait if a cluster with a leader exists, but does not count it as a member.
+/// For a member without a leader, returns the reason to wait if a conflicting cluster has a leader, or if a peer with a
+/// leader no longer lists this member.
 pub(super) fn wait_if_excluded(facts: &MemberFacts<'_>) -> Option<Wait> {
     let has_leader = |view: &ClusterView| view.leader != Leadership::Absent;
     let remover = facts.peers.iter().find(|(_, it)| has_leader(it) && it.has_dropped(facts.view.member_id));
@@ -103,7 +106,8 @@ pub(super) fn wait_if_excluded(facts: &MemberFacts<'_>) -> Option<Wait> {
     }
 }
 
-/// The number by which `--resume` names this rival, and the force if that is the reason.
+/// Returns why this member must stop serving because of the conflicting cluster, or `None` if it must only report the
+/// conflict. The result is the `--resume` code for that cluster, and the forced recovery if that is the reason.
 fn fencing_reason<'a>(
     facts: &MemberFacts<'_>,
     report: &MemberReport,
@@ -113,16 +117,17 @@ fn fencing_reason<'a>(
     if conflict.drill_count() > local.drill_count() {
         return None;
     }
-    // An operator has used a code to give this very history up. A member that this history has removed no longer speaks
-    // for it. This member may have missed that removal, so the word of its mates counts, too.
+    // Fence if an operator has used `--continue-alone` to abandon exactly this history. That does not apply if this
+    // cluster had removed the recovered member, because a retired copy must not stop the cluster. This member may have
+    // missed the removal, so its peers' views count as well.
     if let Relation::RecoveredFromLocal(recovery) = relation(local, conflict) {
         let mut side = facts.peers.iter().map(|(_, peer)| *peer).chain([local]);
         if recovery.is_by_code() && !side.any(|view| view.removed.contains(&recovery.survivor)) {
             return Some((local.cluster ^ recovery.id, Some(recovery)));
         }
     }
-    // A cluster counts this name and URL as its member, but the data here has never had a second member. So this host
-    // was emptied or wrongly restored, and would serve another store to the clients of that cluster.
+    // Fence if a cluster lists this name and URL as a member, but the local data has never had a second member. This
+    // host was therefore wiped or wrongly restored, and would serve different data to that cluster's clients.
     let was_always_alone =
         local.members.len() == 1 && local.removed.is_empty() && facts.misplacement.is_none();
     let is_this_host =
@@ -134,7 +139,8 @@ fn fencing_reason<'a>(
     (was_always_alone && is_listed && may_share_token).then_some((conflict.cluster ^ local.incarnation, None))
 }
 
-/// A rival may list the seat of this very member, which the operator must not take for the other side.
+/// Returns the names of a conflicting cluster's members for a message. Omits the entry at this member's own URL, so
+/// that the operator does not mistake this member for part of the other side.
 fn on_other_hosts(facts: &MemberFacts<'_>, members: &[ListedMember]) -> String {
     labels(members.iter().filter(|it| members.len() == 1 || !it.has_any_url(&facts.flags.urls)))
 }

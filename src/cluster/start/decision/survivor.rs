@@ -1,5 +1,6 @@
-//! A member without a leader, and the two flags that let it continue alone. They may stay set, and all members may have
-//! them. So a code acts only on the state that its operator was shown, and a code that was refused never acts later.
+//! The rules for a member without a leader, and for the two flags that force a recovery: `--continue-alone` and
+//! `--force-new-cluster`. Operators may leave these flags set, and may set them on every member. A recovery code
+//! therefore acts only on the state for which it was shown, and a code that was refused never acts later.
 
 use super::facts::MemberFacts;
 use super::majority::{Majority, majority, recovery_code};
@@ -12,10 +13,12 @@ use crate::cluster::start::report::{ClusterView, MemberReport, UnopenedReason};
 use crate::cluster::start::waits::Wait;
 use crate::config::{DRILL_SUFFIX, MOVED_SUFFIX};
 
-/// Even an idle cluster extends its backup each minute. In milliseconds.
+/// How long the backup must stay unchanged before a recovery code acts. Even an idle cluster extends its backup every
+/// minute.
 const BACKUP_IDLE_MILLIS: u64 = 70_000;
 
-/// `--force-new-cluster` for a member that has lost its raft log. Any other member with data has more than this one.
+/// Handles `--force-new-cluster` for a member that has lost its WAL. The flag is refused if a peer has data, because
+/// any such peer has more than this member.
 pub(super) fn recover_without_wal(facts: &MemberFacts<'_>) -> Verdict {
     if facts.state != DataState::WalMissing {
         return Verdict::pass();
@@ -42,7 +45,8 @@ pub(super) fn recover_without_wal(facts: &MemberFacts<'_>) -> Verdict {
 }
 
 pub(super) fn drop_outdated_code(facts: &MemberFacts<'_>) -> Verdict {
-    // The log of an old copy can grow to a state whose code was tried too early. That state needs another code.
+    // The log of an old copy can grow until it matches a code that was tried too early and is spent. That state needs a
+    // new code, or the member could never be recovered.
     if facts.persisted.member.spent_code.as_ref().is_some_and(|spent| is_current_code(facts, spent)) {
         return NextStep::Repeat.after([next_offer(facts)]);
     }
@@ -56,6 +60,8 @@ pub(super) fn drop_outdated_code(facts: &MemberFacts<'_>) -> Verdict {
     }
 }
 
+/// For a member without a leader, explains why there is none. If the quorum is lost and this member has the newest log,
+/// offers a recovery code or acts on one.
 pub(super) fn explain_or_recover(facts: &MemberFacts<'_>) -> Verdict {
     let (local, reports) = (facts.view, facts.reports());
     if local.is_confirmed()
@@ -63,7 +69,8 @@ pub(super) fn explain_or_recover(facts: &MemberFacts<'_>) -> Verdict {
     {
         return Verdict::pass();
     }
-    // Only a running member explains why it has no leader. One that is starting continues, because its vote may be needed.
+    // Only a running member waits and explains why it has no leader. A starting member continues to start, because its
+    // vote may be needed for an election.
     let refuse = |wait, why| Verdict {
         changes: revoke_code(facts, why),
         step: facts.is_running().then_some(NextStep::Wait(wait)),
@@ -105,9 +112,9 @@ pub(super) fn explain_or_recover(facts: &MemberFacts<'_>) -> Verdict {
     }
 }
 
-/// A member that is only cut off from the others looks like a survivor. But the others then keep writing the shared
-/// backup, so a code acts only after the backup has been quiet. A drill ends nothing, and need not wait.
-/// `seen` is the last change of the backup, if that was recent.
+/// Acts on a valid recovery code once the backup has been idle. A member that is merely partitioned looks like the last
+/// survivor, but its peers then keep writing to the shared backup. A drill stops no other member, so it need not wait.
+/// `recent` is the last change of the backup, if that was within `BACKUP_IDLE_MILLIS`.
 fn continue_alone(
     facts: &MemberFacts<'_>,
     code: &str,
@@ -118,7 +125,7 @@ fn continue_alone(
     match recent.filter(|_| !is_drill).map(|it| it.has_other_writer) {
         Some(true) => NextStep::Repeat.after(revoke_code(facts, "other members still write the backup")),
         Some(false) => Wait::WatchingBackup.into(),
-        // Members that were started together with this one are not listening yet.
+        // Members that were started at the same time as this one may not be listening yet, and may have newer data.
         _ if facts.round.uptime < PEER_CONTACT_WINDOW => NextStep::Repeat.into(),
         _ => {
             NextStep::Recover(ForcedRecovery { code_shown_at: Some(0), is_drill, ..new_recovery(facts, end) })
@@ -127,19 +134,21 @@ fn continue_alone(
     }
 }
 
-/// `None` if this process has never read a backup. A reading that fails later counts as one without a change.
+/// Updates the record of when the backup last grew. A failed read counts as no change. Returns `None` if this process
+/// has never seen a segment in the backup.
 fn backup_activity(facts: &MemberFacts<'_>, end: BackupEnd) -> Option<BackupActivity> {
     let (earlier, run_id) = (facts.persisted.member.backup_activity, facts.report.run_id);
     let has_read = earlier.run_id == run_id;
     let segments = if has_read { end.segments.max(earlier.segments) } else { end.segments };
     let since = if earlier.segments == segments { earlier.since.min(end.read_at) } else { end.read_at };
-    // A member that does not run cannot have added the segments itself.
+    // A member that is not running cannot have added the segments itself, so another process is writing the backup.
     let is_by_other = earlier.has_other_writer || (earlier.segments < segments && !facts.is_running());
     let has_other_writer = has_read && is_by_other;
     (segments > 0).then_some(BackupActivity { segments, since, run_id, has_other_writer })
 }
 
-/// `begin_force` adds the rest, when the data is open.
+/// Creates the record of a forced recovery. `MemberRecord::start_recovery` fills in the remaining fields once the data
+/// is open.
 fn new_recovery(facts: &MemberFacts<'_>, backup: BackupEnd) -> ForcedRecovery {
     let views = facts.reports().into_iter().filter_map(MemberReport::data_view);
     let known = views.filter(|it| it.cluster == facts.view.cluster).map(ClusterView::highest_revision);
@@ -152,14 +161,15 @@ fn new_recovery(facts: &MemberFacts<'_>, backup: BackupEnd) -> ForcedRecovery {
     }
 }
 
-/// Whether a code is for the present state of this member. At another address, it must say why the member is there.
+/// Returns whether a recovery code matches this member's current state. If the member is not at its registered URLs,
+/// the code must end in `-moved` or `-drill` to say why.
 fn is_current_code(facts: &MemberFacts<'_>, code: &str) -> bool {
     let suffix = code.strip_prefix(&recovery_code(&facts.flags.name, facts.view));
     suffix == Some(DRILL_SUFFIX)
         || suffix == Some(if facts.misplacement.is_some() { MOVED_SUFFIX } else { "" })
 }
 
-/// Makes the present code useless, if an operator may have seen it.
+/// Returns the changes that invalidate the current recovery code. There are none if no operator can have seen the code.
 fn revoke_code(facts: &MemberFacts<'_>, why: &str) -> Vec<Change> {
     let is_known = facts.recovery_code.is_some()
         || facts.persisted.member.offer_at(facts.view.last_entry).shown_at.is_some();

@@ -1,4 +1,5 @@
-//! What a rule returns, and the one place where that changes the notes and the memory of a process.
+//! Defines the `Verdict` that a startup rule returns, and applies its changes to the persisted and volatile state.
+//! Rules change state in no other way.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,11 +15,12 @@ use crate::cluster::start::waits::Wait;
 #[derive(Default)]
 pub(super) struct Verdict {
     pub changes: Vec<Change>,
-    /// `None` lets the next rule decide.
+    /// The step that ends the round, or `None` to let the next rule decide.
     pub step: Option<NextStep>,
 }
 
-/// Most changes set one field of the notes or of `Memory`, which has their description.
+/// A state change that a rule requests. Most variants set one field of `PersistedState`, `MemberRecord` or
+/// `VolatileState`, where that field is described.
 pub(super) enum Change {
     ChosenId(u64),
     LastCluster { cluster: u64, urls: BTreeSet<String> },
@@ -60,7 +62,7 @@ impl Verdict {
 }
 
 impl NextStep {
-    /// This step, after these changes.
+    /// Returns a verdict that applies `changes` and then takes this step.
     pub(super) fn after(self, changes: impl IntoIterator<Item = Change>) -> Verdict {
         Verdict::from(self).with(changes)
     }
@@ -121,7 +123,7 @@ impl Decider {
     }
 
     fn drop_code(&mut self, why: &str) {
-        // The note spares later starts from examining the data for this code.
+        // Recording the code as spent saves later restarts from reading the WAL and the store just to check it again.
         if self.unspent_code().is_some() && self.member().is_some_and(|record| record.view.has_data()) {
             self.persisted.member.spent_code.clone_from(&self.flags.recovery_code);
         }

@@ -1,6 +1,7 @@
-//! A day on which production always has a healthy majority, while something else answers at addresses that it knows.
-//! These are either retired addresses, which its outdated list of founders still names, or those of a minority.
-//! Production must never yield, and must serve all its writes at the end, without any help from the operator.
+//! The scenario in which the production cluster always has a healthy majority, while another cluster or a copy responds
+//! at addresses that production knows. These are either retired addresses that its outdated `--initial-cluster` still
+//! lists, or those of a minority of its members. Production must never fence itself, and must serve all its writes at
+//! the end, without help from the operator.
 
 use rand::Rng;
 use rand::seq::IndexedRandom;
@@ -12,19 +13,19 @@ use super::{FixedFlags, HOSTS, SECOND, SPARE, TICK, Volume, World};
 pub(super) enum AddressConflict {
     /// Old copies of production's volumes start at the retired addresses.
     OldCopies,
-    /// One such copy was forced by a release that kept no record of it.
+    /// An old copy at a retired address went through a forced recovery with a release that kept no record of it.
     UnrecordedForce,
-    /// One such copy continues alone by its code.
+    /// An old copy at a retired address is recovered with `--continue-alone`.
     RemovedSurvivor,
-    /// An unrelated cluster was founded at the retired addresses.
+    /// An unrelated cluster was bootstrapped at the retired addresses.
     Unrelated,
-    /// A snapshot was restored on a minority of production's hosts, and on one more.
+    /// A snapshot was restored on a minority of production's hosts and on the spare host.
     Restored,
-    /// A member that is only cut off gets its code, while the others write the shared backup.
+    /// A member that is merely partitioned is given its recovery code, while its peers keep writing the shared backup.
     PartitionedSurvivor,
-    /// After a power cut, one host has the directory of an earlier trial instead of its volume.
+    /// After a power failure, one host has the data directory of an earlier trial instead of its own volume.
     WrongVolume,
-    /// After a power cut, a member with an old code in its flags has a damaged log.
+    /// After a power failure, a member with an old recovery code in its flags has a damaged WAL.
     OldCode,
 }
 
@@ -66,7 +67,8 @@ impl World {
             match self.random.random_range(0..4) {
                 0 => self.cut_power(),
                 1 => self.stop(host),
-                // A majority that cannot write its backup looks lost, and then a code rightly acts.
+                // No extra partition in this case: a majority that cannot write its backup looks lost, and the recovery
+                // code then correctly takes effect.
                 2 if conflict != PartitionedSurvivor => self.partition_or_heal(host, other),
                 _ => {}
             }
@@ -84,7 +86,8 @@ impl World {
         }
     }
 
-    /// Gives all members the directories of a cluster that was founded without `auto`, or by an earlier release.
+    /// Deletes `auto.json` on all hosts, as if the cluster had been bootstrapped outside auto mode or by an earlier
+    /// release.
     pub fn drop_lineages(&mut self) {
         self.count("clusters without a lineage", 0);
         self.cut_power();
@@ -115,7 +118,7 @@ impl World {
         }
     }
 
-    /// Replaces each member by one on another host. The list of founders stays as it is.
+    /// Replaces each member with one on another host, without updating `--initial-cluster`.
     fn move_production(&mut self, retired: &[usize]) {
         self.production = retired.iter().map(|host| host + HOSTS / 2).collect();
         for host in self.production.clone() {
@@ -172,7 +175,7 @@ impl World {
         self.partitions.clear();
     }
 
-    /// Another cluster on these hosts, whose directories a command has made. It may have production's token.
+    /// Creates another cluster on these hosts, as `snapshot restore` would. At random, it has production's token.
     fn restore_other_cluster(&mut self, hosts: &[usize], writes: &[LoggedCommand]) {
         let entry = |host: &usize| MemberEntry {
             id: self.new_id(),

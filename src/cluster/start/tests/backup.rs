@@ -1,4 +1,5 @@
-//! The backup of the simulation. Each history writes a timeline, and founders ask the real choice.
+//! The simulated backup. Each cluster history writes its own timeline, and initial members choose a restore point with
+//! the real code.
 
 use rand::Rng;
 
@@ -12,9 +13,9 @@ use crate::cluster::start::inputs::{BackupContent, BackupEnd};
 #[derive(Default)]
 pub(super) struct SimulatedBackup {
     summary: BackupSummary,
-    /// For each timeline, its history and its writes.
+    /// For each timeline, the history that wrote it and the writes that it contains.
     contents: Vec<(GroundTruth, Vec<usize>)>,
-    /// `--accept-restore` of production.
+    /// The production cluster's `--accept-restore` code.
     pub code: Option<String>,
 }
 
@@ -23,7 +24,7 @@ impl World {
         self.backup.as_ref().filter(|_| self.hosts[host].foreign.is_none_or(|foreign| foreign.uses_backup))
     }
 
-    /// Saves the committed state of a leader, most of the time.
+    /// Saves a leader's committed state to the backup. One call in four is skipped, so that the backup can lag.
     pub fn save(&mut self, host: usize) {
         if self.backup_of(host).is_none() || self.random.random_ratio(1, 4) {
             return;
@@ -62,7 +63,7 @@ impl World {
         backup.contents[index].1 = writes;
     }
 
-    /// The timelines that a force replaces.
+    /// Returns the backup timelines that a forced recovery on this host replaces.
     pub fn timelines_of(&self, host: usize) -> Vec<TimelineEnd> {
         let (Some(backup), Some(own)) = (self.backup_of(host), &self.hosts[host].volume.data) else {
             return Vec::new();
@@ -103,7 +104,8 @@ impl World {
         }
     }
 
-    /// The first entries of a founder.
+    /// Restores `point`, and returns the first log entries of the initial member on `host`. Empty without a restore
+    /// point.
     pub fn restore(&mut self, host: usize, point: Option<&str>) -> Vec<LoggedCommand> {
         let Some(point) = point.map(|text| text.parse::<RestoreTarget>().expect("a point")) else {
             return Vec::new();

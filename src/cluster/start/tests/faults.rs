@@ -1,4 +1,4 @@
-//! The failures of the simulation, and the mistakes of its operator.
+//! The failures that the simulation injects, and the mistakes of the simulated operator.
 
 use rand::Rng;
 
@@ -7,7 +7,7 @@ use super::{ForeignCluster, HOSTS, SECOND, SPARE, Scenario, Volume, World};
 use crate::cluster::start::decision::NextStep;
 use crate::cluster::start::persisted::{Damage, DamagedPart, PersistedState};
 
-/// The only host with mistakes on a day of strangers.
+/// The only host on which mistakes happen in `Scenario::OneHostMistakes`.
 pub(super) const VICTIM: usize = 2;
 
 impl World {
@@ -58,7 +58,7 @@ impl World {
         }
     }
 
-    /// A running member notes the damage, and stops. It may have lost votes, so it must never run again.
+    /// Makes a member record WAL damage and stop. It may have lost votes, so it must never run again with the same ID.
     pub fn damage_wal(&mut self, host: usize) {
         self.count("damaged logs", host);
         self.data(host).has_damaged_wal = true;
@@ -89,7 +89,8 @@ impl World {
             return self.return_volume(host);
         }
         match self.random.random_range(0..5) {
-            // The clone of a clone could be an old copy of the own directory: see `roll_back`.
+            // Do not clone a clone. It could be an old copy of this host's own directory, which raft survives only
+            // under the conditions in `roll_back`.
             0 if host != other && self.hosts[other].original.is_none() => {
                 self.count("clones", host);
                 let clone = self.copy_of(other);
@@ -174,9 +175,10 @@ impl World {
         }
     }
 
-    /// Copies a volume, or puts the copy back. Raft survives that only while all others have the whole log.
+    /// Takes a copy of a volume, or rolls the volume back to the copy taken earlier. Raft survives a rollback only
+    /// while all other members have the whole log.
     fn roll_back(&mut self, host: usize) {
-        // A shelved volume may be outdated, too, and can return at any time.
+        // A host's unmounted original volume may be outdated as well, and can return at any time.
         let are_current = self.is_complete() && self.hosts.iter().all(|it| it.original.is_none());
         match self.old_copy.take() {
             None => self.old_copy = Some((host, self.copy_of(host))).filter(|it| it.1.data.is_some()),
@@ -188,7 +190,8 @@ impl World {
         }
     }
 
-    /// The copy of a lone voter cannot know that it repeats revisions, until it meets the original.
+    /// Returns a copy of a host's volume. The copy of a sole voter gets a history of its own, because it cannot know
+    /// that it reuses revisions until it contacts the original.
     fn copy_of(&mut self, host: usize) -> Volume {
         let mut copy = self.hosts[host].volume.clone();
         if let Some(data) = copy.data.as_mut().filter(|data| data.voters().eq([data.id])) {
@@ -202,7 +205,8 @@ impl World {
         self.restored_volumes(&[entry], writes).remove(0)
     }
 
-    /// The directories that `snapshot restore` makes for these members. Those of an earlier release have no notes.
+    /// Returns the volumes that `snapshot restore` creates for these members. At random, they lack `auto.json`, as if
+    /// an earlier release had created them.
     pub fn restored_volumes(&mut self, entries: &[MemberEntry], writes: &[LoggedCommand]) -> Vec<Volume> {
         let (cluster, has_state) = (self.new_id(), self.random.random::<bool>());
         let volume = |entry: &MemberEntry| {
@@ -249,7 +253,8 @@ impl World {
         }
     }
 
-    /// A process that has become a member meanwhile is restarted.
+    /// Mounts a host's own volume late, underneath its waiting process. A process that has become a member in the
+    /// meantime is restarted.
     pub fn mount_if_due(&mut self, host: usize) {
         if self.hosts[host].mounts_late_at.is_some_and(|time| time <= self.now) {
             let is_empty = self.hosts[host].volume.data.is_none();
@@ -262,9 +267,10 @@ impl World {
         }
     }
 
-    /// Whether a majority has its directory without this host. A member that has not applied the last change still
-    /// needs a majority of the voters before it, and a removed one may have stopped. A change that is under way cannot
-    /// be called back, so the voters after it need a majority, too.
+    /// Returns whether a majority of the voters still has its data if the host `without` loses its volume. Pending
+    /// membership changes count in both directions. A member that has not applied the last change still needs a
+    /// majority of the previous voters, although a removed one may have stopped. A change in progress cannot be
+    /// cancelled, so the voters after it need a majority as well.
     pub fn majority_survives(&self, without: Option<usize>) -> bool {
         let all =
             || self.hosts.iter().enumerate().filter_map(|(host, it)| Some((host, it.volume.data.as_ref()?)));

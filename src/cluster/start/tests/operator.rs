@@ -1,4 +1,5 @@
-//! The operator of the simulation. He knows only the messages and the pages they link to, and does what they say.
+//! The simulated operator, who knows only the members' messages and the pages that they link to, and does what they
+//! say.
 
 use rand::Rng;
 use rand::seq::{IndexedRandom, SliceRandom};
@@ -6,11 +7,11 @@ use rand::seq::{IndexedRandom, SliceRandom};
 use super::replica::{LoggedCommand, number_in};
 use super::{HOSTS, SECOND, Scenario, Volume, World};
 
-/// The operator waits this long after each step, and gives up after this many.
+/// The operator waits `PAUSE` after each action, and gives up after `MAX_STEPS` actions.
 const PAUSE: u64 = 12 * SECOND;
 const MAX_STEPS: usize = 30;
 
-/// The text after each such prefix, up to the end of the word.
+/// Returns the word that follows each occurrence of `prefix` in `text`.
 fn words_after<'a>(text: &'a str, prefix: &str) -> Vec<&'a str> {
     text.split(prefix).skip(1).filter_map(|rest| rest.split([';', ' ']).next()).collect()
 }
@@ -32,7 +33,8 @@ impl World {
             let mut reasons = self.reasons();
             reasons.shuffle(&mut self.random);
             let mut remedies = [Self::repair, Self::accept_loss, Self::give_up_data];
-            // A survivor may know more than the member that names it, and refuse its code.
+            // Vary the order of the remedies in later steps. A survivor may know more than the member whose message
+            // names it, and keep refusing its code.
             remedies.rotate_left(if step > MAX_STEPS / 2 { step % 3 } else { 0 });
             let has_acted =
                 remedies.iter().any(|remedy| reasons.iter().any(|(host, text)| remedy(self, *host, text)));
@@ -43,7 +45,8 @@ impl World {
         panic!("promise 9: the advice does not help {}", self.describe());
     }
 
-    /// Sets any code on all hosts, without a look at the missing members. It may be long outdated when it is used.
+    /// Sets a random recovery code from the messages on all hosts, without checking on the missing members. The code
+    /// may be long outdated when a process reads it.
     pub fn use_a_code(&mut self) -> bool {
         let reasons = self.reasons();
         let codes: Vec<_> =
@@ -61,7 +64,8 @@ impl World {
         true
     }
 
-    /// Uses the code after these words, if this host shows one.
+    /// Restarts `host` with the recovery code that follows `prefix` in its own message. Returns `false` if there is
+    /// none.
     pub fn use_the_code_of(&mut self, host: usize, prefix: &str) -> bool {
         let reasons = self.reasons();
         let own = reasons.iter().filter(|(at, _)| *at == host);
@@ -83,7 +87,7 @@ impl World {
         number_in(code).expect("a code has a name") % 100
     }
 
-    /// The remedies that lose none of the data that should be kept.
+    /// Applies a remedy from the message `text` that loses no data worth keeping. Returns whether there was one.
     fn repair(&mut self, host: usize, text: &str) -> bool {
         let leader = (0..HOSTS).find_map(|it| self.leader_of(it));
         let id = |command| words_after(text, command).first().and_then(|id| u64::from_str_radix(id, 16).ok());
@@ -94,7 +98,7 @@ impl World {
             .as_ref()
             .and_then(|own| own.stored_members.iter().find(|it| it.id == own.id).copied());
         let home = holder.map(|entry| entry.address % HOSTS).filter(|home| *home != host);
-        // Without a quorum in sight, the message leaves `member update` to the manual.
+        // When no quorum is reachable, the message omits `member update` and links to the manual, which describes it.
         let moved =
             id("member update ").or(holder.map(|it| it.id).filter(|_| text.contains("old URL, or see")));
         if home.is_some() && text.contains("volume") && self.hosts[host].original.is_some() {
@@ -113,7 +117,8 @@ impl World {
             self.count("addresses updated", host);
             self.propose(leader, LoggedCommand::UpdateAddress(id, self.hosts[host].address));
         } else if let Some((id, leader)) = id("member remove ").zip(leader)
-            // No simulated learner is meant to stay one, so a joining member must remove a silent one by itself.
+            // No simulated learner is meant to stay a learner, so a joining member must remove an unresponsive one
+            // without the operator.
             && !text.contains("meant to stay a learner")
         {
             self.propose(leader, LoggedCommand::Remove(id));
@@ -144,7 +149,7 @@ impl World {
         } else if let Some(code) = words_after(text, "--accept-restore=").choose(&mut self.random) {
             self.count("points accepted", host);
             self.backup.as_mut().expect("a point is in a backup").code = Some((*code).to_owned());
-            // The real message says to stop any cluster that writes to the backup first.
+            // The real message says to first stop any cluster that writes to the backup.
             self.wipe_serving_clusters();
         } else if text.contains("To keep this side") && self.random.random() {
             self.count("waiting sides kept", host);
@@ -169,14 +174,15 @@ impl World {
         true
     }
 
-    /// The simulation restarts every stopped host, so these members lose their volumes.
+    /// Stops every cluster that has a leader, by wiping its members. Merely stopping them would not last, because the
+    /// simulation restarts stopped hosts.
     fn wipe_serving_clusters(&mut self) {
         for host in (0..HOSTS).filter(|it| self.leader_of(*it).is_some()).collect::<Vec<_>>() {
             self.mount(host, Volume::default());
         }
     }
 
-    /// Keeps the side of a member that reports a split brain, and empties all members of the other side.
+    /// Keeps the side of a member that reports a split brain, and wipes all members of the other side.
     fn resolve_split_brain(&mut self) -> bool {
         let mut processes = self.hosts.iter().filter_map(|host| host.process.as_ref());
         let Some(other_host) =
@@ -192,8 +198,8 @@ impl World {
         true
     }
 
-    /// Clusters without a common member are not in conflict, so no message names them. The operator only sees that a host
-    /// serves, although the member list lacks it.
+    /// Wipes production hosts that serve an unrelated cluster. Clusters without a common member are not in conflict, so
+    /// no message mentions them. The operator only sees that a host serves although the member list lacks it.
     fn reclaim_a_host(&mut self) -> bool {
         let (Some(leader), Some(own)) = (self.leader_of(0), self.running(0)) else { return false };
         let is_apart = |host: &usize| {
@@ -219,7 +225,7 @@ impl World {
     }
 
     fn give_up_data(&mut self, host: usize, text: &str) -> bool {
-        // Both sections of the manual say to wipe the member.
+        // Both linked sections of the manual say to wipe the member.
         let says_so = [
             "move its data aside",
             "this member with an empty data",
@@ -236,7 +242,7 @@ impl World {
         };
         self.count("directories emptied", wiped);
         self.mount(wiped, Volume::default());
-        // The list of a waiting founder may name a host that a resize has dropped.
+        // Restart the waiting member, because its `--initial-cluster` may list a host that a resize has dropped.
         self.stop(host);
         true
     }

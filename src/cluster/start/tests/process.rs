@@ -1,4 +1,5 @@
-//! A simulated process. Like `server/startup`, it only reads for the decision, and carries its steps out.
+//! A simulated process. Like `server/startup`, it only gathers the inputs for the startup decision and executes the
+//! resulting steps.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,19 +22,19 @@ pub(super) struct SimulatedProcess {
     pub flags: StartFlags,
     pub report: MemberReport,
     pub started_at: u64,
-    /// When its last survey began.
+    /// When the process started its last poll.
     pub polled_at: u64,
     pub is_running: bool,
-    /// The host whose raft messages it follows.
+    /// The host of the raft leader that this process follows.
     pub leader: Option<usize>,
     pub callers: BTreeSet<String>,
-    /// The last line in its log.
+    /// The reason for waiting that the process logged last.
     pub reason: Option<String>,
     pub is_inspected: bool,
-    /// The step that it carries out, and when that ends.
+    /// The step that the process is executing. It finishes at `busy_until`.
     pub step: NextStep,
     busy_until: u64,
-    /// The addresses that it has yet to ask, and whether as those of the service.
+    /// The addresses that the process has yet to poll, each with a flag for whether it came from the service.
     pending: Vec<(usize, bool)>,
     responses: Vec<PeerResponse>,
     backup: Option<BackupContent>,
@@ -238,7 +239,7 @@ impl World {
         let index = self.random.random_range(0..count);
         let (address, via_service) = self.process(from).pending.swap_remove(index);
         let mut reached = self.host_at(address);
-        // A name leads to another host.
+        // Simulate a stale DNS record that leads to another host.
         if self.has_faults && !via_service && self.random.random_ratio(1, 100) {
             reached = Some(self.random.random_range(0..HOSTS));
             self.facts.disturbed_at = self.now;
@@ -307,7 +308,8 @@ impl World {
         });
     }
 
-    /// The process may end after it has noted the force.
+    /// Performs a forced recovery. At random, the process crashes after recording the recovery and before changing its
+    /// data.
     fn recover(&mut self, host: usize, recovery: ForcedRecovery) {
         let (view, clock, id) = (self.data(host).open_view(), self.clock(host), recovery.id);
         let revision = self.process(host).decider.persisted.member.start_recovery(recovery, &view, clock);
@@ -335,7 +337,7 @@ impl World {
         );
     }
 
-    /// Opening a log touches its files.
+    /// Records the last client write, and updates the WAL's modification time as opening a real WAL does.
     fn read_wal(&mut self, host: usize) {
         let offset = self.hosts[host].clock_offset;
         let write = self.data(host).last_write(offset);

@@ -1,5 +1,5 @@
-//! The checks of the simulation. They judge by what really happened, and not by what the members report.
-//! The numbers are those of the promises in `docs/internals/start.md`.
+//! The checks of the simulation. They rely on what really happened, not on what the members report. The numbers in
+//! their messages refer to the promises in `docs/internals/start.md`.
 
 use std::collections::BTreeMap;
 
@@ -14,19 +14,19 @@ use crate::cluster::start::report::BootstrapPlan;
 pub(super) struct Facts {
     /// When each write was made, and whether it was acknowledged.
     writes: Vec<(u64, bool)>,
-    /// The write at each revision of an era.
+    /// The write that got each revision, keyed by `GroundTruth::epoch` and revision.
     revisions: BTreeMap<(u64, i64), usize>,
     /// The members whose removal a leader has committed.
     removed: Vec<u64>,
-    /// The forces by a code without `-drill`, each with the writes that it has kept.
+    /// The ID of each recovery by `--continue-alone` that was not a drill, with the writes that it kept.
     recoveries: Vec<(u64, Vec<usize>)>,
-    /// Since when two hosts serve different histories without reporting it.
+    /// For each pair of hosts that serve different histories without reporting it, when that started.
     forks: BTreeMap<(usize, usize), u64>,
-    /// When the network last lost or misled a question.
+    /// When the network last dropped or misrouted a poll request.
     pub disturbed_at: u64,
-    /// For each host: the tag of the rival that it has yielded to, and when that was last checked.
+    /// For each fenced host, the resume code of the conflicting cluster, and when the fence was last checked.
     fences: [Option<(u64, u64)>; HOSTS],
-    /// The tags that any process has had in `--resume`.
+    /// The codes that any process has had in `--resume`.
     resumed: Vec<u64>,
 }
 
@@ -38,7 +38,7 @@ impl Facts {
 }
 
 impl World {
-    /// Commits the log of a leader.
+    /// Commits a leader's whole log, and checks that no revision is reused.
     pub fn acknowledge(&mut self, host: usize) {
         let open = self.data(host).commit..self.data(host).log.len();
         for index in open.clone() {
@@ -149,7 +149,8 @@ impl World {
         }
     }
 
-    /// The time of the last acknowledged write that no cluster has that this host is about to join.
+    /// Returns the time of the last acknowledged write in `data` that is missing from the cluster that this host is
+    /// about to join.
     fn newest_lost_write(&self, host: usize, data: &Replica) -> Option<u64> {
         let process = self.hosts[host].process.as_ref()?;
         let is_stable = self.hosts.iter().all(|it| it.mounted_at < process.polled_at);
@@ -163,7 +164,8 @@ impl World {
         joined.map(lost_in).min().flatten()
     }
 
-    /// A member yields only in the two exceptions, and only an operator lets it serve again.
+    /// Checks that a member fences itself only in the two exceptions to promise 1, and serves again only after
+    /// `--resume`.
     fn check_fence(&mut self, host: usize) {
         let SimulatedHost { volume, mounted_at, resume, .. } = &self.hosts[host];
         self.facts.resumed.extend(resume.filter(|code| !self.facts.resumed.contains(code)));
@@ -188,14 +190,16 @@ impl World {
                     "promise 9: {host} resumes unasked {}",
                     self.describe()
                 );
-                // The resumed side does not know which revisions its rival has used.
+                // The resumed side does not know which revisions the conflicting cluster has used, so it may reuse
+                // them.
                 self.facts.revisions.clear();
             }
             _ => {}
         }
     }
 
-    /// A directory serves only at an address that its cluster has had for it, unless the flags name no other member.
+    /// Checks that a data directory serves only at an address that its cluster has registered for it, unless the flags
+    /// list no other member.
     fn check_address(&self, host: usize) {
         let SimulatedHost { volume, address, process, .. } = &self.hosts[host];
         let (Some(own), Some(process)) = (&volume.data, process) else { return };
@@ -227,7 +231,7 @@ impl World {
         );
     }
 
-    /// No member of the same history that could be asked has a newer log.
+    /// Checks that a forced recovery does not pass over a reachable member that has the same history and a newer log.
     fn check_recovery(&mut self, host: usize, recovery: &ForcedRecovery) {
         self.count("forces", host);
         let kept = self.data(host).writes().collect();

@@ -1,4 +1,4 @@
-//! The running members of the simulation: links, elections, replication, and the changes of members.
+//! Simulates raft among the running members: connections, elections, replication and membership changes.
 
 use rand::Rng;
 
@@ -24,7 +24,7 @@ impl World {
         Some(address % HOSTS).filter(|host| self.hosts[*host].address == address)
     }
 
-    /// The host of the member in a seat, if it accepts this one.
+    /// Returns the host of the member `entry`, if the member on `host` can reach it and is accepted by it.
     pub fn connection(&self, host: usize, entry: &MemberEntry) -> Option<usize> {
         let own = self.running(host)?;
         if entry.id == own.id {
@@ -57,7 +57,7 @@ impl World {
             .filter_map(|to| Some((to, self.running(to)?)))
     }
 
-    /// The leader that this member follows, if a majority confirms it.
+    /// Returns the host of the leader that this member follows, if a majority confirms that leader.
     pub fn leader_of(&self, host: usize) -> Option<usize> {
         let follows = |host: usize| self.hosts[host].process.as_ref()?.leader;
         let leader = follows(host).filter(|leader| follows(*leader) == Some(*leader))?;
@@ -72,7 +72,8 @@ impl World {
         .then_some(leader)
     }
 
-    /// The same, if this member has applied all that the leader has.
+    /// Returns the host of this member's confirmed leader, if this member has applied everything that the leader has
+    /// committed.
     pub fn confirmed_leader(&self, host: usize) -> Option<usize> {
         let commit = |host| self.running(host).map(|own| own.commit);
         self.leader_of(host).filter(|leader| commit(*leader) == commit(host))
@@ -99,7 +100,7 @@ impl World {
             self.lead(host);
         }
         let Some(entry) = entry.filter(|_| self.random.random_ratio(1, 5)) else { return };
-        // Like `server::save_members`, this does not require a leader.
+        // Like `server::save_members`, saving the member list does not require a leader.
         self.data(host).stored_members = self.data(host).members.clone();
         let Some(leader) = self.leader_of(host) else { return self.campaign(host) };
         let name = self.name_of(host);
@@ -189,9 +190,9 @@ impl World {
     }
 
     fn follow(&mut self, host: usize, leader: usize) {
-        // The old copy of a lone voter elects itself, and may still know a learner that has long been a voter. The start
-        // only reports that. Real members compare checksums of their entries: the follower ignores the copy, and the
-        // copy exits when the true leader reaches it, with the advice to empty it.
+        // An old copy of a sole voter elects itself, and may still list a learner that has long since become a voter.
+        // The startup decision only reports this conflict. Real members compare checksums of their entries: the
+        // follower ignores the copy, and the copy exits when the true leader reaches it, with the advice to wipe it.
         let [own, source] = [host, leader].map(|host| self.running(host).expect("both run"));
         if source.truth.epoch != own.truth.epoch && !own.has_same_history(source) {
             match [source, own].map(|it| it.voters().count()) {
@@ -208,8 +209,9 @@ impl World {
         }
         let fits = source.log.starts_with(&own.log[..own.commit]);
         assert!(fits, "promise 4: {leader} overwrites the history of {host} {}", self.describe());
-        // A follower learns of a commit after the entry. But as in raft, a change of members arrives with the commit of
-        // the change before it. Otherwise a follower could be two changes behind, and elect a second leader.
+        // A follower learns of a commit after it gets the entry. As in raft, however, a membership change arrives
+        // together with the commit of the previous change. Without that, a follower could be two changes behind and
+        // elect a second leader.
         let last_change =
             source.log.iter().rposition(|(_, command)| !matches!(command, LoggedCommand::Write(_)));
         let known = own.log.len().max(last_change.unwrap_or(0));
@@ -220,7 +222,8 @@ impl World {
         own.commit_through(commit);
     }
 
-    /// Like the chart: hosts are added after the size is stored, and dropped after their members are removed.
+    /// Takes one step of a resize, as the Helm chart does: hosts are added after the size is stored, and dropped after
+    /// their members are removed.
     fn resize(&mut self, host: usize) {
         let (own, target) = (self.running(host).expect("the leader runs"), self.target);
         let unwanted = own
@@ -251,7 +254,7 @@ impl World {
         }
     }
 
-    /// The leader's answer to a process without an id.
+    /// Lets the leader handle a membership request from a process that is not a running member.
     pub fn request(&mut self, from: usize, view: &ClusterView, request: JoinRequest) {
         let is_addressed = |host: &usize| {
             self.running(*host).is_some_and(|it| view.leader == Leadership::Confirmed(it.id))

@@ -5,15 +5,16 @@ use crate::backup::TimelineEnd;
 use crate::cluster::start::persisted::LastWrite;
 use crate::cluster::start::report::{ClusterView, ListedMember};
 
-/// Stands for the standby's name, whose own number is also that of a host.
+/// The number that represents the standby's name. The number in `STANDBY_NAME` cannot be used, because it is also a
+/// host's.
 pub(super) const STANDBY: usize = 200 + SPARE;
 const STANDBY_NAME: &str = "dr-3";
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum LoggedCommand {
-    /// The first entry of a cluster or of a leader, with a random number.
+    /// The first entry of a cluster or of a leader's term. The random number makes different histories distinguishable.
     Mark(u64),
-    /// An index into `Facts::writes`.
+    /// A client write, as an index into `Facts::writes`.
     Write(usize),
     RaiseRevision(i64),
     Announce(u64, usize),
@@ -28,7 +29,7 @@ pub(super) enum LoggedCommand {
 pub(super) struct MemberEntry {
     pub id: u64,
     pub address: usize,
-    /// The number in its name, once it has started.
+    /// The number in the member's name. `None` until the member has started.
     pub name: Option<usize>,
     pub is_learner: bool,
 }
@@ -39,13 +40,13 @@ pub(super) struct Replica {
     pub id: u64,
     pub incarnation: u64,
     pub peer_incarnations: Vec<(u64, u64)>,
-    /// The list in the small files, which follows the members with a delay.
+    /// The member list in the metadata files, which lags behind the applied membership.
     pub stored_members: Vec<MemberEntry>,
     pub term: u64,
     pub log: Vec<(u64, LoggedCommand)>,
     pub commit: usize,
     pub has_damaged_wal: bool,
-    /// When the log was last touched, by the clock of the world.
+    /// When the WAL was last modified, in simulation time without the host's clock offset.
     pub written_at: u64,
     pub members: Vec<MemberEntry>,
     pub removed: Vec<u64>,
@@ -54,13 +55,14 @@ pub(super) struct Replica {
     pub truth: GroundTruth,
 }
 
-/// Facts about a history that only the checks know.
+/// What really happened in a member's history. The startup decision never sees this.
 #[derive(Clone, Debug, Default)]
 pub(super) struct GroundTruth {
     pub is_foreign: bool,
-    /// No revision may repeat within an era. A force and a restore from the backup stay in theirs.
+    /// Identifies a period in which no revision may be reused. A forced recovery and a restore from the backup keep the
+    /// epoch.
     pub epoch: u64,
-    /// Changes wherever a timeline of the backup begins.
+    /// Identifies the history. It changes whenever a new timeline of the backup starts.
     pub history: u64,
     pub replaces: Vec<TimelineEnd>,
 }
@@ -69,7 +71,7 @@ pub(super) fn name(number: usize) -> String {
     if number == STANDBY { STANDBY_NAME.to_owned() } else { format!("m-{number}") }
 }
 
-/// The number in a name or a URL.
+/// Returns the number in a member name or a URL.
 pub(super) fn number_in(text: &str) -> Option<usize> {
     if text.starts_with(STANDBY_NAME) {
         return Some(STANDBY);
@@ -100,7 +102,7 @@ impl MemberEntry {
 }
 
 impl Replica {
-    /// Writes the first state, which is the same on all founders.
+    /// Writes the initial log, which is the same on all initial members.
     pub fn bootstrap(&mut self, data: &[LoggedCommand]) {
         let members = self
             .stored_members
@@ -150,7 +152,8 @@ impl Replica {
         self.log[..common] == other.log[..common]
     }
 
-    /// A leader has one change under way at most, and none before an entry of its term is committed.
+    /// Returns whether this leader may propose a membership change. Raft allows one pending change at most, and none
+    /// before an entry of the leader's term is committed.
     pub fn may_change(&self) -> bool {
         self.log[self.commit - 1].0 == self.term
             && self.log[self.commit..].iter().all(|(_, entry)| matches!(entry, LoggedCommand::Write(_)))
@@ -218,7 +221,7 @@ impl Replica {
         self.stored_members.clone_from(&self.members);
     }
 
-    /// The view in the small files, which do not tell learners from voters.
+    /// Returns the view from the metadata files, which do not distinguish learners from voters.
     pub fn metadata_view(&self) -> ClusterView {
         self.view_of(self.stored_members.iter().map(|member| MemberEntry { is_learner: false, ..*member }))
     }

@@ -1,4 +1,5 @@
-//! Single decisions in situations that the simulation lacks: contradicting flags, other clusters, and backups.
+//! Tests single startup decisions in situations that the simulation does not cover: contradictory flags, other clusters
+//! and backups.
 
 use std::time::Duration;
 
@@ -55,7 +56,7 @@ pub(super) fn decide_in(
     })
 }
 
-/// The step of the first member, after all have seen each other several times.
+/// Runs three rounds in which all members see each other's reports, and returns the first member's last step.
 fn settle(mut members: Vec<(Decider, BackupContent)>) -> NextStep {
     let round = |_| {
         let responses: Vec<_> = members.iter().map(|(member, _)| response(member.report())).collect();
@@ -73,7 +74,7 @@ fn assert_waits(step: &NextStep, text: &str) {
     assert!(matches!(step, NextStep::Wait(reason) if reason.to_string().contains(text)), "{step:?}");
 }
 
-/// The answer of a member that has founded a cluster alone.
+/// Returns the poll response of a member that has bootstrapped a single-member cluster.
 fn lone_cluster(host: usize, id: u64) -> PeerResponse {
     let stored_members = vec![MemberEntry { id, ..MemberEntry::of(&initial_member(host)) }];
     let mut data = Replica { cluster: id, id, stored_members, ..Replica::default() };
@@ -166,7 +167,7 @@ fn restart_awaits_initial_members_only_if_always_alone() {
         }
     };
     assert_eq!(awaited(&[]), [url(1), url(2)].into());
-    // The cluster has shrunk to this member, or has continued with it alone.
+    // A member that once had peers does not wait. Its cluster was resized to one member, or recovered from this one.
     assert_eq!(awaited(&[8, 9]), [].into());
 }
 

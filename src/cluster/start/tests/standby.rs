@@ -1,4 +1,5 @@
-//! Runs with a standby named `dr-3` on the spare host: an ordinary day, and then the loss of all voters.
+//! Runs the simulation with a standby named `dr-3` on the spare host: first with ordinary faults, and then with the
+//! loss of all voters.
 
 use rand::Rng;
 

@@ -9,7 +9,7 @@ use crate::cluster::start::{
     LocalMember, MemberReport, NextStep, StartFlags,
 };
 
-/// The ids of A and B, which are also the numbers of their hosts.
+/// The member IDs of A and B in the table, which are also the numbers of their hosts.
 const A: u64 = 1;
 const B: u64 = 2;
 const THIRD: u64 = 3;
@@ -92,7 +92,7 @@ fn views(case: &str) -> (ClusterView, ClusterView) {
 }
 
 impl Side {
-    /// Both sides have the same list of founders, which names only B.
+    /// Creates one side of a row. Both sides have the same `--initial-cluster`, which lists only B.
     fn new(view: ClusterView, state: &str) -> Self {
         let (token, initial_members) =
             (view.token().cloned().unwrap_or_default(), vec![initial_member(B as usize)]);
@@ -122,7 +122,7 @@ impl Side {
 
     fn outcome(mut self, other: MemberReport) -> &'static str {
         let (directory, responses) = (Directory::Member(Box::new(self.own)), [response(other)]);
-        // A conflict is reported in its second round.
+        // A conflict is reported only in the second round that finds it.
         for _ in 0..2 {
             match decide_in(&directory, &mut self.decider, &responses, &BackupContent::Empty) {
                 NextStep::Stop if self.decider.persisted.removed_id.is_some() => return "leaves",
