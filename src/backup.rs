@@ -1,9 +1,14 @@
-//! The continuous backup in a folder or in S3. Owns its format, which docs/internals/backup-format.md describes.
-//! Knows neither raft nor data directories. All calls block.
+//! Reads and writes the continuous backup, and defines its format (see `docs/internals/backup-format.md`). This module
+//! knows nothing about raft or data directories. All calls block.
 //!
-//! A timeline is the history of one cluster. Its log is a chain of numbered segments with the effects of entries. A base
-//! is the whole state at the end of one segment. Objects never change, and only one writer can create each.
-//! `docs/internals/backup.md` defines the other words, and lists the invariants.
+//! - The *target* is the directory or S3 bucket that holds the backup. Its objects are immutable, and only one writer
+//!   can create each.
+//! - A *timeline* is the history of one cluster. It consists of a change log and full backups.
+//! - The *change log* is a chain of numbered *segments*, which hold the *effects* of raft entries: their changes to
+//!   keys, leases, users and roles.
+//! - A *full backup* is the complete state at the end of one segment.
+//!
+//! `docs/internals/backup.md` defines the other terms and lists the invariants.
 
 mod catalog;
 mod change_log;
@@ -50,10 +55,10 @@ pub(crate) use records::RestorePoint;
 pub(crate) use replay::{Bounds, Replay};
 pub(crate) use times::{CLOCK_TOLERANCE, ClockRegression, SegmentTimes};
 
-/// The object that shows whether the target lets only one writer create an object.
+/// Name of the object that a member tries to create twice, to verify that the target rejects the second attempt.
 pub(crate) const PROBE: &str = "decklog-backup";
 
-/// Objects are named by their path within the backup.
+/// An error in accessing a backup. Errors identify an object by its path within the backup.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
     #[error("cannot use the key file {path}: {reason}")]
@@ -69,7 +74,7 @@ pub(crate) enum Error {
          supports it"
     )]
     NotExclusive,
-    /// Another writer was first.
+    /// An object could not be created because its name is taken, usually because another writer created it first.
     #[error("{0} already exists")]
     Exists(String),
     #[error("{name} {defect}")]
@@ -80,12 +85,12 @@ pub(crate) enum Error {
     State(#[from] snapshot::Error),
 }
 
-/// Why an object cannot be used. Another attempt would have the same result, unless it is `Unreadable`.
+/// The reason why a single backup object cannot be used. Except for `Unreadable`, a retry would have the same result.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ObjectDefect {
     #[error("is missing")]
     Missing,
-    /// The target answers, but not for this object: it is archived, forbidden, or on a bad sector.
+    /// The target responds, but cannot return this object because it is archived, forbidden, or on a bad sector.
     #[error("cannot be read: {0}")]
     Unreadable(String),
     #[error("is damaged: {0}")]
@@ -100,7 +105,8 @@ pub(crate) enum ObjectDefect {
     NoKey(String),
     #[error("is encrypted with the key {0}, which is not in the key file")]
     WrongKey(String),
-    /// Otherwise a writer without the key could plant any data.
+    /// A reader that has a key rejects unencrypted objects, because a writer without the key could plant any data in
+    /// them.
     #[error("is not encrypted, but a key was provided: omit --backup-key-file to accept unencrypted data")]
     NotEncrypted,
 }
@@ -116,7 +122,7 @@ impl Error {
         ObjectDefect::Damaged(reason.to_string()).at(name)
     }
 
-    /// Whether an object is at fault, and not the way to it.
+    /// Checks whether the error is a defect of a single object, as opposed to a failure to access the target.
     pub fn is_defect(&self) -> bool {
         matches!(self, Self::Unusable { .. })
     }
@@ -125,19 +131,21 @@ impl Error {
         matches!(self, Self::Unusable { defect: ObjectDefect::Unreadable(_), .. })
     }
 
-    /// Whether the object is intact, but does not fit the key file.
+    /// Checks whether the object is intact, but its encryption does not match the key file.
     pub fn is_key_mismatch(&self) -> bool {
         use ObjectDefect::{NoKey, NotEncrypted, WrongKey};
         matches!(self, Self::Unusable { defect: NoKey(_) | WrongKey(_) | NotEncrypted, .. })
     }
 
-    /// Returns a flaw for the caller to handle, and passes any other error on.
+    /// Returns `Ok` with an object defect, for the caller to handle, and `Err` with any other error, for `?` to
+    /// propagate.
     pub fn into_defect(self) -> Result<Self, Self> {
         if self.is_defect() { Ok(self) } else { Err(self) }
     }
 }
 
-/// A target with its keys, through which all objects are read and written. Clones are cheap.
+/// A backup target (directory or bucket) together with its encryption keys. All backup objects are read and written
+/// through this type. Clones are cheap.
 #[derive(Clone)]
 pub(crate) struct Archive {
     target: Arc<dyn ObjectTarget>,
@@ -145,7 +153,7 @@ pub(crate) struct Archive {
 }
 
 impl Archive {
-    /// Checks the settings and reads the keys. Does not touch the target.
+    /// Validates the settings and reads the key file, without accessing the target.
     ///
     /// # Errors
     /// `KeyFile`, `Settings`.
@@ -157,7 +165,8 @@ impl Archive {
         Self::with_target(Arc::new(ArchiveTarget::open(location, variables)?), key_file)
     }
 
-    /// The same for a command. See `ArchiveTarget::wait_out_outages`.
+    /// Opens a backup for a command-line tool. Once S3 has responded, failed reads are retried for up to 10 minutes and
+    /// reported to `warn`, so that an outage does not abort a long restore.
     pub fn open_with_retries(
         location: &BackupLocation,
         key_file: Option<&Path>,
@@ -175,7 +184,8 @@ impl Archive {
         Ok(Self { target, keys: Arc::new(key_file.map(BackupKeys::read).transpose()?.unwrap_or_default()) })
     }
 
-    /// The same backup, for reading its objects from before it got a key.
+    /// Returns a handle to this backup without encryption keys, for reading objects written before encryption was
+    /// enabled.
     pub fn without_keys(&self) -> Self {
         Self { target: self.target.clone(), keys: Arc::default() }
     }
@@ -201,24 +211,25 @@ impl Archive {
         Err(Error::NotExclusive)
     }
 
-    /// Whether a folder has no trace of a backup that had this timeline, as when it is not mounted.
+    /// Checks whether the target is a directory that contains neither the probe object nor a segment of `timeline`, as
+    /// happens when its volume is not mounted.
     pub fn is_backup_missing(&self, timeline: u64) -> Result<bool, Error> {
         Ok(self.target.is_directory()
             && !self.target.exists(PROBE)?
             && self.last_segment(timeline)?.is_none())
     }
 
-    /// The numbers of all timelines, from the oldest.
+    /// Returns the numbers of all timelines, oldest first.
     pub fn timelines(&self) -> Result<Vec<u64>, Error> {
         Ok(names::timelines(&self.target.children("")?))
     }
 
-    /// The id of the key that encrypts new objects.
+    /// Returns the ID of the key that encrypts new objects, or `None` without a key file.
     pub fn key_id(&self) -> Option<&str> {
         self.keys.active().map(key::BackupKey::id)
     }
 
-    /// The numbers in a folder of the layout, in ascending order.
+    /// Lists a directory of the backup and returns its numeric names in ascending order.
     fn list_numbers(&self, directory: &str) -> Result<Vec<u64>, Error> {
         Ok(names::numbers(&self.target.children(directory)?))
     }

@@ -1,44 +1,46 @@
-//! The moments that a backup can restore, as far as names and heads show it. Needs no key, and reads few segments.
+//! Determines which restore points a backup offers, from object names and unencrypted headers alone. This needs no
+//! encryption key and reads few segments.
 
 use super::change_log::MAX_HOLE;
 use super::records::RestorePoint;
 use super::{Archive, Error, FullBackup, ObjectDefect, Segment, names};
 
 const MAX_LISTINGS: usize = 4;
-/// The search for the head ends after this many unreadable segments, because a whole timeline may be archived.
+/// The search for a timeline's newest readable segment gives up after this many unreadable ones, because the whole
+/// timeline may be in archive storage.
 const MAX_UNREADABLE: usize = 16;
 
-/// The history of one cluster.
+/// The part of a backup that one cluster wrote, as determined from object names and headers.
 #[derive(Default)]
 pub(crate) struct Timeline {
     pub number: u64,
-    /// In order, with a gap between any two.
+    /// The unbroken ranges of restore points, oldest first. Restore points are missing between any two of them.
     pub spans: Vec<Span>,
-    /// The newest segment that can be read.
+    /// The newest segment that can be read, or `None` if none was found.
     pub head: Option<Segment>,
-    /// The number of the oldest segment. It is 1 until the timeline is pruned.
+    /// Number of the oldest segment, which is 1 until the timeline is pruned.
     pub first_segment: u64,
-    /// The number of the newest segment.
+    /// Number of the newest segment, whether or not it can be read.
     pub last_segment: u64,
-    /// Flaws of the objects that were read. There may be more.
+    /// Defects found in the objects that the listing read. Other objects may be defective as well.
     pub defects: Vec<Error>,
-    /// The missing manifests of bases that are being written, or were interrupted.
+    /// Names of the manifests that do not exist because their full backup is in progress or was interrupted.
     pub unfinished: Vec<String>,
 }
 
-/// Moments without a gap: a base, and the segments that follow it.
+/// An unbroken range of restore points: a full backup and the segments that follow it without a gap.
 pub(crate) struct Span {
-    /// In order, and at least one.
+    /// The full backups within the span, oldest first. Never empty.
     pub full_backups: Vec<FullBackup>,
-    /// The number of its last segment.
     pub last_segment: u64,
     pub end: RestorePoint,
-    /// The object that should continue it. `None` if the server wrote none.
+    /// The defect of the object that should continue the span. `None` if the span ends at a gap or at the end of the
+    /// timeline.
     pub broken_by: Option<Error>,
 }
 
 impl Timeline {
-    /// The first and the last moment. `None` if none of its objects can be read.
+    /// Returns the timeline's first and last restore points, or `None` if none of its objects can be read.
     pub fn extent(&self) -> Option<(RestorePoint, RestorePoint)> {
         let head = self.head.as_ref().map(|head| head.header.end);
         let end =
@@ -46,7 +48,8 @@ impl Timeline {
         Some((self.spans.first().map_or(end, Span::start), end))
     }
 
-    /// Whether its newest segments follow a gap, and no base yet.
+    /// Checks whether the timeline's newest segments cannot be restored because no full backup has been written since
+    /// its start or its last gap.
     pub fn lacks_full_backup(&self) -> bool {
         self.spans.last().is_none_or(|span| span.last_segment < self.last_segment && span.broken_by.is_none())
     }
@@ -59,10 +62,10 @@ impl Span {
 }
 
 impl Archive {
-    /// All timelines that have a segment or a base, from the oldest.
+    /// Lists all timelines that have a segment or a full backup, oldest first.
     ///
     /// # Errors
-    /// Those of the target.
+    /// The target cannot be accessed.
     pub fn catalog(&self) -> Result<Vec<Timeline>, Error> {
         let mut timelines = Vec::new();
         for number in self.timelines()? {
@@ -79,15 +82,18 @@ impl Archive {
         Ok(timelines)
     }
 
+    /// Lists one timeline.
+    ///
     /// # Errors
-    /// Those of the target.
+    /// The target cannot be accessed.
     pub fn timeline(&self, number: u64) -> Result<Timeline, Error> {
         let mut oldest = self.full_backup_numbers(number)?.first().copied();
         for _ in 1..MAX_LISTINGS {
             let timeline = self.list_timeline(number)?;
             let is_intact =
                 timeline.defects.is_empty() && timeline.spans.iter().all(|span| span.broken_by.is_none());
-            // Objects that a running server has pruned during the listing are no fault.
+            // A running server may prune objects during the listing, which makes them look lost. So if there are
+            // defects and the oldest full backup has changed, list again.
             if is_intact
                 || std::mem::replace(&mut oldest, self.full_backup_numbers(number)?.first().copied())
                     == oldest
@@ -107,7 +113,8 @@ impl Archive {
                 Err(error) => defects.push(error.into_defect()?),
             }
         }
-        // Listed after the bases, so that a running server adds no base beyond them.
+        // List the segments after the full backups. In the opposite order, a running server could add a full backup
+        // whose segment is not in the list.
         let segments = self.segments_from(number, 0)?;
         let last = segments
             .last()
@@ -140,7 +147,8 @@ impl Archive {
         Ok(None)
     }
 
-    /// Whether the missing segments between two others of a base's run provably had no entries.
+    /// Checks whether the segments missing between `before` and `after` provably held no entries, so that a restore
+    /// from `full_backup` can skip them.
     fn is_empty_hole(&self, full_backup: &FullBackup, before: u64, after: u64) -> Result<bool, Error> {
         let log_bytes = match before == full_backup.number {
             true => Ok(full_backup.header.log_bytes),
@@ -154,7 +162,8 @@ impl Archive {
         }
     }
 
-    /// The span that begins with a base. `newest` is the number that the timeline has reached.
+    /// Returns the span of restore points that starts at `full_backup`. `segments` are the numbers of the existing
+    /// segments, and `newest` is the highest number that the timeline has reached.
     fn span(&self, full_backup: FullBackup, segments: &[u64], newest: u64) -> Result<Span, Error> {
         let later = &segments[segments.partition_point(|number| *number <= full_backup.number)..];
         let mut last = full_backup.number;
@@ -166,7 +175,8 @@ impl Archive {
         }
         let missing = || ObjectDefect::Missing.at(&names::segment(full_backup.timeline, last + 1));
         let (mut end, mut broken_by) = (full_backup.header.end, (last < newest).then(missing));
-        // A base is written after its segment. If that one is gone with all later ones, the log was lost.
+        // A full backup is written after its segment. If that segment and all later ones are missing, the change log
+        // was lost.
         if segments.last().is_none_or(|newest| *newest < full_backup.number) {
             broken_by =
                 Some(ObjectDefect::Missing.at(&names::segment(full_backup.timeline, full_backup.number)));
@@ -177,7 +187,8 @@ impl Archive {
                     end = segment.header.end;
                     break;
                 }
-                // It belongs to a later run. The segment before that run is the next candidate.
+                // This segment belongs to a later run, so a gap separates it from the full backup. Continue with the
+                // last segment before that run.
                 Ok(segment) => {
                     (last, broken_by) = (segment.header.run.clamp(full_backup.number + 1, last) - 1, None)
                 }

@@ -1,9 +1,10 @@
-//! The log of a timeline: numbered segments, each with the digest of the one before it. A run is a series of segments
-//! that lack no entry between them. Between two runs is a gap.
+//! Reads and writes the change log of a timeline: a chain of numbered segments, each of which records the digest of its
+//! predecessor. A *run* is a sequence of segments with no missing entries. A *gap* separates two runs.
 //!
-//! `SegmentHeader` is the `about` in the head of a segment, as JSON with the names of its fields. Objects of 0.2.0 lack
-//! `author`, `entries_in` and `times`, and `origin` is optional. The content is a series of entries, as in `records`. A
-//! segment without entries says that the cluster still had the state of `end` at its `time`.
+//! `SegmentHeader`, serialized as JSON, is the "about" field in a segment's object header. Objects written by 0.2.0
+//! lack "author", "entries_in" and "times", and "origin" is optional. The content is a series of entries, encoded as
+//! described in `records`. A segment without entries asserts that the cluster still had the state of "end" at the time
+//! given there.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -12,46 +13,48 @@ use super::object::{self, StoredObject};
 use super::records::{self, RestorePoint};
 use super::{Archive, Error, SegmentTimes, TimelineOrigin, names};
 
-/// A restore passes at most this many lost segments in a row, if they had no entries. That is more than an idle day.
+/// A restore can skip fewer than this many consecutive lost segments, provided that they held no entries. An idle
+/// cluster takes more than a day to write this many.
 pub(super) const MAX_HOLE: u64 = 2048;
 
-/// The readable head of a segment.
+/// The metadata of a change log segment, stored unencrypted in its object header.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct SegmentHeader {
-    /// The id of the cluster, in hex.
+    /// The cluster ID, in hex.
     pub cluster: String,
-    /// The number of the first segment of its run.
+    /// Identifies the segment's run (a sequence of segments with no missing entries) by the number of the run's first
+    /// segment.
     pub run: u64,
-    /// The digest of the segment before it. `None` for the first one of a timeline.
+    /// Digest of the preceding segment. `None` for the first segment of a timeline.
     pub previous: Option<String>,
     pub end: RestorePoint,
-    /// The size of the entries in this segment and all before it.
+    /// Total encoded size of the entries in this segment and in all earlier segments of the timeline.
     pub log_bytes: u64,
     pub author: Option<SegmentAuthor>,
-    /// For a segment without entries: the number of the newest one that may have some.
+    /// Set only in a segment without entries: the number of the newest earlier segment that may have entries.
     pub entries_in: Option<u64>,
     #[serde(default)]
     pub times: SegmentTimes,
     pub origin: Option<TimelineOrigin>,
 }
 
-/// The member that wrote a segment. Clusters with the same flags have the same ids, but each data directory draws its
-/// own incarnation number.
+/// The member that wrote a segment. Separate clusters with the same flags have the same member IDs, so the author
+/// includes the incarnation, which is the random ID of the member's data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SegmentAuthor {
     pub member: u64,
     pub incarnation: u64,
 }
 
-/// A segment without its entries.
+/// Describes a change log segment. Does not hold its entries.
 #[derive(Clone, Debug)]
 pub(crate) struct Segment {
     pub timeline: u64,
     pub number: u64,
     pub digest: String,
-    /// The id of its key.
+    /// ID of the encryption key, or `None` if the segment is not encrypted.
     pub key: Option<String>,
-    /// The size of its entries.
+    /// Encoded size of the segment's entries, before compression.
     pub bytes: u64,
     pub header: SegmentHeader,
 }
@@ -65,12 +68,13 @@ impl Segment {
         u64::from_str_radix(&self.header.cluster, 16).ok()
     }
 
-    /// Whether entries may be missing before it.
+    /// Checks whether this segment is the first of its run, which means that entries may be missing before it.
     pub fn starts_run(&self) -> bool {
         self.header.run == self.number
     }
 
-    /// Whether no entry lies between this segment and an earlier one with this `run` and these `log_bytes`.
+    /// Checks whether no entries are missing between this segment and an earlier one whose header has the given `run`
+    /// and `log_bytes`.
     pub(super) fn follows_without_gap(&self, run: u64, log_bytes: u64) -> bool {
         self.header.run == run && log_bytes.checked_add(self.bytes) == Some(self.header.log_bytes)
     }
@@ -88,7 +92,7 @@ impl Segment {
     }
 }
 
-/// A segment as it was downloaded. Its entries can be read without a second download.
+/// A downloaded segment whose body is not yet decoded. `Archive::unpack` reads its entries without a second download.
 pub(crate) struct FetchedSegment {
     pub segment: Segment,
     object: StoredObject<SegmentHeader>,
@@ -102,7 +106,7 @@ impl FetchedSegment {
 }
 
 impl Archive {
-    /// Creates a segment. Its entries are these pieces together.
+    /// Creates a change log segment whose encoded entries are the concatenation of `chunks`.
     ///
     /// # Errors
     /// `Exists`; errors of the target.
@@ -116,7 +120,8 @@ impl Archive {
         let (object, digest) =
             object::seal(&name, &header, &chunks.iter().map(Bytes::as_ref).collect::<Vec<_>>(), &self.keys);
         let bytes = chunks.iter().map(|chunk| chunk.len() as u64).sum();
-        // While a slow target holds this call, the pieces would keep entries in memory that the buffer has dropped.
+        // Release the chunks before the upload. While a slow target blocks this call, they would keep entries in memory
+        // that the entry buffer has already dropped.
         drop(chunks);
         self.target.create(&name, object)?;
         Ok(Segment { timeline, number, digest, key: self.key_id().map(str::to_owned), bytes, header })
@@ -126,7 +131,7 @@ impl Archive {
         self.target.exists(&names::segment(timeline, number))
     }
 
-    /// The number of the newest segment.
+    /// Returns the number of a timeline's newest segment, or `None` if it has no segments.
     pub fn last_segment(&self, timeline: u64) -> Result<Option<u64>, Error> {
         for group in self.list_numbers(&names::change_log_dir(timeline))?.into_iter().rev() {
             if let Some(last) = self.list_numbers(&names::group(timeline, group))?.pop() {
@@ -136,7 +141,7 @@ impl Archive {
         Ok(None)
     }
 
-    /// The numbers of all segments from `first` on, in ascending order.
+    /// Returns the numbers of a timeline's existing segments from `first` on, in ascending order.
     pub fn segments_from(&self, timeline: u64, first: u64) -> Result<Vec<u64>, Error> {
         let mut numbers = Vec::new();
         for group in self.list_numbers(&names::change_log_dir(timeline))? {
@@ -148,7 +153,7 @@ impl Archive {
         Ok(numbers)
     }
 
-    /// Needs no key.
+    /// Downloads a segment and returns its metadata. Needs no encryption key.
     pub fn segment(&self, timeline: u64, number: u64) -> Result<Segment, Error> {
         Ok(self.fetch_segment(timeline, number)?.segment)
     }
@@ -157,7 +162,8 @@ impl Archive {
         FetchedSegment::parse(timeline, number, self.target.get(&names::segment(timeline, number))?)
     }
 
-    /// Decrypts and decompresses the entries of a segment.
+    /// Decrypts and decompresses a segment. Returns its metadata and, for each entry, the restore point after the entry
+    /// and its encoded effects.
     pub fn unpack(&self, fetched: FetchedSegment) -> Result<(Segment, Vec<(RestorePoint, Bytes)>), Error> {
         let FetchedSegment { segment, object } = fetched;
         let (mut content, mut entries) = (object.content(&self.keys)?, Vec::new());
@@ -170,7 +176,7 @@ impl Archive {
         Ok((segment, entries))
     }
 
-    /// These segments in order, each with its entries.
+    /// Downloads and decodes the segments with the given numbers, in order, and yields each with its entries.
     pub fn read_segments<'a>(
         &'a self,
         timeline: u64,

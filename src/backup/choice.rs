@@ -1,7 +1,10 @@
-//! The choice of what to restore, for `decklog restore` and for founders. It uses no clock, disk or network.
+//! Decides what to restore from a backup, both for `decklog restore` and for initial members that bootstrap from it.
+//! Uses no clock, disk or network.
 //!
-//! The newest timeline is taken only if it is whole, and has replaced every other one. Otherwise an operator accepts a
-//! point by its code. A code depends on the ends of all timelines, so it covers only the losses that were shown.
+//! The newest timeline is chosen automatically only if it can be restored to its end and has superseded every other
+//! timeline. In all other cases the backup is *in doubt*, and an operator must accept a candidate by passing its *code*
+//! to `--accept-restore`. A code depends on the ends of all timelines, so it accepts only the losses that the operator
+//! was shown.
 
 use aws_lc_rs::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
@@ -9,15 +12,17 @@ use serde::{Deserialize, Serialize};
 use super::{MAX_KNOWN_REVISION, REVISION_STEP, RestorePoint, RestoreTarget, describe_point};
 use crate::base::hex::hex;
 
-/// A candidate is raised by this much more if a timeline has unknown revisions. That is above 500 restores.
+/// Added to a restored cluster's start revision if an unreadable timeline may have higher revisions than are known. It
+/// covers the revision bumps of 500 restores.
 const UNKNOWN_REVISION_BUMP: i64 = 1000 * REVISION_STEP;
 
-/// All that the choice knows of a backup.
+/// The facts about a backup that are needed to choose what to restore.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct BackupSummary {
-    /// From the oldest.
+    /// All timelines, oldest first.
     pub timelines: Vec<TimelineSummary>,
-    /// The highest revision at which founders have begun, or 0. They note it before they serve.
+    /// The highest revision at which initial members have started a restored cluster, or 0. They record the revision in
+    /// the backup before they serve clients.
     pub restored_revision: i64,
 }
 
@@ -25,35 +30,37 @@ pub(crate) struct BackupSummary {
 pub(crate) struct TimelineSummary {
     pub number: u64,
     pub cluster: Option<u64>,
-    /// The number of its newest segment. It grows while the cluster runs, even without writes.
+    /// Number of the timeline's newest segment. It grows while the cluster runs, even without client writes.
     pub last_segment: u64,
-    /// The number of segments at its end that cannot be read.
+    /// Number of unreadable segments at the end of the timeline.
     pub unread_segments: u64,
-    /// The first and the last moment. `None` if nothing can be read.
+    /// The timeline's first and last restore points, or `None` if none of its objects can be read.
     pub extent: Option<(RestorePoint, RestorePoint)>,
-    /// The newest moment that can be restored.
+    /// The newest restore point that can actually be restored.
     pub restorable: Option<RestorePoint>,
-    /// Why that moment is not its end.
+    /// The reason why the timeline cannot be restored up to its end, if it cannot.
     pub defect: Option<String>,
-    /// `None` if an earlier release has written to it.
+    /// How the timeline started. `None` if a release that does not record the origin has written to it.
     pub origin: Option<TimelineOrigin>,
 }
 
-/// How a timeline began. Each segment repeats it, so it outlasts pruning.
+/// How a timeline started. Every segment header repeats the origin, so that it survives pruning.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct TimelineOrigin {
-    /// The hash of the token and the peer URLs in the flags. A drill has another one than production.
+    /// Hash of the cluster token and the initial peer URLs in the flags. It distinguishes a restore drill from
+    /// production.
     #[serde(rename = "founders")]
     pub initial_cluster_hash: u64,
-    /// The timelines whose place it took, by a restore or a forced start. A cluster that began empty has none.
+    /// The timelines that this one superseded through a restore or a forced recovery. Empty if the cluster started
+    /// without data.
     pub replaces: Vec<TimelineEnd>,
-    /// Whether a copied data directory began it.
+    /// Whether the timeline was started by a member whose data directory had been copied.
     #[serde(rename = "is_of_copy")]
     pub is_from_copy: bool,
 }
 
-/// How far a timeline had come when another one replaced it.
+/// The last segment that a timeline had when another timeline superseded it.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct TimelineEnd {
     pub timeline: u64,
@@ -71,19 +78,21 @@ pub(crate) enum RestoreChoice {
 #[derive(Clone, Debug)]
 pub(crate) struct RestoreCandidate {
     pub target: RestoreTarget,
-    /// The value of `--accept-restore`.
+    /// The value of `--accept-restore` with which an operator selects this candidate.
     pub code: String,
 }
 
 impl BackupSummary {
-    /// `founders` is that of the cluster to be made, as in `TimelineOrigin`. `code` is the operator's word.
+    /// Chooses what to restore. `initial_cluster_hash` identifies the cluster to be created, as in `TimelineOrigin`.
+    /// `code` is the value of `--accept-restore`, if the operator gave one.
     pub fn choose(&self, initial_cluster_hash: u64, code: Option<&str>) -> RestoreChoice {
         if let Some(target) = self.accepted_target(code) {
             return RestoreChoice::Target(target);
         }
         let (mut reasons, mut candidates) = (self.doubts(initial_cluster_hash), self.candidates());
-        // The code no longer fits the backup. If a timeline has reached its raised revision, it was used, and is just
-        // left in the flags. Otherwise the operator still wants that point, and must not get the newest one instead.
+        // Any `--accept-restore` code that gets here does not match the backup. If a timeline has reached the code's
+        // start revision, the code has been used and was merely left in the flags. If none has, the operator still
+        // wants that restore point, and must not silently get the latest one instead.
         let max_saved_revision =
             self.timelines.iter().filter_map(|it| Some(it.extent?.1.revision)).max().unwrap_or(0);
         if let Some(wanted) =
@@ -108,12 +117,13 @@ impl BackupSummary {
         }
     }
 
-    /// The point of a code, if the backup has not changed since the code was shown.
+    /// Returns the restore target that an `--accept-restore` code specifies, provided that the backup has not changed
+    /// since the code was shown.
     pub fn accepted_target(&self, code: Option<&str>) -> Option<RestoreTarget> {
         target_in_code(code?).filter(|target| Some(self.candidate(*target).code.as_str()) == code)
     }
 
-    /// The newest point of each timeline that has one.
+    /// Returns a candidate for the newest restorable point of each timeline that has one.
     fn candidates(&self) -> Vec<RestoreCandidate> {
         let targets = self
             .timelines
@@ -126,7 +136,8 @@ impl BackupSummary {
         RestoreCandidate { target, code: format!("{target}:{}", self.fingerprint(&target.to_string())) }
     }
 
-    /// Eight digits that tie a text to the content of the backup. An idle cluster does not change them.
+    /// Returns eight hex digits that tie `subject` to the current content of the backup. The empty segments of an idle
+    /// cluster do not change the result.
     pub fn fingerprint(&self, subject: &str) -> String {
         let mut text = format!("{subject} {}", self.restored_revision);
         for timeline in &self.timelines {
@@ -137,19 +148,20 @@ impl BackupSummary {
         hex(&digest(&SHA256, text.as_bytes()).as_ref()[..4])
     }
 
-    /// The point of a new cluster that begins with this moment.
+    /// Returns the restore target for a new cluster that starts with the state at `point` of `timeline`.
     pub fn restore_target(&self, timeline: u64, point: &RestorePoint) -> RestoreTarget {
         let RestorePoint { index, revision, .. } = *point;
         RestoreTarget { timeline, index, revision, start_revision: self.start_revision_above(revision) }
     }
 
-    /// A revision far above this one and all known ones. The rounding gives all members the same number, even if the
-    /// old cluster still writes.
+    /// Returns the revision at which a restored cluster starts, far above `revision` and every revision in the backup.
+    /// It is rounded so that all members compute the same number even if the old cluster is still writing.
     pub fn start_revision_above(&self, revision: i64) -> i64 {
         (self.highest_revision().max(revision).min(MAX_KNOWN_REVISION) / REVISION_STEP + 2) * REVISION_STEP
     }
 
-    /// A timeline that cannot be read, and may have higher revisions than all others.
+    /// Returns the number of a timeline that cannot be read and was not superseded, and so may have higher revisions
+    /// than all others.
     pub fn unknown_timeline(&self) -> Option<u64> {
         let is_replaced = |old: &TimelineSummary| {
             self.timelines.iter().any(|new| new.replaced_end(old) == Some(old.last_segment))
@@ -160,12 +172,13 @@ impl BackupSummary {
             .map(|timeline| timeline.number)
     }
 
-    /// The addition to a raised revision where no operator can name one.
+    /// Returns how much to add to the start revision on account of an unreadable timeline, for restores in which no
+    /// operator can pass `--bump-revision`. Returns 0 if there is no such timeline.
     pub fn unknown_revision_bump(&self) -> i64 {
         self.unknown_timeline().map_or(0, |_| UNKNOWN_REVISION_BUMP)
     }
 
-    /// The timelines that a restore replaces.
+    /// Returns the current end of every timeline. A restored cluster records these as the timelines that it supersedes.
     pub fn timeline_ends(&self) -> Vec<TimelineEnd> {
         let end = |timeline: &TimelineSummary| TimelineEnd {
             timeline: timeline.number,
@@ -175,7 +188,8 @@ impl BackupSummary {
         self.timelines.iter().map(end).collect()
     }
 
-    /// Describes the writes in the backup that a point lacks. Without a point, these are all.
+    /// Describes, for the operator, the backed-up writes that restoring `target` would lose. If `target` is `None`, all
+    /// writes are lost.
     pub fn describe_losses(&self, target: Option<RestoreTarget>) -> String {
         let restored =
             self.timelines.iter().find(|it| target.is_some_and(|target| target.timeline == it.number));
@@ -200,13 +214,15 @@ impl BackupSummary {
         if losses.is_empty() { "no backed-up writes".to_owned() } else { losses.join(", and ") }
     }
 
-    /// The reasons against taking the newest timeline for the last state of the cluster of these founders.
+    /// Returns the reasons why the newest timeline may not hold the latest state of the cluster that
+    /// `initial_cluster_hash` identifies.
     fn timeline_conflicts(&self, initial_cluster_hash: u64) -> Vec<String> {
         let Some((newest, earlier)) = self.timelines.split_last() else { return Vec::new() };
         let hash_of = |it: &TimelineSummary| it.origin.as_ref().map(|origin| origin.initial_cluster_hash);
         let reasons = earlier.iter().filter_map(|old| {
-            // A drill restores from production, and so claims to replace it. Normally production's next segment
-            // disproves that. If production was lost before it wrote one, only the founders tell the two apart.
+            // A drill restores from production, so its timeline claims to supersede production's. Normally production's
+            // next segment disproves that claim. If production was lost before writing another segment, only the
+            // initial cluster hash distinguishes the drill from a real recovery.
             let is_other_cluster =
                 hash_of(newest).is_some_and(|it| it != initial_cluster_hash && Some(it) != hash_of(old));
             let why = newest
@@ -239,11 +255,13 @@ impl BackupSummary {
 }
 
 impl TimelineSummary {
-    /// `None` if this timeline took the place of an old one, which has not continued since.
+    /// Returns why this timeline may not be the successor of `old`, as a phrase for a message. Returns `None` if it
+    /// superseded `old`, and `old` has not continued since.
     fn doubt_about(&self, old: &Self) -> Option<&'static str> {
         let has_continued = match (&self.origin, self.extent, old.extent) {
             (Some(_), ..) => self.replaced_end(old).map(|segment| segment != old.last_segment),
-            // Timelines of earlier releases have no origin. A jump of the revision then shows that a restore began it.
+            // Timelines written by earlier releases have no origin. For those, a large revision jump shows that the
+            // timeline was started by a restore.
             (None, Some((first, _)), Some((_, end))) => (first.revision.saturating_sub(end.revision)
                 >= REVISION_STEP / 2)
                 .then_some(end.time > first.time),
@@ -256,6 +274,8 @@ impl TimelineSummary {
         }
     }
 
+    /// Returns the last segment that `old` had when this timeline superseded it, or `None` if the origin does not list
+    /// `old`.
     fn replaced_end(&self, old: &Self) -> Option<u64> {
         let refers_to_old = |end: &&TimelineEnd| {
             end.timeline == old.number && end.cluster.zip(old.cluster).is_none_or(|(one, other)| one == other)

@@ -1,16 +1,16 @@
-//! Times of the backup as people read them.
+//! Formats backup timestamps, which are microseconds since 1970, for messages.
 
 use chrono::{DateTime, Local};
 
 use super::RestorePoint;
 
-/// The time from `earlier` to `later`, rounded up to a second.
+/// Formats the time from `earlier` to `later`, rounded up to whole seconds.
 pub(crate) fn format_interval(earlier: i64, later: i64) -> String {
     let seconds = later.saturating_sub(earlier).max(0).cast_unsigned().div_ceil(1_000_000);
     humantime::format_duration(std::time::Duration::from_secs(seconds)).to_string()
 }
 
-/// In the zone of this machine. `--time` reads it back without a loss.
+/// Formats a timestamp in the local time zone. `--time` parses the result without loss of precision.
 pub(crate) fn format_time(time: i64) -> String {
     let local = DateTime::from_timestamp_micros(time).map(|time| time.with_timezone(&Local));
     local.map_or_else(|| time.to_string(), |time| time.format("%Y-%m-%d %H:%M:%S%.6f %:z").to_string())

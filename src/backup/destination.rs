@@ -1,4 +1,4 @@
-//! The place of a backup: a store of whole objects, which a folder and S3 both provide.
+//! The backup target: a store of whole, immutable objects, implemented by a directory or an S3 bucket.
 
 mod directory;
 mod mounts;
@@ -13,19 +13,21 @@ use crate::config::{AwsVariables, BackupLocation};
 use directory::BackupDirectory;
 use s3::BackupBucket;
 
-/// A reader fetches objects of about this total size at once, and at most `MAX_AT_ONCE` of them.
+/// Approximate total size of the objects that are fetched from S3 concurrently. `MAX_CONCURRENT_FETCHES` limits their
+/// number.
 const FETCH_BATCH_BYTES: usize = 16 << 20;
 const MAX_CONCURRENT_FETCHES: usize = 32;
 
-/// Names are paths below the top of the backup.
+/// The directory or bucket that holds a backup. Object names are paths relative to the root of the backup.
 pub(super) enum ArchiveTarget {
     Directory(BackupDirectory),
     S3(Box<BackupBucket>),
 }
 
 impl ArchiveTarget {
-    /// Once S3 has answered, reads that fail are repeated for minutes, and `warn` is told why. This suits a command, which
-    /// would have to begin again. A server has its own retries, and must report failures at once.
+    /// Enables retries of failed S3 reads: once S3 has responded, a failed read is retried for several minutes and
+    /// reported to `warn`. This suits command-line tools, which would have to start over. A server has its own retries,
+    /// and must report failures immediately.
     pub fn wait_out_outages(&mut self, warn: fn(&str)) {
         if let Self::S3(bucket) = self {
             bucket.wait_out_outages(warn);
@@ -41,7 +43,7 @@ impl ArchiveTarget {
         })
     }
 
-    /// Creates an object, whole and durable.
+    /// Creates an object atomically and durably.
     ///
     /// # Errors
     /// `Exists` if the name is taken.
@@ -59,7 +61,8 @@ impl ArchiveTarget {
         }
     }
 
-    /// The objects with these names, in order. Several are fetched at once, because a day has thousands of small ones.
+    /// Fetches the named objects and returns them in order. S3 objects are fetched concurrently, because one day of the
+    /// change log has thousands of small ones.
     pub fn get_each(
         &self,
         mut names: impl Iterator<Item = String>,
@@ -85,7 +88,8 @@ impl ArchiveTarget {
         }
     }
 
-    /// The last parts of the names of all objects and folders in a folder. A missing folder is empty.
+    /// Lists the objects and subdirectories in a directory, without their parent path. A missing directory is treated
+    /// as empty.
     pub fn children(&self, name: &str) -> Result<Vec<String>, Error> {
         match self {
             Self::Directory(directory) => directory.children(name),
@@ -93,7 +97,7 @@ impl ArchiveTarget {
         }
     }
 
-    /// Removes these objects of a folder. The folder disappears with its last object.
+    /// Removes the objects `children` from the directory `name`. The directory is removed with its last object.
     pub fn remove(&self, name: &str, children: &[String]) -> Result<(), Error> {
         match self {
             Self::Directory(directory) => directory.remove(name, children),
@@ -102,11 +106,11 @@ impl ArchiveTarget {
     }
 }
 
-/// Waits for a future on a thread that has no runtime.
+/// Runs a future to completion on a thread that has no Tokio runtime.
 pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> io::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let output = runtime.block_on(future);
-    // Dropping it would wait for the lookup of a name that has already timed out.
+    // Dropping the runtime would block on any DNS lookup that is still running, even though its request has timed out.
     runtime.shutdown_background();
     Ok(output)
 }

@@ -1,13 +1,14 @@
-//! A base: the leases, users and existing keys at the end of one segment. It is written in small parts while writes
-//! continue. Its manifest comes last, so a base without one does not count.
+//! Writes and reads full backups. A full backup holds the leases, users and live keys at the end of one change log
+//! segment. It is written in small parts while client writes continue. Its manifest is written last, so a full backup
+//! without a manifest is incomplete and is ignored.
 //!
-//! The content of the parts is a series of effects: the rows by table and key, then the put of each key by revision. The
-//! content of the manifest is JSON: `parts` lists the digests of the parts, and `state` is the SHA-256 of their whole
-//! content.
+//! The content of the parts is a series of effects (see `records`): first the rows, ordered by table and key, then a
+//! put for each key, ordered by revision. The content of the manifest is JSON: "parts" lists the digests of the parts,
+//! and "state" is the SHA-256 of their concatenated content.
 //!
-//! In the manifest's `about`, `parts` and `bytes` are the number of parts and the size of their content. `segment` is the
-//! digest of the segment at whose end the base was taken. `run`, `end`, `log_bytes`, `is_end_unsure` and `running_time`
-//! are those of that segment. Objects of 0.2.0 lack the last two.
+//! In the "about" field of the manifest's header, "parts" is the number of parts and "bytes" is the total size of their
+//! content. "segment" is the digest of the segment at whose end the full backup was taken. "run", "end", "log_bytes",
+//! "is_end_unsure" and "running_time" are copied from that segment. Objects written by 0.2.0 lack the last two.
 
 use std::io::ErrorKind;
 use std::time::{Duration, Instant};
@@ -26,51 +27,55 @@ use crate::state::mvcc::etcd_pair;
 use crate::state::snapshot::{self, SnapshotSource};
 use crate::storage::TableWrite;
 
-/// The content of a part. Writing it takes three times this memory: plain, sealed, and read back.
+/// Approximate content size of one part. Writing a part needs three times this much memory: for the content, the
+/// encoded object, and the copy that is read back.
 const PART_BYTES: usize = 2 << 20;
-/// Compactions wait for a base, so a slow target must not prolong it for ever. A part gets this time.
+/// Time allowed for writing one part. A full backup blocks compaction, so a slow target must not prolong it
+/// indefinitely.
 const PART_TIMEOUT: Duration = Duration::from_secs(60);
-/// The whole base gets this time, and one second for each `MIN_BYTES_PER_SECOND` that are done.
+/// Time allowed for a whole full backup, extended by one second for every `MIN_BYTES_PER_SECOND` bytes written.
 const FULL_BACKUP_TIMEOUT: Duration = Duration::from_secs(600);
 const MIN_BYTES_PER_SECOND: u64 = 1 << 20;
-/// The pauses before one object is tried again, in seconds. Together they stay well below `PART_LIMIT`.
+/// Delays between attempts to write one object, in seconds. Their total stays well below `PART_TIMEOUT`.
 const RETRY_SECONDS: [u64; 4] = [1, 2, 4, 8];
 
-/// The readable head of a manifest.
+/// The metadata of a full backup, stored unencrypted in the header of its manifest.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(expecting = "struct BaseHeader")]
 pub(crate) struct FullBackupHeader {
-    /// The digest of its segment. The next three fields are those of that segment, too.
+    /// Digest of the segment at whose end the full backup was taken. `run`, `end` and `log_bytes` are copied from that
+    /// segment's header.
     pub segment: String,
     pub run: u64,
     pub end: RestorePoint,
     pub log_bytes: u64,
-    /// The size of the content of all parts.
+    /// Total size of the content of all parts.
     pub bytes: u64,
     pub parts: u64,
-    /// These two are those of its segment, too.
+    /// Whether the timestamp of `end` may be wrong. This field and `running_time` are copied from the segment at whose
+    /// end the full backup was taken.
     #[serde(default)]
     #[serde(rename = "is_end_unsure")]
     pub is_end_unreliable: bool,
     running_time: Option<i64>,
 }
 
-/// The content of a manifest.
+/// The content of the manifest object that completes a full backup.
 #[derive(Serialize, Deserialize)]
 struct Manifest {
     /// The digest of each part.
     parts: Vec<String>,
-    /// The `state_hash` that the server computed.
+    /// Hash of the backed-up state (see `state_hash`), as computed by the member that wrote the full backup.
     state: String,
 }
 
-/// A complete base.
+/// Describes a full backup that has a manifest. Does not hold the backed-up data.
 #[derive(Clone, Debug)]
 pub(crate) struct FullBackup {
     pub timeline: u64,
-    /// The number of its segment.
+    /// Number of the segment at whose end the full backup was taken.
     pub number: u64,
-    /// The id of its key.
+    /// ID of the encryption key, or `None` if the full backup is not encrypted.
     pub key: Option<String>,
     pub header: FullBackupHeader,
 }
@@ -80,13 +85,14 @@ impl FullBackup {
         names::full_backup_dir(self.timeline, self.number)
     }
 
-    /// See `Segment::running_time`.
+    /// Returns the time of this full backup on the timeline's running-time clock, which advances only while a writer is
+    /// up. Retention is measured on that clock.
     pub fn running_time(&self) -> i64 {
         self.header.running_time.unwrap_or(self.header.end.time)
     }
 }
 
-/// Computes the `state_hash` from the effects of a base.
+/// Computes the same hash as `state_hash`, from a sequence of effects in the order in which a full backup stores them.
 pub(super) struct EffectHash {
     context: Context,
     encoded: Vec<u8>,
@@ -113,7 +119,8 @@ impl EffectHash {
     }
 }
 
-/// The SHA-256 of the content of a base with this state. It depends neither on compactions nor on the members.
+/// Returns the SHA-256 of the content that a full backup of `state` would have. The hash does not depend on compactions
+/// or on the cluster's membership.
 ///
 /// # Errors
 /// `State`.
@@ -121,7 +128,8 @@ pub(crate) fn state_hash(state: SnapshotSource) -> Result<String, Error> {
     encode(state, &mut |_| Ok(()))
 }
 
-/// Passes the content of each part to `take`. The rows come first, then the pairs in the order of their revisions.
+/// Encodes `state` as a full backup, passes the content of each part to `on_part`, and returns the hash of all content.
+/// Rows come first, then key-value pairs in revision order.
 fn encode(
     mut state: SnapshotSource,
     on_part: &mut dyn FnMut(&[u8]) -> Result<(), Error>,
@@ -147,10 +155,11 @@ fn encode(
     while let Some(at) = from {
         let slice = state.live_changes(at)?;
         found += slice.changes.len() as u64;
-        // The mark of a raised revision is no key.
+        // A revision bump is stored as a placeholder change without a key, which does not belong in the backup.
         let keys = slice.changes.iter().filter(|change| !etcd_pair(change).is_empty());
         keys.for_each(|change| records::put_change(&mut part, change));
-        // The pin holds up compactions. It is renewed one part at a time, so that it ends if the target hangs.
+        // `state` pins its revision, which blocks compaction. Renew the pin for only one part at a time, so that it
+        // expires if the target hangs.
         state.renew_pin(Instant::now() + PART_TIMEOUT);
         let deadline = emit_part(&mut part, PART_BYTES)?;
         state.renew_pin(deadline.min(Instant::now() + PART_TIMEOUT));
@@ -165,7 +174,8 @@ fn encode(
     Ok(hex(hash.finish().as_ref()))
 }
 
-/// Whether another attempt may succeed. A full folder stays full until it is pruned, and that follows the failed base.
+/// Checks whether retrying a failed write may succeed. A full disk is not transient: it stays full until the backup is
+/// pruned, which happens only after the full backup has failed.
 fn is_transient(error: &Error) -> bool {
     match error {
         Error::Io { source, .. } => {
@@ -176,11 +186,13 @@ fn is_transient(error: &Error) -> bool {
 }
 
 impl Archive {
-    /// Saves the state at the end of a segment. Only the writer of that segment may call this, and only once.
+    /// Writes `state`, the state at the end of `segment`, as a full backup. Only the member that wrote the segment may
+    /// call this, and only once, so that no two attempts write to the same object names.
     pub fn write_full_backup(&self, segment: &Segment, state: SnapshotSource) -> Result<FullBackup, Error> {
         let (timeline, number) = (segment.timeline, segment.number);
         self.write_parts_and_manifest(segment, state).inspect_err(|_| {
-            // The manifest may have arrived although its answer has not.
+            // Remove the parts only if there is no manifest. The manifest may have been created even though its request
+            // failed, for example if the response was lost.
             let is_complete = self.target.exists(&names::manifest(timeline, number));
             let removed = is_complete.and_then(|is_complete| {
                 if is_complete { Ok(()) } else { self.remove_full_backup(timeline, number) }
@@ -222,7 +234,8 @@ impl Archive {
         Ok(FullBackup { timeline, number, key: self.key_id().map(str::to_owned), header })
     }
 
-    /// Returns the digest of the object. A short outage must not cost the parts that are written already.
+    /// Creates an object, verifies it by reading it back, and returns its digest. Retries transient errors, so that a
+    /// short outage does not waste the parts that are already written.
     fn write_checked(&self, name: &str, about: impl Serialize, content: &[u8]) -> Result<String, Error> {
         let (object, digest) = object::seal(name, about, &[content], &self.keys);
         let mut pauses = RETRY_SECONDS.into_iter();
@@ -236,7 +249,7 @@ impl Archive {
 
     fn create_and_compare(&self, name: &str, object: &Bytes) -> Result<(), Error> {
         match self.target.create(name, object.clone()) {
-            // A repeated request finds the object of its first attempt.
+            // On a retry, the object may already exist from an earlier attempt.
             Ok(()) | Err(Error::Exists(_)) => {}
             Err(error) => return Err(error),
         }
@@ -244,12 +257,13 @@ impl Archive {
         if is_same { Ok(()) } else { Err(Error::damaged(name, "it differs from what was written")) }
     }
 
-    /// The numbers of all bases, also of incomplete ones, in ascending order.
+    /// Returns the segment numbers of a timeline's full backups, including incomplete ones, in ascending order.
     pub fn full_backup_numbers(&self, timeline: u64) -> Result<Vec<u64>, Error> {
         self.list_numbers(&names::full_backups_dir(timeline))
     }
 
-    /// A base whose parts all exist. `None` if it has no manifest. Needs no key.
+    /// Reads the metadata of a full backup and checks that all its parts exist. Returns `None` if it has no manifest.
+    /// Needs no encryption key.
     pub fn full_backup(&self, timeline: u64, number: u64) -> Result<Option<FullBackup>, Error> {
         let children = self.target.children(&names::full_backup_dir(timeline, number))?;
         if !children.iter().any(|child| child == names::MANIFEST) {
@@ -264,12 +278,13 @@ impl Archive {
         }
     }
 
-    /// The `state_hash` that the server computed for a base.
+    /// Returns the state hash that the writing member recorded in the manifest of a full backup.
     pub fn recorded_hash(&self, full_backup: &FullBackup) -> Result<String, Error> {
         Ok(self.open_manifest(full_backup)?.state)
     }
 
-    /// Passes each effect of a base to `take`, with the name of its part. `read` is called for each part.
+    /// Reads a full backup and passes each effect to `on_effect`, along with the name of its part. Calls `on_read` once
+    /// per part.
     pub(super) fn read_full_backup(
         &self,
         full_backup: &FullBackup,
@@ -279,7 +294,8 @@ impl Archive {
         self.read_parts(full_backup, on_read, &mut Err, on_effect)
     }
 
-    /// The same. `pass` gets the flaw of a part, and may let the reading continue without that part.
+    /// Reads a full backup as `read_full_backup` does, but reports each defective part to `on_defect`. If that callback
+    /// returns `Ok`, the part is skipped and reading continues.
     pub(super) fn read_parts(
         &self,
         full_backup: &FullBackup,
@@ -309,7 +325,8 @@ impl Archive {
         Ok(())
     }
 
-    /// The manifest goes first, so that a crash leaves no base that seems complete.
+    /// Deletes a full backup. The manifest is deleted first, so that a crash cannot leave a full backup that looks
+    /// complete but lacks parts.
     pub(super) fn remove_full_backup(&self, timeline: u64, number: u64) -> Result<(), Error> {
         let directory = names::full_backup_dir(timeline, number);
         let (manifest, parts): (Vec<_>, Vec<_>) =

@@ -1,4 +1,5 @@
-//! The keys of a backup. Each object is encrypted with AES-256-GCM, by a key of its own that comes from a random salt.
+//! Backup encryption keys. Each object is encrypted with AES-256-GCM under a key of its own, which is derived from a
+//! key in the key file and a random salt.
 
 use std::fs::File;
 use std::io::Read;
@@ -15,11 +16,12 @@ use crate::base::hex::hex;
 use crate::net::tls::files::as_utf8;
 
 const KEY_BYTES: usize = 32;
-/// More than any file of keys. The path may name an endless device.
+/// Limits how much of a key file is read, in case the path refers to an endless device. Real key files are far smaller.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 const REMEDY: &str = "generate a key with: openssl rand -base64 32";
 
-/// The keys of a file, in its order. The first one encrypts, and all decrypt. Empty for a backup without encryption.
+/// The keys of a key file, in file order. The first one encrypts new objects, and all can decrypt. Empty if the backup
+/// is not encrypted.
 #[derive(Default)]
 pub(super) struct BackupKeys(Vec<BackupKey>);
 
@@ -29,7 +31,8 @@ pub(super) struct BackupKey {
 }
 
 impl BackupKeys {
-    /// A line has a key in base64 or hex, or a comment. Other texts are refused, because they might be guessed.
+    /// Reads a key file, in which each non-empty line is a 32-byte key in base64 or hex, or a `#` comment. Other text,
+    /// such as a passphrase, is rejected because it might be guessable.
     pub fn read(path: &Path) -> Result<Self, Error> {
         let key_file_error = |reason: String| Error::KeyFile { path: path.display().to_string(), reason };
         let mut bytes = Vec::new();
@@ -47,6 +50,7 @@ impl BackupKeys {
         if keys.is_empty() { Err(key_file_error(format!("it has no key; {REMEDY}"))) } else { Ok(Self(keys)) }
     }
 
+    /// Returns the key that encrypts new objects, or `None` if there are no keys.
     pub fn active(&self) -> Option<&BackupKey> {
         self.0.first()
     }
@@ -71,19 +75,20 @@ impl BackupKey {
         Self { secret, id: hex(&tag.as_ref()[..8]) }
     }
 
-    /// Names the key without revealing it.
+    /// Returns an ID that identifies the key without revealing it.
     pub fn id(&self) -> &str {
         &self.id
     }
 
-    /// Encrypts the object from `body_start` on, and appends a tag that covers all of it.
+    /// Encrypts `object` in place from `body_start` on, and appends a tag that authenticates both the header and the
+    /// body.
     pub fn encrypt(&self, salt: &str, object: &mut Vec<u8>, body_start: usize) {
         let (header, body) = object.split_at_mut(body_start);
         let tag = self.for_object(salt).seal_in_place_separate_tag(nonce(), Aad::from(&*header), body);
         object.extend_from_slice(tag.expect("an object is far below the limit of the cipher").as_ref());
     }
 
-    /// `None` if head or body have changed.
+    /// Decrypts an object's body. Returns `None` if the header or the body has been modified.
     pub fn decrypt(&self, salt: &str, header: &[u8], body: &[u8]) -> Option<Vec<u8>> {
         let mut plain = body.to_vec();
         let bytes = self.for_object(salt).open_in_place(nonce(), Aad::from(header), &mut plain).ok()?.len();
@@ -98,7 +103,7 @@ impl BackupKey {
     }
 }
 
-/// No key is used twice, so the nonce may be constant.
+/// Returns the all-zero nonce. A constant nonce is safe because each derived key encrypts only one object.
 fn nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; NONCE_LEN])
 }

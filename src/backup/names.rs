@@ -1,4 +1,5 @@
-//! The layout of a backup. Numbers have a fixed width, so that names sort like them.
+//! The names of the objects in a backup. Segment and part numbers have a fixed width, so that their names sort in
+//! numeric order. Full backups are stored under the name "base".
 //!
 //! ```text
 //! restored-REVISION
@@ -8,7 +9,7 @@
 //! timeline-T/base-request-SEGMENT
 //! ```
 
-/// Segments in one folder. S3 lists this many names in one answer, so two requests find the newest segment.
+/// Number of segments per directory. S3 lists this many names per response, so two requests find the newest segment.
 const GROUP_SIZE: u64 = 1000;
 const TIMELINE: &str = "timeline-";
 const RESTORED: &str = "restored-";
@@ -23,7 +24,7 @@ pub(super) fn request(timeline: u64, segment: u64) -> String {
     format!("{TIMELINE}{timeline}/{REQUEST}{segment:010}")
 }
 
-/// The segment in the last part of the name of a request.
+/// Parses the file name of a request for a full backup, and returns the number of the segment after which it was made.
 pub(super) fn requested_after(name: &str) -> Option<u64> {
     number(name.strip_prefix(REQUEST)?)
 }
@@ -32,7 +33,7 @@ pub(super) fn restore_marker(revision: i64) -> String {
     format!("{RESTORED}{revision}")
 }
 
-/// The revision in the name of the note of a restore.
+/// Parses the name of a restore marker, and returns the revision at which the restored cluster started.
 pub(super) fn restore_marker_revision(name: &str) -> Option<u64> {
     number(name.strip_prefix(RESTORED)?)
 }
@@ -57,7 +58,7 @@ pub(super) fn full_backups_dir(timeline: u64) -> String {
     format!("{TIMELINE}{timeline}/base")
 }
 
-/// A base has the number of the segment at whose end it was taken.
+/// Returns the directory of a full backup, which is named after the segment at whose end it was taken.
 pub(super) fn full_backup_dir(timeline: u64, segment: u64) -> String {
     format!("{}/{segment:010}", full_backups_dir(timeline))
 }
@@ -70,17 +71,17 @@ pub(super) fn manifest(timeline: u64, segment: u64) -> String {
     format!("{}/{MANIFEST}", full_backup_dir(timeline, segment))
 }
 
-/// The numbers among these names, in ascending order. Other files do no harm.
+/// Returns the numeric names among `names`, in ascending order. Other names are ignored.
 pub(super) fn numbers(names: &[String]) -> Vec<u64> {
     sorted(names.iter().filter_map(|name| number(name)))
 }
 
-/// The same for the names at the top.
+/// Returns the timeline numbers in a listing of the backup's root, in ascending order. Other names are ignored.
 pub(super) fn timelines(names: &[String]) -> Vec<u64> {
     sorted(names.iter().filter_map(|name| number(name.strip_prefix(TIMELINE)?)))
 }
 
-/// The limit leaves room to count on.
+/// Parses a name that consists of at most 18 digits. The limit ensures that incrementing the number cannot overflow.
 pub(super) fn number(name: &str) -> Option<u64> {
     let is_number = name.len() <= 18 && name.bytes().all(|byte| byte.is_ascii_digit());
     name.parse().ok().filter(|_| is_number)

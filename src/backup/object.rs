@@ -1,7 +1,8 @@
-//! The form of every object. Its head is readable without a key, and the encryption covers it against changes.
+//! The encoding that all segments, parts and manifests share. The header is readable without a key. In an encrypted
+//! object, the authentication tag also protects the header against modification.
 //!
 //! ```text
-//! "decklog backup 1" LF | head as JSON | LF | zstd frame, perhaps encrypted | SHA-256 of all before it
+//! "decklog backup 1" LF | header as JSON | LF | zstd frame, perhaps encrypted | SHA-256 of all preceding bytes
 //! ```
 
 use std::io::{self, Write};
@@ -15,21 +16,22 @@ use super::key::BackupKeys;
 use super::{Error, ObjectDefect};
 use crate::base::hex::hex;
 
-/// Limits an object, and its content. That is above the largest command.
+/// Maximum size of an object, and of its decompressed content. It exceeds the size of the largest command.
 pub(crate) const MAX_OBJECT_BYTES: usize = 1 << 30;
 const MAGIC: &str = "decklog backup ";
 const FORMAT: u32 = 1;
-/// The fastest of the usual levels. The server compresses each write.
+/// The fastest of zstd's regular levels, because the server compresses every client write for the backup.
 const COMPRESSION_LEVEL: i32 = 1;
-/// Enough for the tag of the cipher and the digest.
+/// Space reserved after the compressed body for the authentication tag and the digest.
 const TAIL_BYTES: usize = 64;
 
-/// `about` depends on the kind of the object.
+/// The JSON header of a backup object. `about` holds the metadata specific to the kind of object, such as a segment or
+/// a manifest.
 #[derive(Serialize, Deserialize)]
 #[serde(expecting = "struct Head")]
 struct ObjectHeader<A> {
     name: String,
-    /// Of the content.
+    /// Size of the content before compression.
     bytes: usize,
     encryption: Option<Encryption>,
     about: A,
@@ -41,16 +43,17 @@ struct Encryption {
     salt: String,
 }
 
-/// An object whose digest and name are right.
+/// A downloaded object whose digest and name have been verified.
 pub(super) struct StoredObject<A> {
     header: ObjectHeader<A>,
-    /// Without the digest.
+    /// The encoded object, without its trailing digest.
     bytes: Bytes,
     body_start: usize,
     pub digest: String,
 }
 
-/// Returns an object whose content is these pieces together, and its digest.
+/// Encodes an object whose content is the concatenation of `chunks`, and encrypts it if `keys` is not empty. Returns
+/// the object and its digest.
 pub(super) fn seal(
     name: &str,
     about: impl Serialize,
@@ -96,7 +99,8 @@ impl<A: DeserializeOwned> StoredObject<A> {
             Some(format) => return Err(ObjectDefect::NewerFormat(format).at(name)),
             None => return Err(Error::damaged(name, "it is not a backup object")),
         }
-        // The name comes first, because an object of another kind has other fields.
+        // Check the name before decoding `about`. A swapped object of another kind has different fields, and would be
+        // misreported as damaged.
         let named: ObjectHeader<serde::de::IgnoredAny> = decode(name, second)?;
         if named.name != name {
             return Err(ObjectDefect::Swapped(named.name).at(name));
@@ -105,7 +109,7 @@ impl<A: DeserializeOwned> StoredObject<A> {
         Ok(Self { header, bytes, body_start, digest: hex(&checksum) })
     }
 
-    /// Authentic only after `content` has succeeded.
+    /// Returns the kind-specific metadata in the header. It is authenticated only once `content` has succeeded.
     pub fn about(&self) -> &A {
         &self.header.about
     }
@@ -114,7 +118,7 @@ impl<A: DeserializeOwned> StoredObject<A> {
         self.header.bytes as u64
     }
 
-    /// The id of the key that it is encrypted with.
+    /// Returns the ID of the key that encrypted the object, or `None` if it is not encrypted.
     pub fn key(&self) -> Option<&str> {
         self.header.encryption.as_ref().map(|encryption| encryption.key.as_str())
     }

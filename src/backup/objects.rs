@@ -1,4 +1,5 @@
-//! The operations on whole objects that a backup needs. A folder and S3 provide them, and so does the simulation.
+//! The object operations that a backup needs from its target. `ArchiveTarget` implements them for directories and S3,
+//! and the simulation tests implement them in memory.
 
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use super::destination::ArchiveTarget;
 
 pub(crate) type ObjectIter<'a> = Box<dyn Iterator<Item = Result<Bytes, Error>> + 'a>;
 
-/// `ArchiveTarget` describes the methods.
+/// A store of whole, immutable backup objects. The operations are documented on `ArchiveTarget`.
 pub(crate) trait ObjectTarget: Send + Sync {
     fn create(&self, name: &str, content: Bytes) -> Result<(), Error>;
     fn get(&self, name: &str) -> Result<Bytes, Error>;
@@ -18,7 +19,7 @@ pub(crate) trait ObjectTarget: Send + Sync {
     fn children(&self, name: &str) -> Result<Vec<String>, Error>;
     fn remove(&self, name: &str, children: &[String]) -> Result<(), Error>;
     fn is_directory(&self) -> bool;
-    /// Waits before a request is repeated.
+    /// Waits before a request is retried.
     fn pause(&self, time: Duration);
 }
 

@@ -1,30 +1,32 @@
-//! A point: everything that decides the result of a restore. It is a part of the id of the restored cluster, so all its
-//! members need the same one.
+//! Defines the restore target, the value of `--point`, which fully determines the result of a restore. It is an input
+//! to the restored cluster's ID, so all members of that cluster must use the same one.
 
 use std::fmt;
 use std::str::FromStr;
 
 use super::{Bounds, RestorePoint, Timeline};
 
-/// A restored cluster begins at a multiple of this revision, and at least this far above all saved ones.
+/// A restored cluster starts at a multiple of this revision, and at least this far above every revision in the backup.
 pub(crate) const REVISION_STEP: i64 = 1_000_000_000;
-/// A store refuses higher revisions.
+/// The upper limit for revisions in a store.
 const MAX_REVISION: i64 = 1 << 62;
 /// The limit of `--bump-revision` for a snapshot file.
 pub(crate) const MAX_FILE_BUMP: i64 = MAX_REVISION / 2;
-/// A restore raises the revision above any that is known, up to this one. It is above `MAX_FILE_BUMP` by more than a
-/// cluster can ever write.
+/// A restore starts above every known revision up to this limit. The limit exceeds `MAX_FILE_BUMP` by more revisions
+/// than a cluster can ever write.
 pub(crate) const MAX_KNOWN_REVISION: i64 = MAX_REVISION / 4 * 3;
-/// The limit of `--bump-revision` for a backup. With `MAX_KNOWN_REVISION`, it stays below `MAX_REVISION`.
+/// The limit of `--bump-revision` for a continuous backup. Added to `MAX_KNOWN_REVISION`, it stays below
+/// `MAX_REVISION`.
 pub(crate) const MAX_BUMP: i64 = MAX_REVISION / 8;
 
-/// Names the state that a restored cluster begins with. It stays the same while the backup grows.
+/// Specifies the state with which a restored cluster starts: a restore point within a timeline, and the cluster's first
+/// revision. Its meaning does not change as the backup grows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RestoreTarget {
     pub timeline: u64,
     pub index: u64,
     pub revision: i64,
-    /// The revision of the restored cluster.
+    /// The revision at which the restored cluster starts, far above the `revision` of the restored data.
     pub start_revision: i64,
 }
 
@@ -37,7 +39,8 @@ impl RestoreTarget {
         (self.index, self.revision) == (point.index, point.revision)
     }
 
-    /// Raises the revision by at least `bump` more, which is at most `MAX_BUMP`.
+    /// Returns this restore target with its start revision increased by `bump`, rounded up to a multiple of
+    /// `REVISION_STEP`. `bump` must not exceed `MAX_BUMP`.
     pub fn bumped(self, bump: i64) -> Self {
         Self {
             start_revision: self.start_revision + (bump + REVISION_STEP - 1) / REVISION_STEP * REVISION_STEP,
@@ -45,8 +48,9 @@ impl RestoreTarget {
         }
     }
 
-    /// The later timelines that may have been restored from the same moment, each with the point of that restore. They
-    /// have raised this point, so a member that should join one of them needs that point instead.
+    /// Returns the later timelines whose clusters may already have been restored from this restore point, each with the
+    /// restore target that it would have used. Their revisions have increased this target's start revision, so a member
+    /// that should join one of those clusters needs the returned target instead.
     pub fn earlier_restores(self, timelines: &[Timeline]) -> Vec<(u64, Self)> {
         let source_extent =
             timelines.iter().find(|timeline| timeline.number == self.timeline).and_then(Timeline::extent);

@@ -1,18 +1,20 @@
-//! The upkeep of a timeline: finds the base that protects the present, and removes what no wanted moment needs.
+//! Finds the full backup from which a timeline's latest state can be restored, and prunes the objects that no retained
+//! restore point needs.
 //!
-//! A cluster finds its newest base whose `running_time` is older than `--backup-keep`, and keeps everything from that
-//! base's segment on. It first reads that base, to be sure that it is intact. Then it removes the older bases, from the
-//! oldest, each beginning with its manifest, and finally their segments.
+//! Pruning finds the newest full backup whose running time is older than `--backup-keep`, and keeps everything from
+//! that full backup's segment on. It first reads that full backup to make sure that it is intact. It then deletes the
+//! older full backups, oldest first and each starting with its manifest, and finally their segments.
 //!
-//! `running_time` begins at the time of day, and advances only by the uptime of the writers. Where it is missing, the
-//! time of `end` counts.
+//! The *running time* of a timeline starts at the wall-clock time, and advances only with the uptime of its writers.
+//! For objects that do not record it, the timestamp of `end` is used instead.
 
 use bytes::Bytes;
 
 use super::{Archive, Error, FullBackup, names};
 
 impl Archive {
-    /// The newest complete base, if no later segment is missing.
+    /// Returns the newest complete full backup of a timeline. Returns `None` if there is none, or if a segment between
+    /// it and the newest segment is missing.
     pub fn current_full_backup(&self, timeline: u64) -> Result<Option<FullBackup>, Error> {
         for number in self.full_backup_numbers(timeline)?.into_iter().rev() {
             if let Some(full_backup) = self.usable_full_backup(timeline, number)? {
@@ -24,7 +26,8 @@ impl Archive {
         Ok(None)
     }
 
-    /// Asks the writer of a timeline for a base after the segment `last`.
+    /// Creates a marker object that requests a new full backup from the timeline's writer. `last` is the timeline's
+    /// newest segment.
     pub fn request_full_backup(&self, timeline: u64, last: u64) -> Result<(), Error> {
         let text = Bytes::from_static(b"A request for a new base, by: decklog backup request-base\n");
         match self.target.create(&names::request(timeline, last), text) {
@@ -33,13 +36,14 @@ impl Archive {
         }
     }
 
-    /// The segments after which a base was requested.
+    /// Returns the numbers of the segments after which an operator has requested a full backup.
     pub fn full_backup_requests(&self, timeline: u64) -> Result<Vec<u64>, Error> {
         let children = self.target.children(&names::timeline(timeline))?;
         Ok(children.iter().filter_map(|name| names::requested_after(name)).collect())
     }
 
-    /// Whether a base is gone because a newer one has become the oldest.
+    /// Checks whether `full_backup` has been pruned rather than lost, which is the case if the timeline's oldest
+    /// remaining full backup is newer.
     pub fn is_pruned(&self, full_backup: &FullBackup) -> Result<bool, Error> {
         for number in self.full_backup_numbers(full_backup.timeline)? {
             if self.target.exists(&names::manifest(full_backup.timeline, number))? {
@@ -49,8 +53,9 @@ impl Archive {
         Ok(false)
     }
 
-    /// Removes all before the newest base that `is_old` and intact. Bases go first, from the oldest. So after a crash,
-    /// every base that is left has its segments. Returns the base that is now the oldest, if it has replaced any.
+    /// Deletes all objects before the newest full backup that is intact and satisfies `is_expired`. Full backups are
+    /// deleted before segments, oldest first, so that after a crash every remaining full backup still has its segments.
+    /// Returns the full backup that is now the oldest, if any older one was deleted.
     pub fn prune(
         &self,
         timeline: u64,
@@ -63,7 +68,8 @@ impl Archive {
         }
         let groups = self.list_numbers(&names::change_log_dir(timeline))?;
         for group in groups.into_iter().take_while(|group| *group <= names::group_of(kept.number)) {
-            // A writer that crashed may have left a draft. Its name begins with that of the segment.
+            // Also delete temporary files left by a crashed writer. Their names are the segment's name plus an
+            // extension.
             let number = |name: &str| name.split('.').next().and_then(names::number);
             self.remove_before(&names::group(timeline, group), number, kept.number)?;
         }
@@ -81,7 +87,7 @@ impl Archive {
             let Some(full_backup) = self.usable_full_backup(timeline, *number)?.filter(is_expired) else {
                 continue;
             };
-            // The oldest base replaces no other one, so it need not be read.
+            // Keeping the oldest full backup deletes no other one, so it need not be verified first.
             let checked = if *number == full_backups[0] {
                 Ok(())
             } else {
@@ -108,7 +114,7 @@ impl Archive {
         let mut old = self.target.children(directory)?;
         let is_empty = old.is_empty();
         old.retain(|name| number(name).is_some_and(|number| number < first));
-        // A crash may have left an empty folder.
+        // Also remove a directory that is already empty, which a crash may have left behind.
         if is_empty || !old.is_empty() { self.target.remove(directory, &old) } else { Ok(()) }
     }
 
@@ -119,7 +125,8 @@ impl Archive {
         })
     }
 
-    /// The id of the key of a base after segment `number`, if an encrypted one has a readable manifest.
+    /// Returns the key ID of the first encrypted full backup after segment `number` whose manifest is intact, or `None`
+    /// if there is none.
     pub fn full_backup_key_after(&self, timeline: u64, number: u64) -> Result<Option<String>, Error> {
         for full_backup in
             self.full_backup_numbers(timeline)?.into_iter().filter(|full_backup| *full_backup > number)

@@ -1,18 +1,20 @@
-//! The content of segments and bases. A segment has entries with their effects, and a base has only effects. Numbers
-//! are little endian. Decoding never allocates memory by a stored length.
+//! Encodes and decodes the content of segments and full backups. An *effect* is a change to a key, or to a row for a
+//! lease, user or role. A segment contains raft entries with their effects, and a full backup contains only effects.
+//! Numbers are little endian. Decoding never allocates memory based on a stored length.
 //!
 //! ```text
 //! entry     index u64 | term u64 | revision i64 | time i64 | length u32 | effects
 //! effect    kind u8 | length u32 | body
-//! 1 put, 2 deletion              revision i64 | place in it u32 | mvccpb.KeyValue
+//! 1 put, 2 deletion              revision i64 | sub-revision u32 | mvccpb.KeyValue
 //! 3 row, 4 removal of a row      table u8 | length of the key u32 | key | value
 //! ```
 //!
-//! An entry has the effects of one entry of the raft log, in their order, and the revision after them. Its time is in
-//! microseconds since 1970: the writer took it after the commit, and before it applied the entry. Each length counts the
-//! bytes of the next field. The pair of a deletion has only its key, and the removal of a row has no value.
+//! An entry holds the effects of one raft log entry, in order, and the revision after them. Its time is in microseconds
+//! since 1970, and was read by the writer after the entry was committed and before it was applied. Each length counts
+//! the bytes of the next field. The `KeyValue` of a deletion contains only the key, and the removal of a row has no
+//! value.
 //!
-//! Rows are those of the store, where numbers have 8 bytes and are big endian:
+//! Rows are encoded as in the store, where numbers are 8 bytes long and big endian:
 //!
 //! | table | key | value |
 //! | --- | --- | --- |
@@ -32,22 +34,24 @@ const PUT: u8 = 1;
 const DELETION: u8 = 2;
 const ROW: u8 = 3;
 const REMOVAL: u8 = 4;
-/// The tables of a backup, by their numbers. Members and alarms belong to one cluster, and a restore makes a new one.
+/// The tables that a backup includes, indexed by their number in the encoding. Members and alarms are left out because
+/// they belong to one cluster, and a restore creates a new cluster.
 pub(super) const TABLES: [Table; 2] = [Table::Lease, Table::Auth];
-/// An effect takes at most this, and its pair or row.
+/// Maximum encoded size of an effect, excluding its key-value pair or its row's key and value.
 pub(crate) const EFFECT_BYTES: usize = 17;
-/// An entry takes this, and its effects.
+/// Encoded size of an entry, excluding its effects.
 pub(crate) const ENTRY_BYTES: usize = 36;
 const TRUNCATED: &str = "a record is truncated";
 
-/// The state after one entry of the raft log.
+/// Identifies the state of the cluster after one raft log entry.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(expecting = "struct Moment")]
 pub(crate) struct RestorePoint {
     pub index: u64,
     pub term: u64,
     pub revision: i64,
-    /// When a member applied the entry, or saw that no other one had followed. In microseconds since 1970.
+    /// When a member applied the entry, or confirmed that no later entry had been committed, in microseconds since
+    /// 1970.
     pub time: i64,
 }
 
@@ -56,13 +60,14 @@ impl RestorePoint {
         Self { index: position.index.0, term: position.term.0, revision: revision.0, time }
     }
 
-    /// Each member has its own times, so these do not count.
+    /// Checks whether two restore points have the same index, term and revision. Timestamps are ignored, because each
+    /// member records its own.
     pub fn is_same_entry(&self, other: &Self) -> bool {
         (self.index, self.term, self.revision) == (other.index, other.term, other.revision)
     }
 }
 
-/// The time of this machine, as a `Moment` has it.
+/// Returns this machine's wall-clock time in microseconds since 1970, the unit of backup timestamps.
 pub(crate) fn now() -> i64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(since.as_micros()).unwrap_or(i64::MAX)
@@ -73,7 +78,8 @@ pub(crate) enum Effect {
     Row(TableWrite),
 }
 
-/// Appends an entry. `effects` appends its effects, of less than 4 GiB.
+/// Appends an encoded entry to `out`. `after` is the state after the entry. The `effects` callback must append the
+/// entry's effects, which must total less than 4 GiB.
 pub(crate) fn put_entry(out: &mut Vec<u8>, after: RestorePoint, effects: impl FnOnce(&mut Vec<u8>)) {
     out.put_u64_le(after.index);
     out.put_u64_le(after.term);
@@ -91,7 +97,7 @@ pub(crate) fn put_change(out: &mut Vec<u8>, change: &StoredChange) {
     });
 }
 
-/// Appends nothing for a table that backups do not have.
+/// Appends an encoded row effect to `out`. Appends nothing if backups do not include the row's table.
 pub(crate) fn put_row(out: &mut Vec<u8>, row: &TableWrite) {
     let Some((number, _)) = (0..).zip(TABLES).find(|(_, table)| *table == row.table) else { return };
     out.put_u8(if row.value.is_some() { ROW } else { REMOVAL });
@@ -110,7 +116,7 @@ fn put_with_length(out: &mut Vec<u8>, body: impl FnOnce(&mut Vec<u8>)) {
     out[start - 4..start].copy_from_slice(&length.to_le_bytes());
 }
 
-/// Takes the first entry. Returns the moment after it, and its effects.
+/// Removes the first entry from `entries`, and returns the restore point after it and its encoded effects.
 pub(crate) fn take_entry(entries: &mut Bytes) -> Result<(RestorePoint, Bytes), &'static str> {
     let mut header = take(entries, 32)?;
     let (index, term) = (header.get_u64_le(), header.get_u64_le());
@@ -118,7 +124,8 @@ pub(crate) fn take_entry(entries: &mut Bytes) -> Result<(RestorePoint, Bytes), &
     Ok((after, take_with_length(entries)?))
 }
 
-/// The moment before an entry, with the term and the time of that entry.
+/// Returns the restore point just before an entry. Only the index and revision are adjusted; the term and timestamp
+/// remain those of the entry.
 pub(crate) fn point_before((after, effects): &(RestorePoint, Bytes)) -> RestorePoint {
     let mut effects = effects.clone();
     let revision = std::iter::from_fn(|| take_effect(&mut effects).ok()).find_map(|effect| match effect {

@@ -1,6 +1,6 @@
-//! Finds the state at one moment, from a base and the segments after it. The objects are read twice. The first pass
-//! checks them, and learns which change of each key is the newest. The second returns these changes. So values never
-//! stay in memory, and a restored store gets no history.
+//! Reconstructs the state at one restore point from a full backup and the segments after it. The objects are read
+//! twice. The first pass verifies them and determines the latest change to each key. The second pass returns those
+//! changes. Values are therefore never retained in memory, and a restored store has no history.
 
 mod rescue;
 
@@ -17,11 +17,11 @@ use crate::base::ids::FullRevision;
 use crate::storage::{StoredChange, Table, TableWrite};
 use crate::wire::KeyValue;
 
-/// A segment with its entries.
+/// A segment with its entries, each of which is the restore point after the entry and its encoded effects.
 type ReadSegment = Result<(Segment, Vec<(RestorePoint, Bytes)>), Error>;
 
-/// Where a replay ends. It takes every command before the first one that is beyond a bound. An unsure time is never
-/// beyond a bound.
+/// Inclusive limits at which a replay stops. The replay applies every command before the first one that exceeds a
+/// limit. An unreliable timestamp never counts as exceeding the time limit.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Bounds {
     pub index: u64,
@@ -37,36 +37,40 @@ impl Bounds {
     }
 }
 
-/// The result of the first pass.
+/// The state at a restore point, without the values of keys, as determined by the first pass over the backup.
+/// `Archive::read_pairs` makes the second pass, which reads the values.
 pub(crate) struct Replay {
     pub full_backup: FullBackup,
-    /// The number of the last segment that was read.
+    /// Number of the last segment that the replay read.
     pub last_segment: u64,
-    /// May be within an entry. The revision is then below that of the entry.
+    /// The restore point that the replay reached. If the replay stopped between two commands of one entry, the revision
+    /// is lower than that entry's final revision.
     pub point: RestorePoint,
     pub has_reached_bound: bool,
-    /// The newest moment with a sure time. An empty segment is one, too.
+    /// The latest replayed restore point that has a reliable timestamp. The end of an empty segment counts as a restore
+    /// point.
     pub last_reliable: Option<RestorePoint>,
-    /// Whether the result has effects that follow `last_sure`.
+    /// Whether the replayed state includes effects with unreliable timestamps that come after `last_reliable`.
     pub has_unreliable_effects: bool,
-    /// The sure moment that was beyond the bound of time.
+    /// The first restore point with a reliable timestamp beyond the time limit, if that stopped the replay.
     pub next_reliable: Option<RestorePoint>,
-    /// The segment that ended the replay before its bounds did.
+    /// The defect of the segment that stopped the replay before it reached its bounds.
     pub broken_by: Option<Error>,
-    /// The first segment of each hole that was passed, because it had no entries.
+    /// The first segment of each hole (a range of lost segments) that the replay skipped because it held no entries.
     pub skipped_holes: Vec<u64>,
-    /// After a rescue: the segments that were applied.
+    /// The numbers of the segments that `--rescue` applied. `None` for a normal replay.
     rescued_segments: Option<Vec<u64>>,
     rows: BTreeMap<(Table, Bytes), Bytes>,
-    /// The newest change of each key that exists, and the size of its pair.
+    /// For each live key, the revision of its latest change and the encoded size of its key-value pair.
     live: HashMap<Box<[u8]>, (FullRevision, u64)>,
 }
 
 impl Archive {
-    /// The first pass, from a base to the segment `last` at most. `read` is called for each part and segment.
+    /// Makes the first pass of a restore: replays a full backup and the following segments up to number `last`, or
+    /// until `bounds` is reached. Calls `on_read` for each part and segment.
     ///
     /// # Errors
-    /// A flaw of the base, or an invalid record; errors of the target.
+    /// A defect of the full backup, an invalid record, or an error of the target.
     pub fn replay(
         &self,
         full_backup: &FullBackup,
@@ -97,10 +101,11 @@ impl Archive {
         Ok(replay)
     }
 
-    /// The second pass. `take` gets the newest change of each key that `is_wanted`, in the order of revisions.
+    /// Makes the second pass of a restore: passes the latest change to each live key that satisfies `is_wanted` to
+    /// `on_change`, in revision order.
     ///
     /// # Errors
-    /// Those of `take` and of the target; a flaw of an object that has changed since the first pass.
+    /// Errors of `on_change` and of the target, or a defect of an object that has changed since the first pass.
     pub fn read_pairs(
         &self,
         replay: &Replay,
@@ -115,7 +120,8 @@ impl Archive {
             Effect::Change(change) if wanted.next_if_eq(&change.at).is_some() => on_change(change),
             _ => Ok(()),
         };
-        // If a rescue needs a part that is lost only now, its pairs are missed below.
+        // A rescue skips defective parts. If a needed part has become defective since the first pass, its pairs stay in
+        // `wanted`, which causes an error at the end of this function.
         let mut on_defect = |defect| if replay.rescued_segments.is_some() { Ok(()) } else { Err(defect) };
         self.read_parts(&replay.full_backup, &|| (), &mut on_defect, &mut on_effect)?;
         for segment in self.applied_segments(replay) {
@@ -139,7 +145,7 @@ impl Archive {
         }
     }
 
-    /// Passes each change between the base of a replay and its moment to `take`, in the order of revisions.
+    /// Passes every key change between a replay's full backup and its restore point to `on_change`, in revision order.
     pub fn read_changes(
         &self,
         replay: &Replay,
@@ -147,7 +153,7 @@ impl Archive {
     ) -> Result<(), Error> {
         for segment in self.applied_segments(replay) {
             for (_, mut effects) in segment?.1 {
-                // The replay has checked these records, so only their end fails.
+                // The first pass has validated these records, so decoding fails only at the end of the effects.
                 while let Ok(effect) = records::take_effect(&mut effects) {
                     if let Effect::Change(change) = effect
                         && change.at.main.0 <= replay.point.revision
@@ -160,7 +166,7 @@ impl Archive {
         Ok(())
     }
 
-    /// The `state_hash` of the result.
+    /// Computes the hash of the replayed state, which is comparable with the result of `state_hash`.
     pub fn hash_of(&self, replay: &Replay) -> Result<String, Error> {
         let mut hash = EffectHash::default();
         replay.rows().for_each(|row| hash.add(&Effect::Row(row)));
@@ -171,7 +177,7 @@ impl Archive {
         Ok(hash.finish())
     }
 
-    /// Reads a whole base, and compares its hash with the recorded one.
+    /// Reads a whole full backup, and checks that its content matches the hash in its manifest.
     pub fn check_full_backup(&self, full_backup: &FullBackup) -> Result<(), Error> {
         self.check_segment_of(full_backup)?;
         let mut hash = EffectHash::default();
@@ -187,12 +193,12 @@ impl Archive {
         }
     }
 
-    /// Reads the segments from a base to `last`, and checks that they continue it.
+    /// Reads the segments after a full backup up to number `last`, and checks that they form an unbroken chain from it.
     pub fn check_change_log(&self, full_backup: &FullBackup, last: u64) -> Result<(), Error> {
         self.chain(full_backup, last).try_for_each(|read| read.map(drop))
     }
 
-    /// The segments that the first pass has applied.
+    /// Reads again the segments that the first pass of `replay` applied.
     fn applied_segments<'a>(&'a self, replay: &'a Replay) -> Box<dyn Iterator<Item = ReadSegment> + 'a> {
         match &replay.rescued_segments {
             Some(numbers) => {
@@ -202,7 +208,8 @@ impl Archive {
         }
     }
 
-    /// The segments after a base. Each must continue the one before it, or follow a hole without entries.
+    /// Reads the segments after a full backup up to number `last`. Yields an error unless each segment links to its
+    /// predecessor's digest, or follows lost segments that provably held no entries.
     fn chain(&self, full_backup: &FullBackup, last: u64) -> impl Iterator<Item = ReadSegment> {
         let (mut previous, run, mut log_bytes) =
             (full_backup.header.segment.clone(), full_backup.header.run, full_backup.header.log_bytes);
@@ -220,8 +227,8 @@ impl Archive {
                 };
                 let is_linked =
                     segment.header.previous.as_ref() == Some(&previous) && segment.header.run == run;
-                // After a hole, the digest of the previous segment is unknown. But `log_bytes` counts all entries so
-                // far, and so shows whether the lost segments had any.
+                // After a hole of lost segments, the predecessor's digest is unknown. But `log_bytes` is the cumulative
+                // size of all entries, so it shows whether the lost segments held any.
                 match hole {
                     Some(defect) if !segment.follows_without_gap(run, log_bytes) => return Some(Err(defect)),
                     None if !is_linked => return Some(Err(ObjectDefect::OutOfChain.at(&segment.name()))),
@@ -233,8 +240,9 @@ impl Archive {
         })
     }
 
-    /// Checks that a base was taken at its segment, because one from another backup could have the same name. A lost
-    /// segment is no error, because the base has all its effects.
+    /// Checks that a full backup was taken at the end of the segment with its number, because one copied from another
+    /// backup could have the same name. A lost segment is not an error, because the full backup includes all its
+    /// effects.
     fn check_segment_of(&self, full_backup: &FullBackup) -> Result<(), Error> {
         match self.segment(full_backup.timeline, full_backup.number) {
             Ok(segment) if segment.digest != full_backup.header.segment => {
@@ -247,17 +255,17 @@ impl Archive {
 }
 
 impl Replay {
-    /// The number of keys that exist.
+    /// Returns the number of live keys in the replayed state.
     pub fn keys(&self) -> usize {
         self.live.len()
     }
 
-    /// The size of their encoded pairs.
+    /// Returns the total encoded size of the live key-value pairs.
     pub fn pair_bytes(&self) -> u64 {
         self.live.values().map(|(_, bytes)| bytes).sum()
     }
 
-    /// The rows of leases, users and roles.
+    /// Returns the rows of the leases, users and roles in the replayed state.
     pub fn rows(&self) -> impl Iterator<Item = TableWrite> {
         let rows = self.rows.clone().into_iter();
         rows.map(|((table, key), value)| TableWrite { table, key, value: Some(value) })
@@ -267,7 +275,7 @@ impl Replay {
         self.rows.extend(row.value.map(|value| ((row.table, row.key), value)));
     }
 
-    /// The moment of a base, without its content yet.
+    /// Returns a replay that is positioned at the restore point of a full backup, but has not read its content yet.
     fn starting_at(full_backup: &FullBackup) -> Self {
         Self {
             full_backup: full_backup.clone(),
@@ -285,7 +293,7 @@ impl Replay {
         }
     }
 
-    /// Applies the entries of a segment. Returns `false` if a bound is reached.
+    /// Applies the entries of a segment. Returns `false` if `bounds` stopped the replay.
     fn apply_segment(
         &mut self,
         segment: &Segment,
@@ -304,8 +312,9 @@ impl Replay {
             while !effects.is_empty() {
                 let effect = records::take_effect(&mut effects)?;
                 if let Effect::Change(change) = &effect {
-                    // An entry may have several commands, and the bound may lie between them. A command's keys come
-                    // before its rows, so stopping at its first key takes no part of it.
+                    // An entry may contain several commands, and the revision limit may fall between them. A command's
+                    // key changes precede its rows, so stopping at its first key change applies no part of that
+                    // command.
                     if change.at.main.0 > bounds.revision {
                         return Ok(false);
                     }
@@ -328,7 +337,8 @@ impl Replay {
         Ok(times.is_end_unreliable || self.advance_time(segment.header.end, bounds))
     }
 
-    /// Notes a moment with a sure time. Returns whether that is within the bounds.
+    /// Records that the replay has reached a restore point with a reliable timestamp. Returns whether that timestamp is
+    /// within the time limit.
     fn advance_time(&mut self, reliable: RestorePoint, bounds: Bounds) -> bool {
         if reliable.time > bounds.time {
             self.next_reliable = Some(reliable);
@@ -338,7 +348,8 @@ impl Replay {
         self.next_reliable.is_none()
     }
 
-    /// Keys and rows are copied, because a slice would keep its whole object in memory.
+    /// Applies one effect to the replayed state. Keys and rows are copied, because a slice would keep the whole
+    /// downloaded object in memory.
     fn apply(&mut self, effect: Effect) -> Result<(), &'static str> {
         match effect {
             Effect::Change(StoredChange { at, tombstone, pair }) => {

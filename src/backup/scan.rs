@@ -1,4 +1,5 @@
-//! Reads what the choice needs to know, and finds out how far a timeline can really be restored.
+//! Scans a backup to build the summary from which a restore target is chosen, and replays timelines to determine how
+//! far they can really be restored.
 
 use bytes::Bytes;
 
@@ -7,19 +8,20 @@ use super::{
     TimelineSummary, names,
 };
 
-/// The result of reading a timeline towards some bounds.
+/// The result of replaying a timeline as far as the given bounds allow.
 pub(crate) struct ReplayOutcome<'a> {
-    /// The newest state within the bounds that can be restored, and its span.
+    /// The newest restorable state within the bounds, and the span of restore points that contains it.
     pub found: Option<(Replay, &'a Span)>,
-    /// The flaws of the newer bases that were tried, from the newest.
+    /// The defects that prevented replays from newer full backups, newest first.
     pub skipped: Vec<Error>,
 }
 
 impl Timeline {
-    /// Begins with the newest base that can be used. `replay` reads from a base up to a segment.
+    /// Replays the timeline from the newest usable full backup within `bounds`, falling back to older ones on defects.
+    /// The `replay` callback must replay from the given full backup up to the given segment.
     ///
     /// # Errors
-    /// Those of the target.
+    /// The target cannot be accessed.
     pub fn replay_within(
         &self,
         bounds: Bounds,
@@ -39,7 +41,7 @@ impl Timeline {
         Ok(ReplayOutcome { found: None, skipped })
     }
 
-    /// As far as names and heads show it.
+    /// Summarizes the timeline from object names and headers alone.
     fn summary(&self) -> TimelineSummary {
         let head = self.head.as_ref();
         TimelineSummary {
@@ -54,7 +56,8 @@ impl Timeline {
         }
     }
 
-    /// Why the timeline does not end with this span. `skipped` is the flaw of a later base.
+    /// Returns why restoring `span` does not reach the end of the timeline, or `None` if it does. `skipped` is the
+    /// defect of a later full backup that could not be used.
     fn defect_after(&self, span: Option<&Span>, skipped: Option<&Error>) -> Option<String> {
         let broken_by = span.and_then(|span| span.broken_by.as_ref());
         if broken_by.is_none() && span.is_some_and(|span| span.last_segment == self.last_segment) {
@@ -66,7 +69,8 @@ impl Timeline {
 }
 
 impl Archive {
-    /// Reads no further object, so `restorable` may be too hopeful until `prove` has run.
+    /// Summarizes the backup from a listing of its timelines, without reading more objects. Each timeline's
+    /// `restorable` may therefore be too optimistic; `verified_summary` checks it.
     pub fn summary(&self, timelines: &[Timeline]) -> Result<BackupSummary, Error> {
         let restored_revision =
             self.target.children("")?.iter().filter_map(|name| names::restore_marker_revision(name)).max();
@@ -76,7 +80,7 @@ impl Archive {
         })
     }
 
-    /// The summary of a timeline, after reading all that a restore of its end needs.
+    /// Summarizes a timeline after reading every object that a restore of its latest state needs.
     pub fn verified_summary(&self, timeline: &Timeline) -> Result<TimelineSummary, Error> {
         let outcome = timeline.replay_within(Bounds::NONE, &|full_backup, last| {
             self.replay(full_backup, last, Bounds::NONE, &|| ())
@@ -87,10 +91,10 @@ impl Archive {
         Ok(TimelineSummary { restorable: replay.map(|replay| replay.point), defect, ..timeline.summary() })
     }
 
-    /// The state of exactly this point.
+    /// Replays the backup to exactly the state that `restore_target` specifies.
     ///
     /// # Errors
-    /// `NoPoint`; the flaw that is in the way; errors of the target.
+    /// `NoRestoreTarget`, the defect that prevents the replay, or an error of the backup target.
     pub fn replay_to(&self, restore_target: RestoreTarget) -> Result<Replay, Error> {
         let (timeline, bounds) = (self.timeline(restore_target.timeline)?, restore_target.bounds());
         let mut outcome = timeline
@@ -104,8 +108,9 @@ impl Archive {
         }
     }
 
-    /// Notes that a cluster begins at this revision. If it is lost before its first segment, the next restore still
-    /// begins above it, and its code is used up.
+    /// Creates a marker object which records that a restored cluster starts at `start_revision`. Even if that cluster
+    /// is lost before writing its first segment, the next restore then starts above this revision, and the same
+    /// `--accept-restore` code cannot be used again.
     pub fn record_restore(&self, start_revision: i64) -> Result<(), Error> {
         let text = Bytes::from_static(b"A restored cluster began at the revision in this name.\n");
         match self.target.create(&names::restore_marker(start_revision), text) {

@@ -1,12 +1,13 @@
-//! How far the times of a log can be trusted. A time is *unsure* if its writer knew that it may be wrong. A *setback*
-//! is a sure time that is earlier than the one before it, so one of two clocks was wrong without knowing it.
+//! Tracks how far the timestamps in a change log can be trusted. A timestamp is *unreliable* if its writer knew that it
+//! might be wrong. A *clock regression* is a reliable timestamp that is more than `CLOCK_TOLERANCE` earlier than the
+//! preceding one, which means that one of the two clock readings was wrong without its writer noticing.
 //!
-//! Each segment lists the setbacks so far, so a restore learns of them without reading the whole log. Only segments of
-//! a release that wrote no such list must be read.
+//! Each segment header lists the clock regressions so far, so a restore finds them without reading the whole change
+//! log. Only segments from releases that wrote no such list must be read.
 //!
-//! A restore to a time takes all entries before the first sure time that is later. It refuses if an unsure entry with
-//! effects lies between that sure time and the previous one, or if that interval overlaps a setback. A step back within
-//! `CLOCK_TOLERANCE` is no setback.
+//! A restore to a given time applies all entries before the first reliable timestamp that is later than that time. The
+//! restore is rejected if an entry with effects and an unreliable timestamp lies between that reliable timestamp and
+//! the previous one, or if the interval between the two overlaps a clock regression.
 
 use serde::{Deserialize, Serialize};
 
@@ -15,47 +16,51 @@ use super::{Archive, Error, Segment, Timeline};
 
 /// Clocks of healthy members differ by less than this many microseconds.
 pub(crate) const CLOCK_TOLERANCE: i64 = 1_000_000;
-/// The head of a segment lists at most this many setbacks. Older ones are joined.
+/// A segment header lists at most this many clock regressions. Beyond that, the oldest ones are merged.
 const MAX_CLOCK_REGRESSIONS: usize = 8;
 
-/// A part of the head of a segment. The default describes a segment that has no such part.
+/// The part of a segment header that describes the reliability of timestamps. The default value applies to segments
+/// from releases that did not write it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct SegmentTimes {
-    /// The first and the last index of each series of entries with unsure times.
+    /// Inclusive raft index ranges of the entries whose timestamps are unreliable.
     #[serde(rename = "unsure")]
     pub unreliable: Vec<(u64, u64)>,
     #[serde(rename = "is_end_unsure")]
     pub is_end_unreliable: bool,
-    /// The newest sure moment of the log, if the end is none.
+    /// The change log's latest restore point with a reliable timestamp. Set only if the timestamp of the segment's end
+    /// is unreliable.
     #[serde(rename = "last_sure")]
     pub last_reliable: Option<RestorePoint>,
     #[serde(rename = "setbacks")]
     pub clock_regressions: Vec<ClockRegression>,
-    /// `setbacks` has all of the segments after this one.
+    /// `clock_regressions` is complete for all segments after the one with this number. `None` if the segment's writer
+    /// kept no such list.
     pub checked_after: Option<u64>,
-    /// See `Segment::running_time`.
+    /// The segment's time on a clock that advances only while a writer is up. See `Segment::running_time`.
     pub running_time: Option<i64>,
 }
 
-/// Two sure moments that follow each other, of which `after` has the earlier time.
+/// Two consecutive restore points with reliable timestamps, where `after` has an earlier timestamp than `before`.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 #[serde(expecting = "struct Setback")]
 pub(crate) struct ClockRegression {
     pub before: RestorePoint,
     pub after: RestorePoint,
-    /// The segment of `after`, and its running time.
+    /// Number of the segment that contains `after`. `running_time` is the running time of that segment.
     pub segment: u64,
     pub running_time: i64,
 }
 
 impl ClockRegression {
-    /// Whether the log passes twice through any time from `first` to `last`.
+    /// Checks whether the regression makes any time from `first` to `last` ambiguous, because the change log passes
+    /// through it twice.
     pub fn overlaps(&self, first: i64, last: i64) -> bool {
         first <= self.before.time && self.after.time <= last
     }
 
-    /// A setback that touches all times that either one does.
+    /// Returns a clock regression that covers every time that `self` or `newer` covers.
     fn merge(self, newer: Self) -> Self {
         let before = std::cmp::max_by_key(self.before, newer.before, |point| point.time);
         let after = std::cmp::min_by_key(self.after, newer.after, |point| point.time);
@@ -68,7 +73,8 @@ fn is_regression(before: &RestorePoint, after: &RestorePoint) -> bool {
 }
 
 impl SegmentTimes {
-    /// Continues the times of `previous` with the sure moments of the next segment.
+    /// Fills in the clock regressions and the last reliable restore point of a new segment. Carries them over from the
+    /// `previous` segment, and checks the new segment's `reliable_points` for further regressions.
     pub fn continue_from(
         &mut self,
         previous: Option<&Segment>,
@@ -98,32 +104,33 @@ impl SegmentTimes {
         self.last_reliable = last.filter(|_| self.is_end_unreliable);
     }
 
-    /// Whether the entry with this index has a sure time.
+    /// Checks whether the entry with this raft index has a reliable timestamp.
     pub fn is_reliable(&self, index: u64) -> bool {
         !self.unreliable.iter().any(|(first, last)| (*first..=*last).contains(&index))
     }
 }
 
 impl Segment {
-    /// The newest sure moment of this segment and those before it.
+    /// Returns the latest restore point with a reliable timestamp in this segment or an earlier one.
     pub fn last_reliable(&self) -> Option<RestorePoint> {
         let times = &self.header.times;
         if times.is_end_unreliable { times.last_reliable } else { Some(self.header.end) }
     }
 
-    /// A clock of the timeline, in microseconds. It begins at the time of day, and then advances only while a member
-    /// runs, by that member's uptime. Ages are measured by it, so a wrong date cannot make an object old.
+    /// Returns the segment's time on the timeline's running-time clock, in microseconds. That clock starts at the
+    /// wall-clock time, and then advances only while a member runs, by that member's uptime. Ages are measured on it,
+    /// so that a wrong system date cannot make objects expire.
     pub fn running_time(&self) -> i64 {
         self.header.times.running_time.unwrap_or(self.header.end.time)
     }
 }
 
 impl Archive {
-    /// All setbacks of a timeline. `read` is called for each segment that must be read. Segments with a flaw are left
-    /// out, because they take no part in any restore.
+    /// Returns all clock regressions in a timeline. Calls `on_read` for each segment that has to be read. Defective
+    /// segments are skipped, because no restore uses them.
     ///
     /// # Errors
-    /// Those of the target.
+    /// The target cannot be accessed.
     pub fn clock_regressions(
         &self,
         timeline: &Timeline,
@@ -135,7 +142,7 @@ impl Archive {
             let numbers = (timeline.first_segment..=newest).rev();
             for (number, object) in numbers.clone().zip(self.read_segments(timeline.number, numbers)) {
                 on_read();
-                // The head can be read without the key.
+                // If the entries cannot be decoded, fall back to the segment's header, which needs no encryption key.
                 let head = |_| self.segment(timeline.number, number).map(|segment| (segment, Vec::new()));
                 let (segment, entries) = match object.or_else(|error| error.into_defect().and_then(head)) {
                     Err(defect) if defect.is_defect() => continue,
@@ -154,7 +161,7 @@ impl Archive {
     }
 }
 
-/// Takes sure moments from the newest to the oldest.
+/// Detects clock regressions in a sequence of reliably timestamped restore points, which must be added newest first.
 #[derive(Default)]
 struct RegressionSearch {
     later: Option<RestorePoint>,

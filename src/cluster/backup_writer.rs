@@ -1,9 +1,15 @@
-//! Saves the effects of applied entries in the backup. Owns the threads that do so. `apply` only fills a buffer, and
-//! never waits for the target.
+//! The backup writer, which saves the effects of applied entries (their changes to keys, leases, users and roles) to
+//! the continuous backup. It runs on its own threads: `apply` only fills a buffer, and never waits for the backup
+//! target.
 //!
-//! `recorder` gives entries their times, `writer` turns them into segments, `kinship` finds the timeline for these, and
-//! `upkeep` writes bases and prunes. They get clocks and threads from a `BackupHost`, so a simulation can drive them.
-//! `docs/internals/backup.md` defines the words, and lists the invariants.
+//! - `recorder` timestamps the applied entries and buffers them.
+//! - `writer` turns buffered entries into change log segments.
+//! - `timeline_match` finds the timeline, the part of the backup with this cluster's history, to which the segments
+//!   belong.
+//! - `maintenance` writes full backups, verifies them and prunes old objects.
+//!
+//! These modules get their clocks and threads from a `BackupHost`, so that a simulation can drive them.
+//! `docs/internals/backup.md` defines the terms and lists the invariants.
 
 mod buffer;
 mod clock;
@@ -37,14 +43,15 @@ pub(crate) use writer::SegmentWriter;
 const TICK: Duration = Duration::from_millis(200);
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 const CONTACT_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a stop waits for the last segment.
+/// How long a shutdown waits for the final segment to be written.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
     #[error(transparent)]
     Archive(#[from] backup::Error),
-    /// This member cannot tell whether its state is the newest. The backup is not at fault.
+    /// This member cannot confirm that its state is current, for example because it has no leader. The backup target is
+    /// not at fault.
     #[error(transparent)]
     Consensus(#[from] ConsensusError),
     #[error(transparent)]
@@ -69,10 +76,10 @@ pub(crate) enum Error {
     Unreadable(backup::Error),
 }
 
-/// The parts of a server that its backup needs.
+/// The settings and server components that the backup writer needs.
 pub(crate) struct BackupWriterParts {
     pub archive: Archive,
-    /// How long each moment can be restored.
+    /// How long each restore point is kept (`--backup-keep`).
     pub retention: Duration,
     pub cluster: ClusterId,
     pub lineage: MemberLineage,
@@ -80,16 +87,16 @@ pub(crate) struct BackupWriterParts {
     pub reader: Reader,
     pub metrics: Metrics,
     pub start: RecorderStart,
-    /// Waiting entries and the segment on its way take this many bytes at most, apart from one very large entry.
+    /// Memory limit in bytes for the buffered entries and the segment in transit. One very large entry may exceed it.
     pub memory: usize,
 }
 
-/// The end of the backup that `apply` holds.
+/// The handle through which the apply thread feeds the backup writer and shuts it down.
 pub(crate) struct BackupWriter {
     pub recorder: Arc<Recorder>,
     monitor: BackupMonitor,
     unsaved: UnsavedFile,
-    /// Closes when the thread ends.
+    /// Disconnects when the writer thread exits.
     exited: Receiver<()>,
 }
 
@@ -101,7 +108,8 @@ impl BackupWriter {
         let (recorder, monitor) = (writer.recorder().clone(), writer.monitor().clone());
         unsaved.load_into(&recorder.buffer);
         let sampled = monitor.clone();
-        // These have their own threads, because a target can hold the writer for ever.
+        // Metrics and leader contact have their own threads, because an unresponsive target can block the writer thread
+        // indefinitely.
         spawn_periodic("backup-monitor", SAMPLE_INTERVAL, recorder.clone(), move |_| sampled.sample())?;
         spawn_periodic("backup-contact", CONTACT_INTERVAL, recorder.clone(), Recorder::confirm_contact)?;
         let (alive, exited) = sync_channel(0);
@@ -115,7 +123,8 @@ impl BackupWriter {
         Ok(Self { recorder, monitor, unsaved, exited })
     }
 
-    /// Saves the rest, unless that takes long. Then it is kept for the next start.
+    /// Shuts the backup writer down, and waits up to `SHUTDOWN_TIMEOUT` for it to save the remaining entries. Entries
+    /// that are still unsaved are written to a local file for the next startup.
     pub fn finish(&self) {
         self.recorder.buffer.close();
         if self.recorder.host.has_diverged() {
@@ -140,7 +149,8 @@ impl BackupWriter {
     }
 }
 
-/// Starts a thread that does some work again and again, until the server stops.
+/// Starts a thread that calls `work` repeatedly, pausing for `interval` between calls, until the backup writer shuts
+/// down.
 fn spawn_periodic(
     name: &str,
     interval: Duration,

@@ -1,5 +1,5 @@
-//! `decklog backup`, `restore` and `open`: the commands that read a continuous backup. None of them changes its data.
-//! The last two also read snapshot files.
+//! `decklog backup`, `decklog restore` and `decklog open`: the commands that read a continuous backup. None of them
+//! changes the backed-up data. `restore` and `open` can also read snapshot files.
 
 mod changes;
 mod choice;
@@ -211,16 +211,17 @@ enum Error {
     Refused(usize),
 }
 
-/// A backup with at least one timeline.
+/// A backup that has been listed and contains at least one timeline.
 struct OpenBackup {
     archive: Archive,
     timelines: Vec<Timeline>,
     summary: BackupSummary,
-    /// That of the cluster to be restored, as in `TimelineOrigin`, or 0.
+    /// Hash of the cluster token and initial peer URLs of the cluster to be restored, or 0 if the command restores
+    /// none.
     initial_cluster_hash: u64,
-    /// The one that the user has chosen.
+    /// The value of `--timeline`, if given.
     selected_timeline: Option<u64>,
-    /// The time on this machine after the listing.
+    /// This machine's time when the backup had been listed, in microseconds since 1970.
     now: i64,
 }
 
@@ -240,7 +241,7 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
         Command::RequestBase(source) => open(&source).and_then(|backup| request_full_backup(&backup)),
     };
     match result {
-        // The reader has seen enough, as with `head`.
+        // A closed pipe, as with `| head`, is not a failure.
         Err(Error::Print(error)) if error.kind() == ErrorKind::BrokenPipe => ExitCode::SUCCESS,
         Err(error) => terminal::print_error(&format!("decklog backup: {error}")),
         Ok(()) => ExitCode::SUCCESS,
@@ -304,7 +305,7 @@ impl ReadOptions {
 }
 
 impl OpenBackup {
-    /// All timelines, unless the user has chosen one.
+    /// Returns the timeline selected with `--timeline`, or all timelines without that flag.
     fn selected_timelines(&self) -> impl Iterator<Item = &Timeline> {
         self.timelines.iter().filter(|timeline| {
             self.selected_timeline.is_none_or(|selected_timeline| selected_timeline == timeline.number)
@@ -312,17 +313,17 @@ impl OpenBackup {
     }
 }
 
-/// Prints a line. A failure does not end the work, whose exit code still counts.
+/// Prints a status line. Output errors are ignored, so that the work continues and determines the exit code.
 fn print_line(line: &str) {
     terminal::print(&format!("{line}\n"));
 }
 
-/// Prints lines that are the purpose of the work.
+/// Prints the command's main output, and fails if it cannot be written.
 fn print(text: &str) -> Result<(), Error> {
     io::stdout().write_all(text.as_bytes()).map_err(Error::Print)
 }
 
-/// A key on one line. Text stays text, but control characters and other bytes are escaped.
+/// Formats a key or other bytes for display on one line. Control characters and invalid UTF-8 are escaped.
 fn escape_bytes(key: &[u8]) -> String {
     let mut text = String::new();
     for chunk in key.utf8_chunks() {

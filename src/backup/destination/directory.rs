@@ -1,4 +1,5 @@
-//! A backup in a folder, which several machines may share. A file gets its name only when it is complete and synced.
+//! A backup target in a directory, which several machines may share. A file gets its final name only after it has been
+//! completely written and fsynced.
 
 use std::fs;
 use std::io::{self, ErrorKind, Write};
@@ -11,16 +12,17 @@ use super::mounts::missing_mount;
 use crate::backup::{Error, ObjectDefect, PROBE, names};
 use crate::storage::disk::{fsync_parent, make_directory, private_file};
 
-/// The methods are those of `ArchiveTarget`.
+/// The root directory of a backup. Its methods are documented on `ArchiveTarget`.
 pub(in crate::backup) struct BackupDirectory(pub PathBuf);
 
 impl BackupDirectory {
     pub fn create(&self, name: &str, content: &[u8]) -> Result<(), Error> {
         let path = self.0.join(name);
-        // A full disk must not hide this answer.
+        // Check for an existing object before writing, so that a full disk cannot turn `Exists` into an I/O error.
         if self.exists(name)? {
             return Err(Error::Exists(name.to_owned()));
         }
+        // Before creating the probe object, list the root, which fails if the backup volume is known not to be mounted.
         if name == PROBE {
             self.children("")?;
         }
@@ -51,7 +53,7 @@ impl BackupDirectory {
         path.try_exists().map_err(io_error_at(&path))
     }
 
-    /// Fails for the top of a folder that has no backup, and is known to lack its mount.
+    /// Lists a directory. Listing the root fails if it contains no timeline and its volume is known not to be mounted.
     pub fn children(&self, name: &str) -> Result<Vec<String>, Error> {
         let (path, failed) = (self.0.join(name), |error| self.unreadable(name, error));
         let entries = unless_missing(fs::read_dir(&path)).map_err(failed)?.into_iter().flatten();
@@ -72,7 +74,7 @@ impl BackupDirectory {
             unless_missing(fs::remove_file(&path)).map_err(io_error_at(&path))?;
         }
         match unless_missing(fs::remove_dir(&directory)) {
-            // POSIX allows both errors for a folder that is not empty.
+            // POSIX allows either error for a directory that is not empty.
             Err(error) if matches!(error.kind(), ErrorKind::DirectoryNotEmpty | ErrorKind::AlreadyExists) => {
                 sync_removals(&directory)
             }
@@ -81,7 +83,8 @@ impl BackupDirectory {
         .map_err(io_error_at(&directory))
     }
 
-    /// An object is at fault only if the folder as a whole works.
+    /// Classifies a read error. It counts as a defect of the object only if the backup's root directory is readable,
+    /// and as a failure of the target if not.
     fn unreadable(&self, name: &str, error: io::Error) -> Error {
         match !name.is_empty() && fs::read_dir(&self.0).is_ok() {
             true => ObjectDefect::Unreadable(error.to_string()).at(name),
@@ -90,7 +93,8 @@ impl BackupDirectory {
     }
 }
 
-/// Fails if the name is taken. NFS can do this only by a link, and file systems without links only by a rename.
+/// Gives the file at `temp_path` the name `path`, and fails if that name is taken. On NFS only a hard link can do this,
+/// while file systems without hard links need a non-replacing rename.
 fn publish_exclusively(temp_path: &Path, path: &Path) -> io::Result<()> {
     match fs::hard_link(temp_path, path) {
         Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::Unsupported) => {
@@ -100,7 +104,8 @@ fn publish_exclusively(temp_path: &Path, path: &Path) -> io::Result<()> {
     }
 }
 
-/// Keeps the order of removals through a power cut. Some shares cannot sync a folder, and writing accepts that, too.
+/// Fsyncs a directory, so that removals keep their order across a power failure. Some network shares cannot fsync a
+/// directory, which is tolerated here as it is when creating objects.
 fn sync_removals(directory: &Path) -> io::Result<()> {
     match fs::File::open(directory)?.sync_all() {
         Err(error) if error.kind() == ErrorKind::InvalidInput => Ok(()),

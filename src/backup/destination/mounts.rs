@@ -1,4 +1,5 @@
-//! Tells a folder that is not mounted from an empty one, as far as the machine's settings show it.
+//! Distinguishes a backup directory whose volume is not mounted from an empty one, using `/etc/fstab` and systemd mount
+//! units.
 
 use std::fs;
 use std::path::{Path, PathBuf, absolute};
@@ -8,7 +9,8 @@ use crate::base::system;
 const FSTAB: &str = "/etc/fstab";
 const UNITS: &str = "/etc/systemd/system";
 
-/// The reason to believe that a folder lacks its file system, with the remedy. Unreadable settings give none.
+/// Returns a message, including the remedy, if the volume that should hold `directory` appears not to be mounted.
+/// Configuration files that cannot be read are ignored.
 pub(super) fn missing_mount(directory: &Path) -> Option<String> {
     let directory = absolute(directory).ok()?;
     if let Some(link) = directory.ancestors().find(|path| path.is_symlink() && !path.exists()) {
@@ -17,7 +19,7 @@ pub(super) fn missing_mount(directory: &Path) -> Option<String> {
     let (directory, mounted) = (resolved(&directory), mount_points(&system::mount_table()?));
     let listed = mount_points(&fs::read_to_string(FSTAB).unwrap_or_default());
     let configured = listed.into_iter().map(|point| (point, PathBuf::from(FSTAB))).chain(mount_units());
-    // A table in a container or a chroot may name a root that is no mount there.
+    // Ignore the entry for `/`: in a container or chroot, fstab may list a root that is not a mount point there.
     let mut configured = configured.filter(|(point, _)| point.is_absolute() && point.parent().is_some());
     let (point, file) = configured.find(|(point, _)| {
         let point = resolved(point);
@@ -26,13 +28,13 @@ pub(super) fn missing_mount(directory: &Path) -> Option<String> {
     Some(format!("{} is not mounted; mount it, or remove it from {}", point.display(), file.display()))
 }
 
-/// The second column of a table in the form of fstab.
+/// Returns the mount points (the second column) of a table in fstab format.
 fn mount_points(table: &str) -> Vec<PathBuf> {
     let rows = table.lines().filter(|line| !line.trim_start().starts_with('#'));
     rows.filter_map(|row| Some(row.split_whitespace().nth(1)?.replace("\\040", " ").into())).collect()
 }
 
-/// The mount point of each mount unit of systemd, with its file.
+/// Returns the mount point and the file path of each systemd mount unit.
 fn mount_units() -> impl Iterator<Item = (PathBuf, PathBuf)> {
     let files = fs::read_dir(UNITS).into_iter().flatten().flatten().map(|entry| entry.path());
     files.filter(|file| file.extension().is_some_and(|kind| kind == "mount")).filter_map(|file| {
@@ -41,7 +43,7 @@ fn mount_units() -> impl Iterator<Item = (PathBuf, PathBuf)> {
     })
 }
 
-/// Follows the links in the part of a path that exists.
+/// Resolves symbolic links in the longest prefix of `path` that exists.
 fn resolved(path: &Path) -> PathBuf {
     let real = |ancestor: &Path| Some(ancestor.canonicalize().ok()?.join(path.strip_prefix(ancestor).ok()?));
     path.ancestors().find_map(real).unwrap_or_else(|| path.to_owned())

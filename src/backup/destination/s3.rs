@@ -1,5 +1,5 @@
-//! A backup in a bucket of S3. The library signs requests and gets credentials. This module adapts to the demands of the
-//! store, and lets readers wait out its outages.
+//! A backup target in an S3 bucket. The `object_store` crate signs requests and obtains credentials. This module adapts
+//! to the requirements of different S3 servers, and lets readers wait out outages.
 
 mod connections;
 mod credentials;
@@ -22,16 +22,17 @@ use crate::net::Tls;
 use connections::{S3Connections, STALL_TIMEOUT};
 use credentials::CredentialSource;
 
-/// The writer tries again by itself, and a person does not want to wait for a wrong address.
+/// Retries per request within `object_store`. The number is low because the backup writer has its own retries, and a
+/// user with a wrong address should not wait long for the error.
 const RETRIES: usize = 3;
-/// How long a command repeats a read that fails, once the store has answered.
+/// How long a command-line tool retries a failed read, provided that S3 has responded at least once.
 const OUTAGE_LIMIT: Duration = Duration::from_secs(600);
 const OUTAGE_PAUSE: Duration = Duration::from_secs(2);
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
-/// A store names one of these headers when it refuses a put without a checksum.
+/// An S3 server mentions one of these headers in its error when it rejects a PUT that has no checksum.
 const CHECKSUM_HEADERS: [&str; 2] = ["content-md5", "x-amz-checksum"];
-/// With these codes, the status 403 concerns one object, which is forbidden or archived. With others, such as
-/// `RequestTimeTooSkewed`, it concerns the caller, and says nothing about the object.
+/// S3 error codes with which status 403 means that one object is forbidden or archived. Other codes, such as
+/// `RequestTimeTooSkewed`, concern the client and say nothing about the object.
 const OBJECT_ERROR_CODES: [&str; 2] = ["<Code>AccessDenied<", "<Code>InvalidObjectState<"];
 const NOT_LOST_HINT: &str =
     "; the object is not lost, so first fix the permissions or retrieve it from archive storage, then retry";
@@ -42,25 +43,26 @@ const INVALID_KEY_HINT: &str = "; another program wrote this path, and it preven
 const NO_CREDENTIALS_HINT: &str = "; unless this machine has an IAM role, set AWS_ACCESS_KEY_ID and \
     AWS_SECRET_ACCESS_KEY (AWS_PROFILE is not read)";
 
-/// The methods are those of `ArchiveTarget`.
+/// A backup in an S3 bucket. Its object operations are documented on `ArchiveTarget`.
 pub(in crate::backup) struct BackupBucket {
     store: AmazonS3,
-    /// The same bucket, with a checksum in each put, and a request for each removal. Object Lock demands the first, and
-    /// some stores the second. Neither is the default, because other stores refuse checksums, and bulk removal is faster.
+    /// A second client for the bucket, which sends a checksum with each PUT and deletes objects one by one. Object Lock
+    /// requires checksums, and some servers require single deletes. Neither is the default, because other servers
+    /// reject checksums and bulk deletes are faster.
     fallback: AmazonS3,
     needs_checksum: AtomicBool,
     has_responded: AtomicBool,
     outage_warner: Option<OutageWarner>,
     prefix: Path,
-    /// Follows each error.
+    /// Advice about credentials that is appended to error messages, or an empty string.
     hint: &'static str,
-    /// Drives the connections while a thread waits in `run`. Only `drop` takes it.
+    /// Drives the connections while a thread blocks in `run`. It is `None` only during `drop`.
     runtime: Option<Runtime>,
 }
 
 struct OutageWarner {
     warn: fn(&str),
-    /// The time of the last warning. A lock, held only to read or replace it.
+    /// When the last outage warning was reported. The lock is held only to read or replace the value.
     warned: Mutex<Option<Instant>>,
 }
 
@@ -104,14 +106,14 @@ impl BackupBucket {
         self.outage_warner = Some(OutageWarner { warn, warned: Mutex::new(None) });
     }
 
-    /// Waits for calls of the other methods. Several threads may do so at once.
+    /// Blocks on a future that calls this bucket's async methods. Several threads may call this concurrently.
     pub fn run<T>(&self, calls: impl Future<Output = T>) -> T {
         self.runtime.as_ref().expect("the bucket is not dropped").block_on(calls)
     }
 
     pub async fn create(&self, name: &str, content: Bytes) -> Result<(), Error> {
         let Err(error) = self.put(&self.path(name), content).await else { return Ok(()) };
-        // The library takes every status 409 for an existing object, but that status has other causes, too.
+        // `object_store` reports every status 409 as an existing object, but 409 has other causes as well, so check.
         if matches!(error, object_store::Error::AlreadyExists { .. }) && self.exists(name).await? {
             return Err(Error::Exists(name.to_owned()));
         }
@@ -177,8 +179,8 @@ impl BackupBucket {
         self.fallback.put_opts(path, content.into(), PutMode::Create.into()).await.map(drop)
     }
 
-    /// Repeats a read during an outage, if that was asked for. A missing object, a missing right and a listing
-    /// with an invalid key are answers.
+    /// Runs a read request, and retries it during an outage if `wait_out_outages` was called. A missing object, denied
+    /// access to an object and an invalid key in a listing are definite responses, so they are not retried.
     async fn read<T>(&self, attempt: impl AsyncFn() -> object_store::Result<T>) -> object_store::Result<T> {
         let mut first_failure = None;
         loop {
@@ -200,10 +202,11 @@ impl BackupBucket {
         self.prefix.parts().chain(Path::from(name).parts()).collect()
     }
 
-    /// The text may contain an answer of several lines.
+    /// Converts an `object_store` error into a single-line error. The original text may include a multi-line response
+    /// body.
     fn convert_error(&self, error: &object_store::Error) -> Error {
         let text = match error {
-            // The library's own words would claim that the object exists.
+            // The message of `object_store` would claim that the object exists, so use only the underlying cause.
             object_store::Error::AlreadyExists { source, .. } => source.to_string(),
             error => error.to_string(),
         };
@@ -216,7 +219,8 @@ impl BackupBucket {
 }
 
 impl Drop for BackupBucket {
-    /// Dropping the runtime would wait for the lookup of a name that has already timed out.
+    /// Shuts the runtime down in the background. Dropping it would block on any DNS lookup that is still running, even
+    /// though its request has timed out.
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
@@ -235,7 +239,8 @@ impl OutageWarner {
     }
 }
 
-/// Whether the store says that an object is missing or cannot be read. All other errors are failures of the target.
+/// Checks whether S3 reported that one object is missing or unreadable. All other errors are failures of the target as
+/// a whole.
 fn concerns_object(error: &object_store::Error) -> bool {
     match error {
         object_store::Error::NotFound { .. } => true,
@@ -246,7 +251,8 @@ fn concerns_object(error: &object_store::Error) -> bool {
     }
 }
 
-/// The library fails a whole listing if one key contains `//`, a control character, or the segment `.` or `..`.
+/// Checks whether a listing failed because of an invalid S3 key. `object_store` fails a whole listing if one key
+/// contains `//`, a control character, or the path segment `.` or `..`.
 fn has_invalid_key(error: &object_store::Error) -> bool {
     matches!(error, object_store::Error::InvalidPath { .. })
 }
@@ -260,7 +266,8 @@ fn settings_error(error: impl std::error::Error) -> Error {
     Error::Settings(error.to_string())
 }
 
-/// The library panics on values that no URL or header can hold.
+/// Validates the value of an `AWS_*` variable, because `object_store` panics on values that are not valid in a URL or
+/// HTTP header.
 fn check_variable(name: &str, value: &str) -> Result<(), &'static str> {
     let is_url = || {
         let url = url::Url::parse(value).ok().filter(|_| value.parse::<Uri>().is_ok());

@@ -1,15 +1,17 @@
-//! Saves what a damaged timeline still has. It passes holes in the log and, without a whole base, lost parts of one.
-//! The cluster may never have had the resulting state, so only an operator can ask for it.
+//! Recovers what is left of a damaged timeline, for `decklog restore --rescue`. A rescue skips lost segments and gaps
+//! in the change log and, if no full backup is intact, the lost parts of one. The cluster may never have had the
+//! resulting state, so a rescue runs only at an operator's request.
 
 use super::{Bounds, Replay};
 use crate::backup::records::{self, RestorePoint};
 use crate::backup::{Archive, Error, FullBackup, ObjectDefect, Timeline, names};
 
 impl Archive {
-    /// The state up to a revision, and a description of each loss. `None` if no manifest is early enough and readable.
+    /// Recovers as much of the state up to `revision` as possible, and returns it with a description of each loss.
+    /// Returns `None` if no full backup at or before `revision` has a readable manifest.
     ///
     /// # Errors
-    /// A key is missing; errors of the target.
+    /// An encryption key is missing, or the target fails.
     pub fn rescue(&self, timeline: &Timeline, revision: i64) -> Result<Option<(Replay, Vec<String>)>, Error> {
         let (bounds, mut losses) = (Bounds { revision, ..Bounds::NONE }, Vec::new());
         let intact = timeline.replay_within(bounds, &|full_backup, _| {
@@ -25,7 +27,8 @@ impl Archive {
         Ok(Some((replay, losses)))
     }
 
-    /// The readable parts of the newest base that has a manifest.
+    /// Loads the readable parts of the newest full backup within `bounds` that has a readable manifest. Adds a
+    /// description of each lost part to `losses`.
     fn rescue_full_backup(
         &self,
         timeline: u64,
@@ -54,7 +57,8 @@ impl Archive {
         Ok(None)
     }
 
-    /// Returns the segments that were applied.
+    /// Applies the readable segments after the replay's full backup, and adds a description of any missing entries to
+    /// `losses`. Returns the numbers of the applied segments.
     fn rescue_change_log(
         &self,
         replay: &mut Replay,

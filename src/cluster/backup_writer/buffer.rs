@@ -1,6 +1,7 @@
-//! The newest applied entries that are not known to be saved, encoded for segments. When the buffer is full, the oldest
-//! entries are lost, and the backup gets a gap. One very large entry does not count, because a large deletion is the
-//! write that most needs a backup, and `apply` had all its keys in memory anyway.
+//! Buffers the applied entries that are not yet known to be in the backup, already encoded for segments. When the
+//! buffer is full, the oldest entries are dropped, which leaves a gap in the backup. One very large entry is exempt
+//! from the limit, because a mass deletion is the write that most needs a backup, and `apply` had all its keys in
+//! memory anyway.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -14,63 +15,64 @@ use crate::base::ids::{LogPosition, Revision};
 use crate::pipeline::apply::AppliedEffects;
 use crate::storage::{StoredChange, TableWrite};
 
-/// Entries are kept in chunks of about this size. A chunk is the unit in which they are lost.
+/// Entries are buffered in chunks of about this size. A full buffer drops whole chunks.
 const CHUNK_BYTES: usize = 128 << 10;
-/// A segment could not hold a larger entry.
+/// Larger entries would not fit in a segment. They are dropped, which leaves a gap in the backup.
 const MAX_ENTRY_BYTES: usize = MAX_OBJECT_BYTES / 8 * 7;
-/// The buffer knows at most this many series of entries with unsure times. Older ones are joined.
+/// The buffer tracks at most this many ranges of entries with unreliable timestamps. Beyond that, the oldest ranges are
+/// merged.
 const MAX_UNRELIABLE_RANGES: usize = 32;
 
-/// The entries between `apply` and the writer. It needs a lock, because `apply` adds entries and the writer takes
-/// them. The writer holds it only to share or drop chunks.
+/// A bounded buffer of entries that `apply` fills and the backup writer drains. The writer holds the lock only to share
+/// or drop chunks, so a slow target never blocks `apply`.
 pub(super) struct EntryBuffer {
     state: Mutex<State>,
-    /// Tells of each full chunk, and of the end.
+    /// Notified when a chunk fills up, and when the buffer is closed.
     changed: Condvar,
     capacity: usize,
 }
 
 struct State {
-    /// The moment before the first entry.
+    /// The restore point just before the first buffered entry.
     start: RestorePoint,
     end: RestorePoint,
     chunks: VecDeque<Chunk>,
-    /// The size of `chunks`.
+    /// Total size of `chunks` in bytes.
     bytes: usize,
-    /// The entries after the chunks.
+    /// The newest encoded entries, which have not yet been sealed into a chunk.
     open: Vec<u8>,
-    /// The time of the oldest entry that is not known to be saved, also of a lost one.
+    /// Timestamp of the oldest entry that is not known to be in the backup, even if the buffer has dropped that entry.
     unsaved_since: Option<i64>,
-    /// The first and the last index of each series of entries with unsure times.
+    /// Inclusive raft index ranges of the entries whose timestamps are unreliable.
     unreliable: Vec<(u64, u64)>,
     is_closed: bool,
 }
 
-/// Whole entries, and the moment after the last one.
+/// A sequence of complete encoded entries, and the restore point after the last one.
 #[derive(Clone)]
 struct Chunk {
     entries: Bytes,
     end: RestorePoint,
 }
 
-/// The content of the buffer at one time.
+/// A snapshot of the entry buffer, which shares its memory with the buffer.
 pub(super) struct BufferedEntries {
-    /// The moment before the first entry.
+    /// The restore point just before the first buffered entry.
     pub start: RestorePoint,
     chunks: VecDeque<Chunk>,
     unreliable: Vec<(u64, u64)>,
 }
 
-/// The content of one segment.
+/// The encoded entries for one change log segment.
 pub(super) struct SegmentEntries {
     pub chunks: Vec<Bytes>,
     pub end: RestorePoint,
-    /// The first and the last index of each series with unsure times.
+    /// Inclusive raft index ranges of the entries whose timestamps are unreliable.
     pub unreliable: Vec<(u64, u64)>,
 }
 
 impl EntryBuffer {
-    /// The state at `start` counts as unsaved, until it is found in the backup.
+    /// Creates an empty buffer. The state at `start` counts as unsaved until the writer finds it in the backup.
     pub fn new(start: RestorePoint, capacity: usize) -> Self {
         let state = State {
             start,
@@ -85,7 +87,8 @@ impl EntryBuffer {
         Self { state: Mutex::new(state), changed: Condvar::new(), capacity }
     }
 
-    /// `is_sure` tells whether `time` is that of an entry.
+    /// Appends a batch of applied entries, all with the timestamp `time`. `is_reliable` reports whether that timestamp
+    /// can be trusted for a given entry.
     pub fn push(&self, effects: &AppliedEffects, time: i64, is_reliable: impl Fn(LogPosition) -> bool) {
         let mut state = self.state.lock();
         let (mut changes, mut first_row) = (effects.changes.as_slice(), 0);
@@ -100,7 +103,7 @@ impl EntryBuffer {
                 state.restart_at(after);
                 continue;
             }
-            // A large entry gets a chunk of its own, which `shrink_to` can exempt from the limit.
+            // Give a large entry its own chunk, so that `shrink_to` can exempt it from the capacity.
             if bytes >= CHUNK_BYTES {
                 state.seal();
             }
@@ -119,10 +122,12 @@ impl EntryBuffer {
         }
     }
 
-    /// Puts entries of the last run before the start of a new buffer. Returns `false` unless they lead to that start.
+    /// Loads the entries that were left unsaved at the last shutdown into a newly created buffer. `start` is the
+    /// restore point before them. Returns `false` if they do not lead up to the member's recovered state.
     pub fn resume(&self, start: RestorePoint, mut entries: Bytes, unreliable: &[(u64, u64)]) -> bool {
         let mut state = self.state.lock();
-        // The store is not beyond the kept entries' start, so `apply` replays all of them from the raft log.
+        // The recovered store is not ahead of `start`, so `apply` will replay all the loaded entries from the raft log
+        // anyway.
         if state.start.index <= start.index {
             return true;
         }
@@ -149,12 +154,12 @@ impl EntryBuffer {
         fits
     }
 
-    /// Loses all entries.
+    /// Drops all buffered entries and continues from `point`.
     pub fn restart_at(&self, point: RestorePoint) {
         self.state.lock().restart_at(point);
     }
 
-    /// The backup has all entries up to this one.
+    /// Records that the backup contains all entries up to and including `index`, and drops them from the buffer.
     pub fn mark_saved_through(&self, index: u64) {
         let state = &mut *self.state.lock();
         if index < state.start.index {
@@ -177,7 +182,8 @@ impl EntryBuffer {
     pub fn snapshot(&self) -> BufferedEntries {
         let mut state = self.state.lock();
         state.seal();
-        // A writer that keeps failing comes here so often that `push` may never fill a chunk.
+        // Enforce the capacity here as well as in `push`. A failing writer calls this method so often that `push` may
+        // never fill a chunk.
         state.shrink_to(self.capacity);
         BufferedEntries {
             start: state.start,
@@ -186,7 +192,7 @@ impl EntryBuffer {
         }
     }
 
-    /// The moment after the newest entry.
+    /// Returns the restore point after the newest entry.
     pub fn end(&self) -> RestorePoint {
         self.state.lock().end
     }
@@ -203,13 +209,14 @@ impl EntryBuffer {
         self.unsaved_since().is_some()
     }
 
-    /// No entry will follow.
+    /// Signals that no more entries will be added, and wakes all waiting threads.
     pub fn close(&self) {
         self.state.lock().is_closed = true;
         self.changed.notify_all();
     }
 
-    /// Waits for another full chunk, but no longer than `limit`. Returns whether the buffer is still open.
+    /// Waits until another chunk fills up, the buffer is closed, or `timeout` elapses. Returns whether the buffer is
+    /// still open.
     pub fn wait(&self, timeout: Duration) -> bool {
         let mut state = self.state.lock();
         if !state.is_closed {
@@ -224,11 +231,13 @@ impl EntryBuffer {
 }
 
 impl State {
+    /// Moves the entries in `open` into `chunks`.
     fn seal(&mut self) {
         if self.open.is_empty() {
             return;
         }
-        // Otherwise each attempt of a failing writer would add a tiny chunk.
+        // Merge into the last chunk if the result is still small. Without this, every retry of a failing writer would
+        // add a tiny chunk.
         if let Some(last) =
             self.chunks.back_mut().filter(|last| last.entries.len() + self.open.len() < CHUNK_BYTES)
         {
@@ -236,7 +245,8 @@ impl State {
             self.bytes += self.open.len();
             return self.open.clear();
         }
-        // A chunk has no spare room, so `bytes` tells the memory. A large one is not copied.
+        // Allocate chunks without spare capacity, so that `bytes` reflects their memory use. Large chunks are moved
+        // instead of copied.
         let entries = if self.open.len() > 2 * CHUNK_BYTES {
             Bytes::from(std::mem::take(&mut self.open).into_boxed_slice())
         } else {
@@ -258,14 +268,15 @@ impl State {
         }
     }
 
-    /// Marks the entry that follows `end`.
+    /// Marks the timestamp of the entry at `index` as unreliable. That entry must be the next one after `end`.
     fn mark_unreliable(&mut self, index: u64) {
         match self.unreliable.last_mut() {
             Some((_, last)) if *last == self.end.index => *last = index,
             _ => self.unreliable.push((index, index)),
         }
         if self.unreliable.len() > MAX_UNRELIABLE_RANGES {
-            // Joining makes the entries in between unsure, too. That can refuse a restore to a time, but not spoil one.
+            // Merging the two oldest ranges also marks the entries between them as unreliable. That may cause a
+            // point-in-time restore to be rejected, but cannot make it wrong.
             let (first, _) = self.unreliable.remove(0);
             self.unreliable[0].0 = first;
         }
@@ -286,7 +297,8 @@ impl State {
 }
 
 impl Chunk {
-    /// The entries up to `index`, and the moment after them. `None` if there is none.
+    /// Returns the chunk's entries up to and including `index`, and the restore point after them. Returns `None` if
+    /// there are no such entries.
     fn through(&self, index: u64) -> Option<(Bytes, RestorePoint)> {
         if self.end.index <= index {
             return Some((self.entries.clone(), self.end));
@@ -300,8 +312,8 @@ impl Chunk {
 }
 
 impl BufferedEntries {
-    /// The entries for a segment of about `limit` bytes. It ends with `through` at the latest. If that entry is no
-    /// longer here, the segment is empty and ends there.
+    /// Returns the oldest entries for a segment of about `max_bytes`, ending no later than `through`. If the entry at
+    /// `through` is no longer buffered, the result is empty and ends at `through`.
     pub fn into_segment(mut self, max_bytes: usize, through: RestorePoint) -> SegmentEntries {
         let (mut chunks, mut end, mut bytes) = (Vec::new(), through, 0);
         for (encoded, after) in self.chunks.iter().map_while(|chunk| chunk.through(through.index)) {
@@ -316,7 +328,8 @@ impl BufferedEntries {
         SegmentEntries { chunks, end, unreliable: self.unreliable }
     }
 
-    /// The entries from this index on, each with its effects.
+    /// Iterates over the buffered entries from raft index `index` on, yielding the restore point after each and its
+    /// encoded effects.
     pub fn entries_from(&self, index: u64) -> impl Iterator<Item = (RestorePoint, Bytes)> {
         let chunks = self.chunks.iter().skip_while(move |chunk| chunk.end.index < index);
         chunks
@@ -326,7 +339,7 @@ impl BufferedEntries {
 }
 
 impl SegmentEntries {
-    /// The moment after each entry.
+    /// Iterates over the restore point after each entry.
     pub fn restore_points(&self) -> impl Iterator<Item = RestorePoint> {
         self.chunks.iter().flat_map(|encoded| entries(encoded.clone())).map(|(after, _)| after)
     }
@@ -340,7 +353,7 @@ fn next_entry(bytes: &mut Bytes) -> Option<(RestorePoint, Bytes)> {
     (!bytes.is_empty()).then(|| records::take_entry(bytes).expect("a chunk has whole entries"))
 }
 
-/// Takes the changes up to a revision.
+/// Removes and returns the leading changes up to and including `revision`.
 fn take_through<'a>(changes: &mut &'a [StoredChange], revision: Revision) -> &'a [StoredChange] {
     let taken;
     (taken, *changes) = changes.split_at(changes.partition_point(|change| change.at.main <= revision));
@@ -364,7 +377,8 @@ fn encode(mut changes: &[StoredChange], rows: &[(Revision, TableWrite)], out: &m
 mod tests {
     use super::*;
 
-    /// The target can be read, but not written. So each attempt of the writer takes the entries, and saves none.
+    /// Simulates a target that can be read but not written, so that every attempt of the writer takes a snapshot of the
+    /// buffer and saves nothing.
     #[test]
     fn the_limit_holds_while_a_failing_writer_keeps_trying() {
         const CAPACITY: usize = 1 << 20;

@@ -1,26 +1,29 @@
-//! The clock of the backup. It follows the time of day, and notices when that jumps. It then continues from the old
-//! time, and calls its times unsure, until the time of day returns or the new one has lasted.
+//! The clock for backup timestamps. It follows the wall clock and detects when that jumps. After a jump, it continues
+//! from the old time and marks its readings as unreliable, until the wall clock either jumps back or has kept the new
+//! time for long enough.
 
 use std::time::Duration;
 
 use super::micros;
 use crate::backup::CLOCK_TOLERANCE;
 
-/// A new time of day is accepted after half the size of its jump, or after this many microseconds. So a short error
-/// leaves no wrong time in the log, and a step back is still seen there as a setback.
+/// After a clock jump, the new time is accepted once it has lasted for half the size of the jump, or for this many
+/// microseconds if that is shorter. A brief clock error therefore leaves no wrong timestamp in the change log, and an
+/// accepted backward jump still appears there as a clock regression.
 const MAX_SETTLE_MICROS: i64 = 600_000_000;
 
 #[derive(Clone, Copy)]
 pub(super) struct ClockReading {
-    /// In microseconds since 1970.
+    /// The timestamp, in microseconds since 1970.
     pub time: i64,
     pub is_reliable: bool,
 }
 
-/// An offset is the time of day minus the uptime, and changes only when the clock is set.
+/// Detects wall-clock jumps by tracking the *offset*: the wall-clock time minus the uptime, which changes only when the
+/// clock is set.
 pub(super) struct SteadyClock {
     offset: i64,
-    /// The offset after a jump, and the uptime at which it was first seen.
+    /// While a clock jump is not yet accepted: the new offset, and the uptime at which it was first seen.
     jumped: Option<(i64, i64)>,
 }
 

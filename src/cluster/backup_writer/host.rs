@@ -1,4 +1,5 @@
-//! All that the writer of the backup needs of its member and of the machine. The simulation has its own.
+//! The interface through which the backup writer uses its member and the machine: clocks, consensus, local state and
+//! threads. The simulation tests provide their own implementation.
 
 use std::io;
 use std::sync::Arc;
@@ -16,36 +17,40 @@ use crate::state::snapshot::SnapshotSource;
 use crate::storage::datadir::{Incarnation, KnownMembers};
 
 pub(crate) trait BackupHost: Send + Sync {
-    /// In microseconds since 1970. It may jump.
+    /// Returns the wall-clock time in microseconds since 1970. It may jump.
     fn time_of_day(&self) -> i64;
-    /// A clock that never jumps.
+    /// Reads a monotonic clock.
     fn uptime(&self) -> Duration;
-    /// The current term, if this member leads.
+    /// Returns the current raft term if this member is the leader.
     fn leader_term(&self) -> Option<Term>;
-    /// Waits until every entry that was committed before this call is applied. Returns the newest index.
+    /// Waits until every entry that was committed before this call has been applied (a read barrier). Returns the
+    /// applied index.
     fn catch_up(&self) -> Result<u64, Error>;
-    /// The state after the newest applied entry.
+    /// Captures the state after the latest applied entry, for a full backup.
     fn capture_state(&self) -> Result<SnapshotSource, Error>;
-    /// `None` if the data directory has no incarnation number.
+    /// Returns this member's identity for segment headers, or `None` if its data directory has no incarnation (the
+    /// random ID of a data directory).
     fn author(&self) -> Option<SegmentAuthor>;
-    /// Whether an author belongs to this cluster. `None` if this member has never met one with that id.
+    /// Checks whether a segment's author belongs to this cluster, by comparing its incarnation (data directory ID) with
+    /// the one known for its member ID. Returns `None` if this member has never had contact with that member ID.
     fn is_known_author(&self, author: SegmentAuthor) -> Option<bool>;
-    /// Whether this cluster has removed a member with the id of this author.
+    /// Checks whether this cluster has removed a member with the author's member ID.
     fn has_removed(&self, _author: SegmentAuthor) -> bool {
         false
     }
-    /// The note about this target, from before the start.
+    /// Reads the state that this member persisted about the configured backup target before startup.
     fn read_backup_state(&self) -> Option<BackupState>;
     fn write_backup_state(&self, state: &BackupState) -> io::Result<()>;
-    /// Whether this member is a standby whose data is known to be wrong. It must not write the backup.
+    /// Checks whether this member is a standby whose data is known to be wrong, and which therefore must not write the
+    /// backup.
     fn has_diverged(&self) -> bool {
         false
     }
-    /// Runs long work, while the writer continues.
+    /// Runs a long job in the background, so that the writer can continue to write segments.
     fn spawn(&self, work: Box<dyn FnOnce() + Send>) -> io::Result<()>;
 }
 
-/// A member of a running server.
+/// The `BackupHost` of a real server.
 pub(crate) struct ServerHost {
     pub consensus: Handle,
     pub member: MemberId,
@@ -59,7 +64,8 @@ impl BackupHost for ServerHost {
         records::now()
     }
 
-    /// Unlike `Instant`, this clock continues while the machine is suspended, as the time of day does.
+    /// Unlike `Instant`, this clock keeps running while the machine is suspended, so a suspension does not look like a
+    /// wall-clock jump.
     fn uptime(&self) -> Duration {
         Duration::try_from(clock_gettime(system::UPTIME_CLOCK)).unwrap_or_default()
     }
@@ -70,7 +76,8 @@ impl BackupHost for ServerHost {
     }
 
     fn catch_up(&self) -> Result<u64, Error> {
-        // A barrier would wait for its whole time limit, and count as a failed read of a client.
+        // Fail immediately without a leader. The read barrier would wait for its full timeout, and be counted as a
+        // failed client read.
         if self.consensus.status().leader.0 == 0 {
             return Err(ConsensusError::NoLeader.into());
         }

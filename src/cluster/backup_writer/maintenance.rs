@@ -1,5 +1,14 @@
-//! Decides when the member that writes the log also writes a base, reads the backup again, and prunes. That work runs
-//! as a job on another thread, so that segments continue meanwhile. Ages are measured by `Segment::running_time`.
+//! Schedules the backup writer's maintenance jobs, which run one at a time on another thread so that they do not block
+//! segments. The *current* full backup is the one from which the change log leads to the newest segment without a gap.
+//! The jobs are:
+//!
+//! - an *inspection*, which lists objects to find the current full backup;
+//! - an *audit*, which also reads that full backup and its segments to verify them;
+//! - writing a new full backup;
+//! - pruning old objects, which is normally also the last step of the other jobs.
+//!
+//! Ages are measured in running time (see `Segment::running_time`), so that a wrong system date cannot erase the
+//! backup.
 
 use std::io;
 use std::sync::Arc;
@@ -11,40 +20,45 @@ use super::{BackupHost, micros};
 use crate::backup::{Archive, Error, FullBackup, Segment};
 use crate::state::snapshot::SnapshotSource;
 
-/// A newer base is written after this time, or after the time that moments are kept.
+/// A new full backup is written when the current one is this old, or older than `--backup-keep` if that is shorter.
 const FULL_BACKUP_INTERVAL: Duration = Duration::from_secs(24 * 3600);
-/// It is also written when the log has twice the size of the base, and at least this one. That bounds a restore.
+/// A new full backup is written when the change log after the current one exceeds both this size and twice the size of
+/// that full backup. This bounds the restore time.
 const MIN_LOG_BYTES: u64 = 256 << 20;
 const INSPECTION_INTERVAL: Duration = Duration::from_secs(3600);
-/// The current base and its segments are read this often, and after each start.
+/// Interval between audits, which read the current full backup and its segments. An audit is also due after each
+/// startup.
 const AUDIT_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 const REQUEST_INTERVAL: Duration = Duration::from_secs(10);
 const FREE_SPACE_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
-/// The pause doubles with each base that fails, because Object Lock keeps the parts of every attempt.
+/// Limit for the retry delay, which doubles with each failed full backup because S3 Object Lock retains the parts of
+/// every attempt.
 const MAX_FULL_BACKUP_PAUSE: Duration = Duration::from_secs(900);
 
-/// The schedule of the jobs, and the one that runs. Its points in time are readings of the uptime.
+/// The schedule of the backup's maintenance jobs, and the job that is running. All deadlines are readings of the host's
+/// uptime.
 pub(super) struct Maintenance {
     archive: Archive,
     retention: Duration,
     host: Arc<dyn BackupHost>,
     monitor: BackupMonitor,
     running: Option<RunningJob>,
-    /// The base that protects the present, and the time until which that is believed.
+    /// The result of the last successful job: the current full backup, if any, and the uptime at which a new inspection
+    /// is due.
     inspected: Option<(Option<FullBackup>, Duration)>,
-    /// The newest segment after which an operator has requested a base.
+    /// The timeline and number of the newest segment after which an operator has requested a full backup.
     requested_after: Option<(u64, u64)>,
     next_request: Duration,
     next_audit: Duration,
     next_free_space: Duration,
     next_full_backup: Duration,
-    /// The end of the pause after a failure.
+    /// After a failed job, no job starts before this uptime.
     not_before: Duration,
     full_backup_pause: Duration,
 }
 
-/// Each task ends with pruning.
+/// The kinds of maintenance job. Each finishes by pruning, unless a missing full backup is more urgent.
 enum Task {
     Inspect,
     Audit,
@@ -59,9 +73,9 @@ struct RunningJob {
 
 #[derive(Default)]
 struct JobOutcome {
-    /// The base that protects the present.
+    /// The full backup from which the latest state can be restored, if the job found one.
     full_backup: Option<FullBackup>,
-    /// The job has written or read all of it.
+    /// Whether the job has written or read the whole full backup, as opposed to only listing it.
     is_verified: bool,
 }
 
@@ -69,7 +83,7 @@ struct Job {
     archive: Archive,
     monitor: BackupMonitor,
     head: Segment,
-    /// Bases up to this running time are older than all moments that are kept.
+    /// Full backups with a running time up to this value are older than the retention period.
     retention_cutoff: i64,
 }
 
@@ -97,7 +111,8 @@ impl Maintenance {
         }
     }
 
-    /// Whether a base should be written now. Begins an inspection if the answer needs one.
+    /// Checks whether a full backup should be written now. If the last inspection is out of date, starts an inspection
+    /// or audit and returns `false`.
     pub fn needs_full_backup(&mut self, head: &Segment, running_time: i64) -> io::Result<bool> {
         if !self.is_ready() {
             return Ok(false);
@@ -114,13 +129,14 @@ impl Maintenance {
             && full_backup.is_none_or(|full_backup| self.is_outdated(full_backup, head, running_time)))
     }
 
-    /// `state` is that at the end of `head`, which this member has just written.
+    /// Starts a job that writes a full backup. `state` must be the state at the end of `head`, a segment that this
+    /// member has just written.
     pub fn write_full_backup(&mut self, head: &Segment, state: SnapshotSource) -> io::Result<()> {
         self.start_job(Task::WriteFullBackup(state), head, head.running_time())
     }
 
-    /// Prunes now and then while segments fail, because the target may be full. Pruning may download a whole base, so
-    /// the pause after it grows with `backoff`.
+    /// Starts a pruning job if one is due. Called while segment writes fail, because the target may be full. Pruning
+    /// may download a whole full backup, so the interval between these jobs grows with `backoff`.
     pub fn free_space(&mut self, head: &Segment, running_time: i64, backoff: Duration) -> io::Result<()> {
         if self.is_ready() && self.host.uptime() >= self.next_free_space {
             let pause = backoff.clamp(FREE_SPACE_INTERVAL, MAX_FULL_BACKUP_PAUSE).min(self.retention);
@@ -130,18 +146,19 @@ impl Maintenance {
         Ok(())
     }
 
-    /// Another member may have written a base.
+    /// Discards the result of the last inspection, because another member may have written a full backup since.
     pub fn invalidate_inspection(&mut self) {
         self.inspected = None;
     }
 
-    /// Another member writes the log now.
+    /// Resets the state that only the active backup writer tracks. Called while this member is not writing the change
+    /// log.
     pub fn resign(&mut self) {
         self.monitor.resign();
         self.invalidate_inspection();
     }
 
-    /// Waits for a base that is being written. Other work can be interrupted without a loss.
+    /// Waits for a full backup that is being written, at shutdown. Other jobs can be interrupted without loss.
     pub fn wait_for_full_backup(&mut self) {
         if let Some(Ok(result)) =
             self.running.as_ref().filter(|job| job.writes_full_backup).map(|job| job.result.recv())
@@ -161,8 +178,9 @@ impl Maintenance {
         let (now, job) = (self.host.uptime(), self.running.take().expect("the result is that of a job"));
         match result {
             Ok(JobOutcome { full_backup, is_verified }) => {
-                // An inspection only lists objects, and would take a damaged base for good. So after damage the audit
-                // stays due, until a new base is written.
+                // Postpone the next audit only if this job verified a full backup. After an audit finds damage, audits
+                // thus stay due until a new full backup is written. An inspection only lists objects, and would accept
+                // the damaged one.
                 if is_verified && full_backup.is_some() {
                     self.next_audit = now + AUDIT_INTERVAL;
                 }
@@ -198,7 +216,7 @@ impl Maintenance {
     }
 
     fn is_outdated(&self, full_backup: &FullBackup, head: &Segment, running_time: i64) -> bool {
-        // A base from the future has a negative age.
+        // A negative age means that the full backup is dated in the future, which also counts as outdated.
         let age = running_time.saturating_sub(full_backup.running_time());
         let is_old = !(0..=micros(FULL_BACKUP_INTERVAL.min(self.retention))).contains(&age)
             && head.number > full_backup.number;
@@ -219,7 +237,7 @@ impl Maintenance {
         };
         let writes_full_backup = matches!(task, Task::WriteFullBackup(_));
         let (sender, result) = sync_channel(1);
-        // The receiver is gone after a stop.
+        // Ignore a failed send: the receiver is gone after a shutdown.
         self.host.spawn(Box::new(move || drop(sender.send(job.run(task)))))?;
         self.running = Some(RunningJob { result, writes_full_backup });
         Ok(())
@@ -239,8 +257,8 @@ impl Job {
                 .write_full_backup(state)
                 .and_then(|()| Ok(JobOutcome { full_backup: current()?, is_verified: true })),
         };
-        // Pruning may take long, and only one job runs at a time. While the present has no base, it is skipped so that
-        // the base begins at once, unless the target may be too full for one.
+        // Pruning may take long, and only one job runs at a time. If the latest state has no full backup, skip pruning
+        // so that one can start immediately, unless the target may be too full for it.
         let lacks_full_backup = found.as_ref().is_ok_and(|found| {
             !found.full_backup.iter().any(|full_backup| leads_to(full_backup, &self.head))
         });
@@ -258,7 +276,7 @@ impl Job {
         Ok(())
     }
 
-    /// Reads all that a restore of the present needs.
+    /// Verifies every object that a restore of the latest state needs: the full backup and the segments after it.
     fn audit(&self, full_backup: Option<FullBackup>) -> JobOutcome {
         let Some(full_backup) = full_backup.filter(|full_backup| leads_to(full_backup, &self.head)) else {
             return JobOutcome::default();
@@ -276,8 +294,9 @@ impl Job {
                 );
                 JobOutcome::default()
             }
-            // A target that fails proves nothing about its objects, so the next inspection repeats the audit. Failing
-            // the job would read the whole base again every few seconds, and hold up the next base.
+            // A failure of the target proves nothing about its objects, so leave the audit due for the next inspection.
+            // Failing the job instead would read the whole full backup again every few seconds, and delay the next full
+            // backup.
             Err(error) => {
                 self.monitor.report_failure("cannot check the backup objects", &error);
                 JobOutcome { full_backup: Some(full_backup), is_verified: false }
@@ -285,9 +304,11 @@ impl Job {
         }
     }
 
-    /// A failure is only reported, because a target that forbids removals can still take a backup.
+    /// Deletes the objects that are older than the retention period. A failure is only reported, because a target that
+    /// forbids deletions can still accept a backup.
     fn prune(&self) {
-        // A base after `head` is another member's, whose running time this one has not seen.
+        // A full backup after `head` was written by another member, whose running time this member has not seen, so it
+        // never counts as expired.
         let is_expired = |full_backup: &FullBackup| {
             full_backup.number <= self.head.number && full_backup.running_time() <= self.retention_cutoff
         };
@@ -302,7 +323,7 @@ impl Job {
     }
 }
 
-/// Whether the log leads from a base to this segment without a gap.
+/// Checks whether the change log leads from `full_backup` to the segment `head` without a gap.
 fn leads_to(full_backup: &FullBackup, head: &Segment) -> bool {
     (full_backup.timeline, full_backup.header.run) == (head.timeline, head.header.run)
 }

@@ -1,4 +1,4 @@
-//! Tells in the log and in metrics how the backup is doing.
+//! Reports the health of the continuous backup through log messages and metrics.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -12,29 +12,30 @@ use crate::backup::Segment;
 use crate::base::systemd;
 use crate::telemetry::metrics::Metrics;
 
-/// A write that is unsaved for this many seconds gets a warning.
+/// A warning is logged when a write has not been backed up for this many seconds.
 const LATE_SECONDS: i64 = 10;
-/// A lasting fault is logged this often.
+/// Minimum interval between log messages about the same persistent problem.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Clones share their state.
+/// Tracks the backup's progress and failures for metrics and log messages. Clones share their state.
 #[derive(Clone)]
 pub(super) struct BackupMonitor {
     recorder: Arc<Recorder>,
     metrics: Metrics,
-    /// A lock, held only to read or replace fields.
+    /// Shared between the writer, maintenance and sampling threads. The lock is never held while accessing the target.
     state: Arc<Mutex<State>>,
 }
 
 #[derive(Default)]
 struct State {
-    /// The time of the oldest write that cannot be restored, because its run has no base yet.
+    /// Timestamp of the oldest write that cannot be restored yet, because no full backup has followed the timeline's
+    /// start or its last gap.
     without_full_backup_since: Option<i64>,
-    /// The time at the end of the newest segment, while this member is the writer.
+    /// Timestamp of the end of the newest segment. Set only while this member is the backup writer.
     saved_through: Option<i64>,
     /// When each kind of failure was last logged.
     logged: BTreeMap<&'static str, Instant>,
-    /// The last warning that the backup is behind.
+    /// When the warning that the backup is behind was last logged. `None` once the backup has caught up.
     warned: Option<Instant>,
 }
 
@@ -54,8 +55,8 @@ impl BackupMonitor {
         }
     }
 
-    /// This member has written a segment, whose entries are still in the buffer. `earlier` is the timeline that its
-    /// cluster had on this target.
+    /// Records that this member has written `segment`. Must be called while the segment's entries are still in the
+    /// buffer. `earlier` is the timeline that this cluster last used on this target.
     pub fn segment_saved(&self, segment: &Segment, earlier: Option<u64>) {
         if segment.starts_run() {
             self.set_has_full_backup(false);
@@ -109,14 +110,15 @@ impl BackupMonitor {
         self.state.lock().without_full_backup_since.is_some()
     }
 
-    /// Another member writes the log now, and reports a missing base.
+    /// Clears the state that only the active backup writer tracks. The member that writes the change log also reports a
+    /// missing full backup.
     pub fn resign(&self) {
         let state = &mut *self.state.lock();
         (state.without_full_backup_since, state.saved_through) = (None, None);
     }
 
-    /// Sets the gauges. A member that cannot read the target does not learn what the others save. So an alert must
-    /// also look at the time of their last save.
+    /// Updates the backup gauges, and warns if the backup is behind. A member that cannot read the target does not
+    /// learn what its peers have saved, so an alert must also check the time of their last save.
     pub fn sample(&self) {
         let (unsaved_since, now) = (self.recorder.buffer.unsaved_since(), self.recorder.now().time);
         let state = &mut *self.state.lock();

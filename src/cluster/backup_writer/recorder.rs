@@ -1,5 +1,6 @@
-//! Gives applied entries their times, and keeps them for the writer. A time is sure only if the entry cannot have been
-//! acknowledged long before: a member also applies old entries, after a restart and after it was cut off.
+//! Timestamps applied entries and buffers them for the backup writer. Raft entries carry no time, so a member records
+//! when it applies them. That timestamp is *reliable* only if the entry cannot have been acknowledged much earlier,
+//! which it may have been when a member catches up after a restart or a partition.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,28 +15,30 @@ use crate::base::ids::{LogIndex, LogPosition, Revision, Term};
 use crate::pipeline::apply::AppliedEffects;
 use crate::pipeline::consensus::ConsensusError;
 
-/// A follower's times are sure if it had all committed entries within this time. So they are at most this late.
+/// A follower's timestamps are reliable only if it has passed a read barrier this recently, which bounds how late they
+/// can be.
 const CONTACT_LIMIT: Duration = Duration::from_secs(3);
 
 pub(crate) struct Recorder {
     pub(super) host: Arc<dyn BackupHost>,
     pub(super) buffer: EntryBuffer,
     replayed_through: LogIndex,
-    /// The locks are held only for a reading, which `apply` and the threads of the backup all take.
+    /// Shared by `apply` and the backup threads, which hold the lock only to take a reading.
     clock: Mutex<SteadyClock>,
-    /// The uptime at which this member last had all committed entries.
+    /// The uptime at which this member's last successful read barrier started. It has applied all entries committed
+    /// before then.
     caught_up_at: Mutex<Option<Duration>>,
 }
 
-/// The state of a member at its start.
+/// The state of a member at startup, from which the backup recorder continues.
 pub(crate) struct RecorderStart {
     pub position: LogPosition,
     pub revision: Revision,
-    /// The end of its raft log.
+    /// The last index in the raft log at startup. Entries up to it are replayed, so their timestamps are unreliable.
     pub replayed_through: LogIndex,
 }
 
-/// The circumstances under which entries are applied.
+/// The time at which a batch of entries is applied, and the facts that determine whether that timestamp is reliable.
 #[derive(Clone, Copy)]
 pub(crate) struct BatchStamp {
     clock: ClockReading,
@@ -55,7 +58,8 @@ impl Recorder {
         }
     }
 
-    /// `apply` calls this before it answers, so that a restore to a time has every write acknowledged by then.
+    /// Takes the timestamp for the next batch of entries. `apply` must call this before it responds to clients, so that
+    /// a restore to a given time includes every write acknowledged by then.
     pub fn stamp(&self) -> BatchStamp {
         let caught_up_at = *self.caught_up_at.lock();
         let is_in_contact = caught_up_at.is_some_and(|at| self.host.uptime() <= at + CONTACT_LIMIT);
@@ -64,18 +68,21 @@ impl Recorder {
 
     pub fn record(&self, effects: &AppliedEffects, stamp: BatchStamp) {
         self.buffer.push(effects, stamp.clock.time, |entry| {
-            // A leader applies the entries of its own term as soon as they are committed, so it needs no barrier.
+            // A leader applies entries of its own term as soon as they are committed, so their timestamps are reliable
+            // without a read barrier.
             let is_fresh = stamp.is_in_contact || stamp.leader_term == Some(entry.term);
             stamp.clock.is_reliable && is_fresh && entry.index > self.replayed_through
         });
     }
 
-    /// The state has jumped to a received snapshot.
+    /// Drops the buffered entries and continues at `position`, because the member has installed a snapshot from the
+    /// leader.
     pub fn skip_to(&self, position: LogPosition, revision: Revision) {
         self.buffer.restart_at(RestorePoint::new(position, revision, self.now().time));
     }
 
-    /// Keeps the times of a follower sure, if it is called more often than `CONTACT_LIMIT`.
+    /// Runs a read barrier. A follower's timestamps stay reliable only if this succeeds at least once per
+    /// `CONTACT_LIMIT`.
     pub fn confirm_contact(&self) {
         if let Err(error) = self.catch_up() {
             tracing::debug!(%error, "the backup has no contact with a leader");
@@ -86,11 +93,12 @@ impl Recorder {
         self.clock.lock().read(self.host.time_of_day(), self.host.uptime())
     }
 
-    /// Waits until the buffer has every entry that was committed before this call. Returns the newest index.
+    /// Waits until every entry that was committed before this call has been added to the buffer. Returns the applied
+    /// index.
     pub(super) fn catch_up(&self) -> Result<u64, Error> {
         let started = self.host.uptime();
         let applied = self.host.catch_up()?;
-        // `apply` answers the barrier before it fills the buffer, so the last entries may still be on their way.
+        // `apply` completes the read barrier before it fills the buffer, so the last entries may not have arrived yet.
         while self.buffer.end().index < applied {
             if !self.buffer.wait(Duration::from_millis(1)) {
                 return Err(ConsensusError::Stopped.into());

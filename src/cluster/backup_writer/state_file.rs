@@ -1,5 +1,6 @@
-//! The note of a member about its continuous backup. It shows that a target has lost the backup, that the member has
-//! lost its key file, and that its directory was restored or copied. A file that cannot be read counts as none.
+//! The file `member/backup.json`, in which a member persists its backup timeline and encryption key ID. With it, the
+//! member can detect that the target has lost the backup, that the key file is gone, and that its data directory was
+//! restored or copied. An unreadable file is treated as missing.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -18,19 +19,22 @@ const FILE: &str = "backup.json";
 #[serde(expecting = "struct BackupNote")]
 pub(crate) struct BackupState {
     pub timeline: u64,
-    /// The id of the newest key that the backup was seen with.
+    /// ID of the encryption key that this member last saw the backup use.
     pub key: Option<String>,
 }
 
-/// Where the data of a member comes from, until its cluster has a timeline of its own.
+/// Where a member's data came from, such as a restore or a copy. It matters only until the cluster has its own
+/// timeline.
 #[derive(Default)]
 pub(crate) struct MemberLineage {
-    /// These two are as in `TimelineOrigin`.
+    /// Hash of the cluster token and the initial peer URLs. Recorded in the `TimelineOrigin` of a new timeline.
     pub initial_cluster_hash: u64,
+    /// The timelines that were superseded by the restore which created this member.
     pub replaces: Vec<TimelineEnd>,
-    /// The note was written in another directory, or under other peer URLs. A move looks the same.
+    /// Whether the backup state file was written in another directory or with other peer URLs. A moved data directory
+    /// cannot be distinguished from a copy.
     pub is_copy: bool,
-    /// No other member could continue the timeline of a copy.
+    /// Whether the cluster has only this member, so that a copy need not wait for a peer to continue the old timeline.
     pub is_single_member: bool,
 }
 
@@ -40,24 +44,29 @@ struct StoredBackupState {
     target: String,
     #[serde(rename = "note")]
     state: BackupState,
-    /// The timelines that a restore has replaced. It stays until the cluster has its own timeline.
+    /// The timelines that were superseded by the restore which created this member. Cleared once the cluster has its
+    /// own timeline.
     #[serde(default)]
     replaces: Vec<TimelineEnd>,
-    /// See `BackupNoteFile::place`. Earlier releases and restores write none.
+    /// Identifies the directory and peer URLs with which this file was written, to detect copies. Restores and earlier
+    /// releases write none.
     #[serde(rename = "place")]
     fingerprint: Option<String>,
 }
 
-/// The place of the note about one target. A note about another target does not count.
+/// Reads and writes a member's persisted state for one backup target. State that was recorded for another target is
+/// ignored.
 pub(crate) struct BackupStateFile {
     path: PathBuf,
-    /// The birth of the folder, which a copy of its files changes, and the peer URLs, which a cloned machine changes.
+    /// The directory's creation time (or inode number), which changes when its files are copied, and the peer URLs,
+    /// which change when the machine is cloned.
     fingerprint: Option<String>,
     target: String,
 }
 
 impl BackupStateFile {
-    /// `folder` has the identity of the member, so the note is deleted with its data.
+    /// Locates the state file in `directory`. That directory must be the one with the member's identity, so that wiping
+    /// the member also deletes the file.
     pub fn new(directory: &Path, target: &str, peer_urls: &str) -> Self {
         let directory_id = directory.metadata().ok().map(|metadata| {
             let created = metadata.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
@@ -71,7 +80,8 @@ impl BackupStateFile {
         self.load().filter(|stored| stored.target == self.target).map(|stored| stored.state)
     }
 
-    /// The target does not count here, because a copy may reach the same one by another path.
+    /// Determines from the state file whether this member was restored or copied. The recorded target is ignored,
+    /// because a copy may reach the same target through a different path.
     pub fn lineage(&self, initial_cluster_hash: u64, members: usize) -> MemberLineage {
         let (replaces, fingerprint) =
             self.load().map(|stored| (stored.replaces, stored.fingerprint)).unwrap_or_default();
@@ -88,7 +98,8 @@ impl BackupStateFile {
         self.store(&StoredBackupState { target, state: state.clone(), replaces: Vec::new(), fingerprint })
     }
 
-    /// Writes the first note of a restored member, which is about no target yet.
+    /// Writes the initial state file of a restored member. It lists the timelines that the restore supersedes, and
+    /// refers to no target yet.
     pub fn record_restore(directory: &Path, replaces: &[TimelineEnd]) -> io::Result<()> {
         let (state, replaces) = (BackupState { timeline: 0, key: None }, replaces.to_vec());
         Self::new(directory, "", "").store(&StoredBackupState {
@@ -110,7 +121,7 @@ impl BackupStateFile {
         }
     }
 
-    /// Replaces the file as a whole.
+    /// Replaces the state file atomically.
     fn store(&self, stored: &StoredBackupState) -> io::Result<()> {
         whole_file::replace(&self.path, &self.path.with_extension("json.new"), &serde_json::to_vec(stored)?)
     }

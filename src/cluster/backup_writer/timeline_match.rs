@@ -1,16 +1,18 @@
-//! Finds the timeline that has the history of this cluster. Ids do not tell: a restored, emptied or copied cluster may
-//! have the same ones. Three things do: the author of the newest segment, its position, and its effects.
+//! Finds the timeline in the backup that holds this cluster's history. Cluster and member IDs are not enough, because a
+//! restored, wiped or copied cluster may have the same ones. The member therefore checks three properties of each
+//! timeline's *head* (its newest segment): the member that wrote it, the raft position at which it ends, and the
+//! effects of its entries.
 //!
-//! | position | author is of this cluster | author is unknown |
+//! | the head ends at | the author belongs to this cluster | the author is unknown |
 //! | --- | --- | --- |
-//! | an entry that this member has | continue | continue if effects are equal, else after a gap |
-//! | earlier | continue after a gap | continue after a gap if effects are equal, or the author was removed |
+//! | an entry in this member's buffer | continue | continue if the effects are equal, else after a gap |
+//! | an earlier entry | continue after a gap | continue after a gap if the effects are equal or the author was removed |
 //!
-//! In all other cases, and if any effect differs, the member begins a timeline. A gap and a timeline both start from a
-//! new base, so doubt cannot spoil a restore.
+//! In all other cases, and if any effect differs, the member starts a new timeline. Both a gap and a new timeline are
+//! followed by a new full backup, so an uncertain match cannot corrupt a restore.
 //!
-//! A copied directory and a forced survivor have the history of a timeline whose cluster may still run. They never
-//! continue it, but begin one that replaces it.
+//! A copied data directory, or a survivor of a forced recovery, shares the history of a timeline whose cluster may
+//! still be running. Such a member never continues that timeline, but starts a new one that supersedes it.
 
 use std::ops::ControlFlow;
 
@@ -25,25 +27,26 @@ use crate::state::mvcc::{self, Reader};
 use crate::storage::StoredChange;
 use crate::wire::EncodedKeyValue;
 
-/// A member reads at most this many segments to find an effect that it can compare.
+/// Maximum number of segments that a member reads in search of an effect that it can compare with its own history.
 const MAX_COMPARED: u64 = 16;
-/// A member asks for this many next segments by name. That costs less than listings.
+/// Maximum number of segments after the known head that a member probes for by name, which is cheaper than listing.
 const MAX_PROBES: u64 = 4;
-/// A timeline is continued after at most this many damaged segments.
+/// A timeline is continued only if at most this many segments at its end are damaged.
 const MAX_DAMAGED: u64 = 4;
 
-/// The place of this member's next segment.
+/// Where in the backup this member's next segment belongs.
 pub(super) enum Continuation {
-    /// After this segment, which ends with an entry of this member.
+    /// Directly after this segment, which ends with an entry that this member has.
     Unbroken(Segment),
-    /// After this segment, and a gap.
+    /// After this segment, but in a new run, because entries may be missing in between.
     AfterGap(Segment),
-    /// At the beginning of this timeline. The segment is the newest one of the timeline that it replaces.
+    /// At the start of a new timeline with this number. The segment, if any, is the newest one of the timeline that the
+    /// new one supersedes.
     NewTimeline(u64, Option<Segment>),
 }
 
 impl Continuation {
-    /// The segment that this member can continue without a gap.
+    /// Returns the segment that this member can continue without a gap, if there is one.
     pub fn head(&self) -> Option<&Segment> {
         self.previous().filter(|_| matches!(self, Self::Unbroken(_)))
     }
@@ -55,16 +58,18 @@ impl Continuation {
         }
     }
 
+    /// Returns the newest segment of the timeline that a new timeline would supersede.
     pub fn ancestor(&self) -> Option<&Segment> {
         if let Self::NewTimeline(_, ancestor) = self { ancestor.as_ref() } else { None }
     }
 
-    /// Changes when another member saves a segment of this history.
+    /// Returns a timeline and segment number that change whenever another member saves a segment of this cluster's
+    /// history.
     pub fn progress(&self) -> (u64, u64) {
         self.ancestor().map_or(self.next(), |head| (head.timeline, head.number))
     }
 
-    /// The timeline and the number of the next segment.
+    /// Returns the timeline and number of the segment to write next.
     pub fn next(&self) -> (u64, u64) {
         match self {
             Self::Unbroken(segment) | Self::AfterGap(segment) => (segment.timeline, segment.number + 1),
@@ -73,25 +78,29 @@ impl Continuation {
     }
 }
 
-/// Whether a log has the history of this member.
+/// Whether a timeline in the backup holds this member's history.
 #[derive(Clone, Copy, PartialEq)]
 enum TimelineMatch {
+    /// The timeline belongs to this cluster and ends with an entry that this member has, so it can be continued without
+    /// a gap.
     Proven,
-    /// It is an earlier part of that history, or cannot be compared.
+    /// The timeline ends in an earlier part of this member's history, or cannot be compared with it. It can be
+    /// continued after a gap.
     Possible,
-    /// It may have that history, and has a key that this member lacks.
+    /// The timeline may hold this member's history, but is encrypted with a key that this member lacks.
     Locked,
-    /// This member comes from that history, and must not continue it.
+    /// This member descends from the timeline through a copy or a forced recovery. It must not continue the timeline,
+    /// because the original cluster may still be writing to it.
     Ancestor,
     Foreign,
 }
 
-/// The result of comparing the newest effects that both a log and this member have.
+/// The result of comparing the newest effects that both a timeline and this member have.
 #[derive(Clone, Copy, PartialEq)]
 enum EffectComparison {
     Equal,
     Different,
-    /// They are pruned, compacted or unreadable, or there are none.
+    /// There are no effects to compare, or they have been pruned, compacted or are unreadable.
     Unknown,
 }
 
@@ -101,25 +110,28 @@ pub(super) struct TimelineMatcher<'a> {
     pub cluster: &'a str,
     pub reader: &'a Reader,
     pub lineage: &'a MemberLineage,
-    /// The timeline in the note of this member.
+    /// The timeline that this member last used, according to its persisted backup state.
     pub recorded_timeline: Option<u64>,
 }
 
 impl TimelineMatcher<'_> {
-    /// `known` is the segment that was the newest before.
+    /// Determines where this member's next segment belongs. `known` is the newest segment of its timeline as of the
+    /// previous call.
     ///
     /// # Errors
-    /// `MissingKey` if a segment of this member would hide an encrypted backup, or reveal its data.
+    /// `MissingKey` if this member lacks the key of an encrypted backup, so that its segments would hide that backup or
+    /// expose its data.
     pub fn find(&self, known: Option<&Segment>) -> Result<Continuation, Error> {
-        // Usually another member has just added a few segments to the known timeline, and no listing is needed.
+        // Fast path: usually another member has just added a few segments to the known timeline, which needs no
+        // listing.
         if let Some(known) = known
             && let Some(number) = self.newest_after(known)?
             && let Some((head, TimelineMatch::Proven)) = self.match_timeline(known.timeline, number)?
         {
             return Ok(Continuation::Unbroken(head));
         }
-        // From the newest timeline to the oldest. A proven one ends the search; otherwise the newest possible one is
-        // taken. `free` is the number that a new timeline would get.
+        // Check the timelines from newest to oldest. A proven match ends the search. Without one, the newest possible
+        // match is used. `next_timeline` is the number that a new timeline would get.
         let (mut next_timeline, mut candidate, mut ancestor, mut any_key) = (1, None, None, None);
         for (age, timeline) in self.archive.timelines()?.into_iter().rev().enumerate() {
             let newest = self.archive.last_segment(timeline).map_err(Error::from);
@@ -127,8 +139,9 @@ impl TimelineMatcher<'_> {
                 .and_then(|newest| newest.map(|last| self.match_timeline(timeline, last)).transpose())
             {
                 Ok(Some(matched)) => matched,
-                // Another member may be writing the first segment of this folder. Unless it has bases, its number
-                // counts as free, so that both compete for one segment instead of beginning two timelines.
+                // The timeline has no segments, but another member may be writing its first one. Unless it has full
+                // backups, treat its number as unused, so that both members compete for the same segment instead of
+                // starting two timelines.
                 Ok(None) => {
                     next_timeline = next_timeline
                         .max(timeline + u64::from(!self.archive.full_backup_numbers(timeline)?.is_empty()));
@@ -157,24 +170,27 @@ impl TimelineMatcher<'_> {
             }
             (Some((head, _)), _) => Continuation::AfterGap(head),
             // Another timeline is encrypted, and this cluster may have been restored from it. Without a key, this
-            // member would save the same data in plain text.
+            // member would save the same data unencrypted.
             (None, Some(key)) if self.archive.key_id().is_none() => return Err(Error::MissingKey(key)),
             (None, _) => Continuation::NewTimeline(next_timeline, ancestor),
         };
-        // A member that is cut off, or has just joined, must not record its old state as the present one.
+        // Wait for a read barrier, so that a member that is partitioned or has just joined does not record its stale
+        // state as current.
         self.recorder.catch_up()?;
         Ok(continuation)
     }
 
-    /// Whether an unreadable timeline may be this cluster's. Then the member waits, because a new one would split its
-    /// history. Without a note, only the newest is suspected. `age` is the number of newer ones.
+    /// Checks whether an unreadable timeline may belong to this cluster. If so, the member must wait, because starting
+    /// a new timeline would split the cluster's history. A member without a recorded timeline suspects only the newest
+    /// one. `age` is the number of newer timelines.
     fn may_be_local(&self, timeline: u64, age: usize) -> bool {
         let is_replaced = self.lineage.replaces.iter().any(|end| end.timeline == timeline);
         self.recorded_timeline
             .map_or(age == 0 && !is_replaced, |recorded_timeline| recorded_timeline == timeline)
     }
 
-    /// `None` if there are no newer segments, or many.
+    /// Returns the number of the newest segment after `known`, found by probing names. Returns `None` if there is no
+    /// newer segment, or there are too many to probe.
     fn newest_after(&self, known: &Segment) -> Result<Option<u64>, Error> {
         for number in known.number..known.number + MAX_PROBES {
             if !self.archive.has_segment(known.timeline, number + 1)? {
@@ -184,7 +200,9 @@ impl TimelineMatcher<'_> {
         Ok(None)
     }
 
-    /// Judges a timeline by its newest segment. `None` if its end cannot be read.
+    /// Compares a timeline with this member's history, based on its last intact segment up to number `newest`. Returns
+    /// that segment, renumbered as `newest`, with the verdict. Returns `None` if the end of the timeline cannot be
+    /// decoded.
     fn match_timeline(&self, timeline: u64, newest: u64) -> Result<Option<(Segment, TimelineMatch)>, Error> {
         for number in (newest.saturating_sub(MAX_DAMAGED)..=newest).rev() {
             let (head, fetched) = match self.archive.fetch_segment(timeline, number) {
@@ -198,11 +216,12 @@ impl TimelineMatcher<'_> {
                 }
             };
             let verdict = match self.adjust_for_copies(&head, self.match_head(fetched)?) {
-                // The next segment follows the damaged ones, and begins a run.
+                // The newest segments are damaged, so the next segment must follow them and start a new run.
                 TimelineMatch::Proven if number < newest => TimelineMatch::Possible,
                 verdict => verdict,
             };
-            // The encryption may have begun in the damaged segments. Then only their base tells so.
+            // Encryption may have been enabled in one of the damaged segments. In that case, only the full backup taken
+            // there shows that a key is required.
             if number < newest
                 && !matches!(verdict, TimelineMatch::Foreign)
                 && let Some(key) = self.archive.full_backup_key_after(timeline, number)?
@@ -215,18 +234,19 @@ impl TimelineMatcher<'_> {
         Ok(None)
     }
 
-    /// A copy and its original have the same authors and effects, so only their notes keep them apart.
+    /// Adjusts a verdict if this member's data directory is a copy, or if a copy started the timeline. A copy and its
+    /// original have the same authors and effects, so only their persisted backup state distinguishes them.
     fn adjust_for_copies(&self, head: &Segment, verdict: TimelineMatch) -> TimelineMatch {
         let is_from_copy = head.header.origin.as_ref().is_some_and(|origin| origin.is_from_copy)
             && self.recorded_timeline < Some(head.timeline);
         match verdict {
             TimelineMatch::Locked | TimelineMatch::Ancestor | TimelineMatch::Foreign => verdict,
-            // This member is the original, and a copy of it has begun that timeline.
+            // This member is the original, and a copy of its data directory started the timeline.
             _ if !self.lineage.is_copy && is_from_copy && self.recorded_timeline.is_some() => {
                 TimelineMatch::Foreign
             }
             _ if !self.lineage.is_copy => verdict,
-            // Another member of a cluster that was copied as a whole has begun it.
+            // The whole cluster was copied, and another member of the copy has already started the timeline.
             _ if is_from_copy && head.header.author != self.recorder.host.author() => verdict,
             TimelineMatch::Proven => {
                 self.recorder.buffer.mark_saved_through(head.header.end.index);
@@ -236,6 +256,8 @@ impl TimelineMatcher<'_> {
         }
     }
 
+    /// Compares the newest intact segment of a timeline with this member's history: its cluster ID, author, raft
+    /// position and effects.
     fn match_head(&self, fetched: FetchedSegment) -> Result<TimelineMatch, Error> {
         let head = &fetched.segment;
         let is_known_author =
@@ -245,11 +267,12 @@ impl TimelineMatcher<'_> {
         }
         let (is_known_author, buffer, end) =
             (is_known_author.is_some(), &self.recorder.buffer, head.header.end);
-        // A segment beyond this member's log may only mean that the member lags. The barrier begins after the segment
-        // was read, so it brings every entry that this cluster can have saved there. What is still ahead is foreign.
+        // A segment that ends beyond this member's applied index may only mean that the member lags. The read barrier
+        // starts after the segment was read, so it delivers every entry that this cluster can have saved there. A
+        // segment that is still ahead after that belongs to another cluster.
         let is_ahead = end.index > buffer.end().index && end.index > self.recorder.catch_up()?;
-        // This member is further above the segment than writes can explain, so a forced start has raised its revision.
-        // The members that it left behind may still write to that timeline.
+        // This member's revision exceeds the segment's by more than writes can explain, so a forced recovery has bumped
+        // it. The members that the recovery left behind may still be writing to that timeline.
         if buffer.end().revision.saturating_sub(end.revision) >= REVISION_STEP / 2 {
             return Ok(TimelineMatch::Ancestor);
         }
@@ -266,16 +289,18 @@ impl TimelineMatcher<'_> {
             return Ok(TimelineMatch::Foreign);
         }
         if head.key.as_ref().is_some_and(|key| !self.archive.has_key(key)) {
-            // These entries are saved, so they must not count as a backlog of this member.
+            // This cluster has already saved these entries, so they must not count as this member's backlog.
             if is_known_author && is_buffered {
                 buffer.mark_saved_through(end.index);
             }
             return Ok(TimelineMatch::Locked);
         }
-        // A restore with a key refuses objects without encryption, so the first encrypted segment begins a run.
+        // A restore with a key rejects unencrypted objects, so the first encrypted segment must start a new run, which
+        // gets its own full backup.
         let starts_encryption = head.key.is_none() && self.archive.key_id().is_some();
-        // A member never meets the one that it replaces, and a compaction may have removed the effects. The removal shows
-        // a common past, but not that the author's last entries belong to it. So it never proves kinship.
+        // A replacement member has never had contact with the member that it replaced, and compaction may have removed
+        // the effects to compare. The author's removal shows a common past, but not that its last entries are part of
+        // this history. So it makes a match possible, but never proves one.
         let is_by_removed_member =
             head.header.author.is_some_and(|author| self.recorder.host.has_removed(author));
         let effects = self.compare_effects(fetched)?;
@@ -288,7 +313,8 @@ impl TimelineMatcher<'_> {
         })
     }
 
-    /// Walks back from a segment until it finds effects that this member has, too: in its buffer, or else in its store.
+    /// Walks back from a segment to the newest effects that this member also has, in its entry buffer or else in its
+    /// store, and compares them.
     fn compare_effects(&self, fetched: FetchedSegment) -> Result<EffectComparison, Error> {
         let head = fetched.segment.clone();
         let archive = if head.key.is_some() { self.archive.clone() } else { self.archive.without_keys() };
@@ -300,7 +326,8 @@ impl TimelineMatcher<'_> {
                 Ok(read) => read,
                 Err(error) => return Ok(error.into_defect().map(|_| EffectComparison::Unknown)?),
             };
-            // Taken after the download, so that a slow target keeps no lost entries in memory.
+            // Take the snapshot after the download, so that a slow target does not keep entries in memory that the
+            // buffer has dropped.
             let buffered = self.recorder.buffer.snapshot();
             let (earlier, common) =
                 entries.split_at(entries.partition_point(|(after, _)| after.index <= buffered.start.index));
@@ -316,8 +343,9 @@ impl TimelineMatcher<'_> {
         Ok(EffectComparison::Unknown)
     }
 
-    /// Compares the whole pair. Clusters that one script has filled have the same keys at the same revisions, and may
-    /// differ only in their values.
+    /// Compares a put from the backup with this member's store at the same revision. The whole key-value pair is
+    /// compared, because clusters filled by the same script have the same keys at the same revisions, and may differ
+    /// only in their values.
     fn compare_with_store(&self, put: StoredChange) -> Result<EffectComparison, Error> {
         let (mut is_equal, pair) = (false, EncodedKeyValue::from_encoded(put.pair));
         let snapshot = self.reader.snapshot();
@@ -327,7 +355,8 @@ impl TimelineMatcher<'_> {
         });
         match visited {
             Ok(_) => Ok(if is_equal { EffectComparison::Equal } else { EffectComparison::Different }),
-            // A compaction keeps the pair, unless its key has changed since.
+            // The revision is compacted, but the store still has the key-value pair unless the key was changed again
+            // before the compaction.
             Err(mvcc::Error::Compacted) => {
                 let key = pair.decode().map(|pair| pair.key).unwrap_or_default();
                 let kept = snapshot.previous(&key, Revision(put.at.main.0 + 1))?;
@@ -338,7 +367,8 @@ impl TimelineMatcher<'_> {
     }
 }
 
-/// Entries without effects prove nothing, because any two young clusters have the same ones, such as a leader's first.
+/// Compares entries from the backup with the same entries in this member's buffer. Matching entries without effects
+/// prove nothing, because any two new clusters share such entries, for example a leader's initial empty entry.
 fn compare_with_buffer(entries: &[(RestorePoint, Bytes)], buffered: &BufferedEntries) -> EffectComparison {
     let Some((first, _)) = entries.first() else { return EffectComparison::Unknown };
     let mut local = buffered.entries_from(first.index);

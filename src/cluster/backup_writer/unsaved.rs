@@ -1,8 +1,9 @@
-//! Keeps the entries that the target has not taken from a clean stop to the next start. So a restart during an outage,
-//! as for new credentials, leaves no gap. A file that does not fit the store is ignored.
+//! Carries the entries that are not yet in the backup from a clean shutdown to the next startup, in a local file. A
+//! restart during an outage of the target, for example to install new credentials, therefore leaves no gap. A file that
+//! does not match the store is ignored.
 //!
 //! ```text
-//! head as JSON | LF | entries, as in a segment | CRC-32C of all before it, little endian
+//! header as JSON | LF | entries, as in a segment | CRC-32C of all preceding bytes, little endian
 //! ```
 
 use std::fs;
@@ -20,7 +21,8 @@ const FILE: &str = "backup.unsaved";
 
 pub(crate) struct UnsavedFile {
     path: PathBuf,
-    /// That of the data directory. Another cluster may reach the same position with other entries.
+    /// The data directory's random ID. It ties the file to this member, because another cluster may reach the same raft
+    /// position with different entries.
     incarnation: u64,
 }
 
@@ -37,7 +39,7 @@ impl UnsavedFile {
         Self { path: directory.join(FILE), incarnation }
     }
 
-    /// Returns whether there were entries to keep.
+    /// Writes the buffered entries to the file. Returns `false`, without writing, if there are none.
     pub(super) fn save(&self, buffer: &EntryBuffer) -> io::Result<bool> {
         let buffered = buffer.snapshot();
         let (start, entries) = (buffered.start, buffered.into_segment(usize::MAX, buffer.end()));
@@ -50,11 +52,11 @@ impl UnsavedFile {
             unreliable: entries.unreliable,
         })?;
         let written = self.write(std::iter::once(Bytes::from(header + "\n")).chain(entries.chunks));
-        // The store may need the room.
+        // Remove a partly written file, because the store may need the disk space.
         written.map(|()| true).inspect_err(|_| self.remove())
     }
 
-    /// Moves the entries into a new buffer.
+    /// Loads the file's entries into a newly created buffer, and deletes the file.
     pub(super) fn load_into(&self, buffer: &EntryBuffer) {
         match fs::read(&self.path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return,
@@ -74,7 +76,7 @@ impl UnsavedFile {
         self.remove();
     }
 
-    /// Also for a member that no longer has a backup.
+    /// Deletes the file if it exists. Also called at startup if the member no longer has a backup configured.
     pub fn remove(&self) {
         if let Some(error) =
             fs::remove_file(&self.path).err().filter(|error| error.kind() != ErrorKind::NotFound)

@@ -1,8 +1,10 @@
-//! Writes the segments of the backup. It has no thread and waits for no input: its owner calls `step`.
+//! Writes the change log segments of the backup. `SegmentWriter` has no thread of its own and does not wait for new
+//! entries: its owner calls `step` periodically.
 //!
-//! Every member has the same committed effects, so any member may write the next segment. Only one can create it.
-//! The leader does so. The others look at the backup now and then, and step in when it makes no progress. That covers
-//! a leader that runs etcd, has no backup, or cannot reach the target.
+//! All members compute the same effects from committed entries, so any member may write the next segment, and the
+//! target lets only one of them create it. Normally the leader writes. The other members poll the target, and take over
+//! when the backup makes no progress. That covers a leader that runs etcd, has no backup configured, or cannot reach
+//! the target.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,24 +19,26 @@ use crate::backup::{
 };
 use crate::state::mvcc::Reader;
 
-/// The longest time between two segments, while there are writes.
+/// Maximum interval between segments while clients are writing.
 const SAVE_INTERVAL: Duration = Duration::from_secs(3);
-/// The same without writes. An empty segment tells a restore that the cluster was quiet, and not the backup dead.
+/// Interval between empty segments while the cluster is idle. They show a restore that nothing changed, as opposed to
+/// the backup having stopped.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
-/// The time between two looks of another member. It steps in at the second look, so within twice this time.
+/// How often a member with unsaved entries polls the target while it is not the writer. It takes over when two
+/// consecutive polls show no progress, so within twice this interval.
 const POLL_INTERVAL: Duration = Duration::from_secs(4);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(90);
-/// A copy begins its timeline after this many looks without progress. If only this member was moved, the others
-/// continue the old one before that.
+/// A member whose data directory looks like a copy starts its own timeline only after this many polls without progress.
+/// If the member was merely moved, its peers continue the old timeline before then.
 const STALLS_FOR_COPY: u32 = 3;
 const MAX_SEGMENT_BYTES: usize = 8 << 20;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// A target that refuses writes costs an upload per attempt. The pause between attempts is therefore this fraction
-/// of the time for which they have failed, up to `MAX_UPLOAD_PAUSE`.
+/// Each retry against a target that rejects writes costs an upload. The delay between retries is therefore the time
+/// since the first rejection divided by this number, up to `MAX_UPLOAD_PAUSE`.
 const UPLOAD_BACKOFF_DIVISOR: u32 = 10;
 const MAX_UPLOAD_PAUSE: Duration = Duration::from_secs(30);
 
-/// One member's part in writing the log. All durations in it are readings of the uptime.
+/// One member's state machine for writing the backup's change log. All its instants are readings of the host's uptime.
 pub(crate) struct SegmentWriter {
     archive: Archive,
     recorder: Arc<Recorder>,
@@ -45,41 +49,45 @@ pub(crate) struct SegmentWriter {
     retention: Duration,
     segment_bytes: usize,
     phase: Phase,
-    /// The end of the pause after a failure.
+    /// After a failure, `step` does nothing before this uptime.
     not_before: Duration,
-    /// The timeline and number of the last segment that the target has refused, and when it first did.
+    /// The timeline and number of the last segment that the target rejected, and the uptime of its first rejection.
     refused: Option<((u64, u64), Duration)>,
     backup_state: Option<BackupState>,
-    /// The note is written once after each start, because that of an earlier release does not show a copy.
+    /// Whether the backup state file has been written since startup. It is written once even if unchanged, because a
+    /// file from an earlier release lacks the fingerprint that detects copies.
     is_state_persisted: bool,
     lineage: MemberLineage,
-    /// The digest of the newest known segment, and since when it is known.
+    /// Digest of the newest known segment, and the uptime at which this member learned of it. Used to advance the
+    /// timeline's running time.
     head_known_since: (String, Duration),
 }
 
 enum Phase {
-    /// The target has not yet shown that it lets only one writer create an object.
+    /// This member has not yet verified that the target lets only one writer create an object.
     Untested,
-    /// Another member writes, or the place of the next segment is unknown. A leader leaves this phase at once.
+    /// Another member is writing, or this member does not know where the next segment belongs. A leader leaves this
+    /// phase immediately, unless its data directory is a copy.
     Polling(Option<PollResult>),
-    /// This member writes, until it fails or another one is first.
+    /// This member writes the segments, until a write fails or another member creates a segment first.
     Writing { head: Segment, saved_at: Duration },
 }
 
-/// The result of a look at the backup.
+/// What a member found when it last polled the backup target.
 struct PollResult {
     at: Duration,
     continuation: Continuation,
     has_unsaved: bool,
-    /// The number of looks before it with the same result.
+    /// Number of consecutive earlier polls that had the same result.
     stalls: u32,
 }
 
-/// The moment with which a series of segments ends.
+/// The restore point up to which `SegmentWriter::save` writes segments.
 #[derive(Clone, Copy)]
 struct Goal {
     point: RestorePoint,
-    /// No later entry was committed at the time of `moment`. This counts if the segment has no entry with its own time.
+    /// Whether a read barrier confirmed that `point` was the latest state at its timestamp, and the clock was reliable.
+    /// Determines whether an empty segment gets a reliable timestamp.
     is_confirmed: bool,
 }
 
@@ -88,7 +96,7 @@ impl SegmentWriter {
         let BackupWriterParts { archive, retention, cluster, lineage, host, reader, metrics, start, memory } =
             parts;
         let (backup_state, segment_bytes) = (host.read_backup_state(), (memory / 8).min(MAX_SEGMENT_BYTES));
-        // Reading a segment takes its size three times: as stored, decrypted, and decompressed.
+        // Reserve three times the segment size for reading a segment: as stored, decrypted and decompressed.
         let recorder = Arc::new(Recorder::new(host.clone(), &start, memory - 3 * segment_bytes));
         let monitor = BackupMonitor::new(recorder.clone(), metrics);
         Self {
@@ -118,7 +126,7 @@ impl SegmentWriter {
         &self.monitor
     }
 
-    /// Does the work that is due. Failures are reported, and the work is repeated later.
+    /// Performs the backup work that is due. Failures are reported, and the work is retried in a later call.
     pub fn step(&mut self) {
         if self.uptime() < self.not_before {
             return;
@@ -135,17 +143,18 @@ impl SegmentWriter {
         });
     }
 
-    /// Saves the entries that are left at a stop.
+    /// Saves the remaining buffered entries at shutdown, and waits for a full backup that is in progress.
     pub fn finish(&mut self) {
-        // If members stop together, another one may win the next segment with fewer entries than this one has. This one
-        // then looks again, and saves what is left.
+        // If several members shut down together, a peer may create the next segment first, with fewer entries than this
+        // member has. In that case, poll again and save the remainder.
         for _ in 0..4 {
             if self.recorder.buffer.has_unsaved() {
                 self.change_phase(Self::save_remaining);
             }
         }
         self.maintenance.wait_for_full_backup();
-        // A member that stops in its first second has not seen any segment of its cluster yet.
+        // A member that shuts down right after its first startup has not yet seen any segment of its cluster, so assume
+        // that there is no full backup.
         if self.backup_state.is_none() && self.recorder.buffer.has_unsaved() {
             self.monitor.set_has_full_backup(false);
         }
@@ -155,7 +164,8 @@ impl SegmentWriter {
         if self.recorder.host.has_diverged() {
             return self.maintenance.resign();
         }
-        // After a failure, the segment may exist or not, and others may have continued. So the member looks again.
+        // If the work fails, the segment may or may not exist, and peers may have continued the change log. The member
+        // must then poll the target again.
         let after_failure = match self.phase {
             Phase::Untested => Phase::Untested,
             _ => Phase::Polling(None),
@@ -163,7 +173,7 @@ impl SegmentWriter {
         let phase = std::mem::replace(&mut self.phase, after_failure);
         match work(self, phase) {
             Ok(phase) => self.phase = phase,
-            // Another member was first.
+            // Another member created the segment first.
             Err(Error::Archive(backup::Error::Exists(_))) => {}
             Err(Error::Consensus(error)) => {
                 tracing::debug!(%error, "the backup is waiting for the other members");
@@ -177,7 +187,7 @@ impl SegmentWriter {
         }
     }
 
-    /// Called when the target has refused a segment. Delays the next attempt, and prunes in case the target is full.
+    /// Handles a segment that the target rejected: delays the next attempt, and prunes in case the target is full.
     fn back_off(&mut self, segment: (u64, u64), previous: &Segment) -> Result<(), Error> {
         let now = self.uptime();
         let since = self.refused.filter(|(refused, _)| *refused == segment).map_or(now, |(_, since)| since);
@@ -193,8 +203,8 @@ impl SegmentWriter {
         Ok(Phase::Polling(None))
     }
 
-    /// Refuses a folder that has lost this member's backup, because its volume is probably not mounted. Objects there
-    /// would fill the wrong disk, and be hidden by the next mount.
+    /// Fails if the target directory no longer contains this member's backup, because its volume is probably not
+    /// mounted. Objects written there would fill the wrong disk, and be hidden by the next mount.
     fn check_mounted(&self) -> Result<(), Error> {
         match &self.backup_state {
             Some(backup_state) if self.archive.is_backup_missing(backup_state.timeline)? => {
@@ -204,8 +214,9 @@ impl SegmentWriter {
         }
     }
 
-    /// Refuses to write without a key if the backup once had one. Only the note can tell: the target may have been
-    /// emptied, or a member of an earlier release may have written its newest segments without encryption.
+    /// Fails if this member has no encryption key although it has seen the backup use one. Only the persisted backup
+    /// state can show this, because the target may have been emptied, or a member running an earlier release may have
+    /// written the newest segments unencrypted.
     fn check_key(&self) -> Result<(), Error> {
         match self.backup_state.as_ref().and_then(|backup_state| backup_state.key.clone()) {
             Some(key) if self.archive.key_id().is_none() => Err(Error::MissingKey(key)),
@@ -213,7 +224,8 @@ impl SegmentWriter {
         }
     }
 
-    /// Learns what other members have saved. Steps in if none has made progress since the last look.
+    /// Polls the target, if a poll is due, to learn what peers have saved. Takes over as the writer if the backup has
+    /// made no progress since the last poll.
     fn poll(&mut self, last: Option<PollResult>) -> Result<Phase, Error> {
         self.maintenance.resign();
         let interval = if self.recorder.buffer.has_unsaved() { POLL_INTERVAL } else { IDLE_POLL_INTERVAL };
@@ -237,8 +249,8 @@ impl SegmentWriter {
     }
 
     fn take_over(&mut self, continuation: Continuation) -> Result<Phase, Error> {
-        // Buffered entries are committed, so even a member without a leader may save them. An empty segment or a new
-        // run says "this is the state now", which a leader must confirm.
+        // Buffered entries are committed, so even a member without a leader may save them. An empty segment or the
+        // start of a new run asserts that its state is current, which requires a read barrier.
         let has_entries = continuation.head().is_some() && self.recorder.buffer.has_unsaved();
         let goal = if has_entries { self.buffered_goal() } else { self.confirmed_goal()? };
         let saved_at = self.uptime();
@@ -247,7 +259,7 @@ impl SegmentWriter {
 
     fn write(&mut self, mut head: Segment, mut saved_at: Duration) -> Result<Phase, Error> {
         let (buffer, now) = (&self.recorder.buffer, self.uptime());
-        // A burst must not overflow the buffer before the next interval.
+        // Save early during a burst of writes, which could overflow the buffer before the next interval.
         let is_filling = buffer.bytes() >= self.segment_bytes / 2;
         let goal = if buffer.has_unsaved() {
             (is_filling || now >= saved_at + SAVE_INTERVAL).then(|| self.buffered_goal())
@@ -259,8 +271,9 @@ impl SegmentWriter {
         }
         let running_time = self.running_time(&head);
         if self.maintenance.needs_full_backup(&head, running_time)? {
-            // A base is the state at the end of a segment. So the state is captured first, and a segment is cut to end
-            // there. Winning that segment also makes this member the only one that writes its base.
+            // A full backup must be the state at the exact end of a segment, so capture the state first and then write
+            // a segment that ends there. Creating that segment also makes this member the only one that writes its full
+            // backup.
             let (confirmed, state) = (self.confirmed_goal()?, self.recorder.host.capture_state()?);
             let point = RestorePoint::new(state.position(), state.revisions().0, confirmed.point.time);
             head = self.save(Continuation::Unbroken(head), Goal { point, ..confirmed })?;
@@ -275,7 +288,8 @@ impl SegmentWriter {
             Phase::Polling(last_poll) => self.find_continuation(last_poll.as_ref())?,
             Phase::Writing { head, .. } => Continuation::Unbroken(head),
         };
-        // After a gap, the rest is useless without a base.
+        // Save only if the change log can be continued without a gap. Entries after a gap cannot be restored without a
+        // new full backup.
         if continuation.head().is_some() && self.recorder.buffer.has_unsaved() {
             self.save(continuation, self.buffered_goal())?;
         }
@@ -286,7 +300,7 @@ impl SegmentWriter {
         Goal { point: self.recorder.buffer.end(), is_confirmed: false }
     }
 
-    /// The state of the cluster now, as the leader confirms it.
+    /// Returns a goal for the cluster's current state, confirmed by a read barrier.
     fn confirmed_goal(&self) -> Result<Goal, Error> {
         let now = self.recorder.now();
         self.recorder.catch_up()?;
@@ -317,7 +331,7 @@ impl SegmentWriter {
         self.check_key().map(|()| continuation)
     }
 
-    /// Notes the newest segment of this cluster.
+    /// Records `segment` as this cluster's newest segment, and persists its timeline and key ID if they have changed.
     fn record_head(&mut self, segment: &Segment) {
         if self.head_known_since.0 != segment.digest {
             self.head_known_since = (segment.digest.clone(), self.uptime());
@@ -336,24 +350,28 @@ impl SegmentWriter {
         }
     }
 
-    /// The running time of the timeline now. `newest` is the segment that this member has learned of last.
+    /// Returns the timeline's current running time: that of `newest` plus the uptime since this member learned of it.
+    /// `newest` must be the segment that was last passed to `record_head`.
     fn running_time(&self, newest: &Segment) -> i64 {
         newest.running_time().saturating_add(micros(self.uptime().saturating_sub(self.head_known_since.1)))
     }
 
-    /// Writes segments, at least one, until one ends with the goal. Returns that one.
+    /// Writes one or more segments, until one ends at `goal`. Returns the last segment.
     fn save(&mut self, mut continuation: Continuation, goal: Goal) -> Result<Segment, Error> {
         loop {
             let (previous, (timeline, number)) = (continuation.previous(), continuation.next());
-            // The target may have been emptied, or this member may have slept until its place was pruned.
+            // Check that the preceding segment still exists. The target may have been emptied, or this member may have
+            // been suspended for so long that the segment was pruned.
             if previous.is_some() && !self.archive.has_segment(timeline, number - 1)? {
                 return self.check_mounted().and(Err(Error::HeadLost(timeline)));
             }
             let (started, buffered) = (self.uptime(), self.recorder.buffer.snapshot());
-            // The run continues only if the buffer begins where the log ends. Otherwise entries were lost in between.
+            // Continue the current run only if the buffer starts where the change log ends. If it does not, entries
+            // were lost in between, and this segment starts a new run.
             let run = continuation.head().filter(|head| head.header.end.index == buffered.start.index);
             let run = run.map_or(number, |head| head.header.run);
-            // A refused segment is retried with the smallest size. Otherwise each attempt would compress and upload more.
+            // Retry a rejected segment at the minimum size, so that each attempt does not compress and upload more than
+            // the last.
             let is_retry = self.refused.is_some_and(|(refused, _)| refused == (timeline, number));
             let entries = buffered.into_segment(if is_retry { 0 } else { self.segment_bytes }, goal.point);
             let header = self.header(&continuation, run, &entries, goal)?;
@@ -441,8 +459,8 @@ impl SegmentWriter {
         };
         let reliable_points = entries.restore_points().filter(|after| entry_times.is_reliable(after.index));
         times.continue_from(previous, reliable_points.chain(is_end_reliable.then_some(entries.end)));
-        // A setback leaves the list once its segment is pruned, and twice the kept time has passed. It outlasts its
-        // segment, because a clock that was set back also gives wrong times to the later ones.
+        // Drop the oldest clock regression once its segment has been pruned and twice the retention period has passed.
+        // It must outlast its segment, because a clock that was set back also gives wrong timestamps to later segments.
         if let (Some(previous), Some(oldest)) = (previous, times.clock_regressions.first())
             && running_time.saturating_sub(oldest.running_time) / 2 > micros(self.retention)
             && !self.archive.has_segment(previous.timeline, oldest.segment)?

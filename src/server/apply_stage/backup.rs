@@ -13,20 +13,22 @@ use crate::config::{BackupConfig, BackupLocation, Config};
 use crate::server::Error;
 use crate::storage::datadir::{self, DataDir, DataDirPaths, PathUse};
 
-/// At 30 MB of writes a second, the buffer then bridges a target that stalls for some seconds.
+/// Upper limit for the backup writer's memory. At 30 MB of writes per second, it covers a target that stalls for
+/// several seconds.
 const MAX_MEMORY_BYTES: usize = 256 << 20;
 
-/// A backup whose settings are valid.
+/// A continuous backup whose settings have been validated, ready to be started.
 pub struct CheckedBackup {
     archive: Archive,
     config: BackupConfig,
-    /// See `TimelineOrigin::founders`.
+    /// Hash of the cluster token and the initial peer URLs, which is recorded in new timelines.
     initial_cluster_hash: u64,
     peer_urls: String,
 }
 
 impl CheckedBackup {
-    /// `None` without a backup. A target that cannot be reached is no error, because the server must start without it.
+    /// Validates the backup settings, and returns `None` if no backup is configured. An unreachable target is not an
+    /// error, because the server must be able to start without it.
     ///
     /// # Errors
     /// The key file or the settings of S3 are wrong, or a new backup's path includes shell syntax.
@@ -42,7 +44,8 @@ impl CheckedBackup {
         let opened = Archive::open(&config.location, config.key_file.as_deref(), &config.variables);
         let archive =
             opened.map_err(|error| Error::startup_refused(format!("cannot use the backup: {error}")))?;
-        // Turning peer TLS on makes no copy.
+        // The peer URLs are used to detect a copied data directory. Normalize their scheme, so that enabling peer TLS
+        // does not look like a copy.
         let mut urls: Vec<String> = server
             .member
             .advertise_peer_urls
@@ -60,7 +63,7 @@ impl CheckedBackup {
 }
 
 impl ApplyStage {
-    /// Starts the backup, if there is one.
+    /// Starts the backup writer, if a backup is configured.
     ///
     /// # Errors
     /// `Thread`.
@@ -99,8 +102,10 @@ impl ApplyStage {
     }
 }
 
-/// A value such as `"/backup"` or `$HOME/backup` is a relative path, so in a container the backup would be on the data
-/// volume. Only a first start is refused, because an existing member or backup may already depend on that path.
+/// Checks `--backup-to` for unexpanded shell syntax. A value such as `"/backup"` (with the quotes) or `$HOME/backup` is
+/// a relative path, so in a container the backup would end up on the data volume. Startup fails only if neither the
+/// member's data nor the backup directory exists yet, because an existing member or backup may already depend on that
+/// path.
 fn check_shell_syntax(config: &BackupConfig, data_dir: &Path) -> Result<(), Error> {
     let (BackupLocation::Directory(directory), Some(syntax)) = (&config.location, config.shell_syntax) else {
         return Ok(());

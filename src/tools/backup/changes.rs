@@ -1,4 +1,5 @@
-//! `decklog backup changes`: when keys, users and roles changed. Values are not shown, because they may be secret.
+//! `decklog backup changes`, which lists when keys, users and roles changed. Values are not shown, because they may be
+//! secret.
 
 use std::ffi::OsString;
 
@@ -40,7 +41,7 @@ pub(super) fn run(backup: &OpenBackup, filter: &ChangeFilter) -> Result<(), Erro
 }
 
 impl ChangeFilter {
-    /// Returns the number of faults.
+    /// Prints the matching changes of one timeline. Returns the number of defective segments.
     fn show(&self, backup: &OpenBackup, timeline: &Timeline) -> Result<usize, Error> {
         let (archive, summary) = (&backup.archive, &backup.summary);
         let restore_target = |point: RestorePoint| {
@@ -134,9 +135,11 @@ impl ChangeFilter {
     }
 }
 
-/// The kind of each change, and the name of its user or role.
+/// Describes the changes to the auth table in one entry: yields the kind of each change, and the name of its user or
+/// role.
 ///
-/// Each command ends with the row of the switch. If it has no other row, it has turned that switch.
+/// Every auth command ends by writing the row that records whether authentication is enabled. A command that writes no
+/// other row has therefore enabled or disabled authentication.
 fn user_changes(rows: &[TableWrite]) -> impl Iterator<Item = (String, Option<&[u8]>)> {
     rows.iter().enumerate().filter_map(|(index, row)| {
         let kind = if row.value.is_some() { "written" } else { "deleted" };

@@ -1,4 +1,5 @@
-//! Finds the moment that the user wants. Where the cluster or the moment is in doubt, it names the candidates and stops.
+//! Finds the restore point that the user requested. If the timeline or the restore point is ambiguous, fails with an
+//! error that lists the candidates.
 
 use super::OpenBackup;
 use super::times::{self, describe_point};
@@ -8,10 +9,12 @@ use crate::backup::{
 };
 use crate::tools::terminal;
 
-/// The clock of this machine may be this many microseconds behind those of the members.
+/// This machine's clock may lag the members' clocks by this many microseconds before their timestamps count as being in
+/// the future.
 const LOCAL_CLOCK_TOLERANCE: i64 = 60 * CLOCK_TOLERANCE;
 const BY_REVISION: &str = "find the revision with decklog backup changes, and pass it as --revision";
 
+/// How the user selected a restore point: by default, or with `--revision`, `--time` or `--point`.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum PointSelector {
     Latest,
@@ -63,7 +66,7 @@ pub(super) enum Error {
     WrongClock { defect: String, found: Option<i64> },
 }
 
-/// Tells what is left before a fault.
+/// Describes the last usable restore point before a defect or gap, for a message.
 pub(super) fn describe_last_point(last: Option<&RestorePoint>) -> String {
     match last {
         Some(last) => format!("the last restore point before it is {}", describe_point(last)),
@@ -71,7 +74,7 @@ pub(super) fn describe_last_point(last: Option<&RestorePoint>) -> String {
     }
 }
 
-/// The candidate, if there is no other one.
+/// Returns the only candidate timeline, or an error that lists the candidates if there is not exactly one.
 pub(super) fn only_one(candidates: Vec<&Timeline>) -> Result<&Timeline, Error> {
     match candidates.as_slice() {
         [only] => Ok(only),
@@ -81,7 +84,8 @@ pub(super) fn only_one(candidates: Vec<&Timeline>) -> Result<&Timeline, Error> {
     }
 }
 
-/// The setbacks of a timeline, each with its description. A log that ends in the future has one at its end.
+/// Returns a timeline's clock regressions (timestamps that go backwards), each with a description. A change log that
+/// ends in the future is reported as a regression from its end to the current time.
 pub(super) fn clock_regressions(
     backup: &OpenBackup,
     timeline: &Timeline,
@@ -90,7 +94,8 @@ pub(super) fn clock_regressions(
     let found = backup.archive.clock_regressions(timeline, &|| spinner.tick());
     spinner.finish_and_clear();
     let is_future = |point: &RestorePoint| point.time > backup.now.saturating_add(LOCAL_CLOCK_TOLERANCE);
-    // A time in the future was certainly the wrong one, so it does no harm once it is pruned.
+    // If the time before a regression is still in the future, that time was the wrong one, so the regression is
+    // harmless once its segment has been pruned.
     let matters = |regression: &ClockRegression| {
         regression.segment >= timeline.first_segment || !is_future(&regression.before)
     };
@@ -110,7 +115,8 @@ pub(super) fn clock_regressions(
 }
 
 impl PointSelector {
-    /// Reads the backup up to the moment.
+    /// Replays the backup up to the selected restore point. Returns the state, and the restore target for a new cluster
+    /// that starts with it.
     pub fn find(self, backup: &OpenBackup) -> Result<(Replay, RestoreTarget), Error> {
         if matches!(self, Self::Time(time) if time > backup.now.saturating_add(CLOCK_TOLERANCE)) {
             return Err(Error::Future);
@@ -137,7 +143,7 @@ impl PointSelector {
         }
     }
 
-    /// Whether a replay that has not reached a bound ends with this moment.
+    /// Checks whether a replay that ran out of segments ended exactly at the selected restore point.
     fn is_end_of(self, replay: &Replay) -> bool {
         let RestorePoint { index, revision, .. } = replay.point;
         match self {
@@ -148,7 +154,8 @@ impl PointSelector {
         }
     }
 
-    /// A timeline that is quiet, stalled or pruned stays a candidate. Otherwise another cluster would answer for it.
+    /// Determines the timeline to restore from. A timeline remains a candidate even if it is idle, stalled or pruned at
+    /// the selected point, so that another cluster's data is not silently restored instead.
     pub fn timeline(self, backup: &OpenBackup) -> Result<&Timeline, Error> {
         let (chosen, mut candidates): (Vec<&Timeline>, _) =
             (backup.selected_timelines().collect(), Vec::new());
@@ -198,7 +205,8 @@ impl PointSelector {
                 },
             );
         };
-        // The same revision may have other users or leases after a gap. Only a point names one state.
+        // After a gap, the same revision may have different users or leases. So do not fall back to a full backup
+        // before the gap, unless `--point` specifies exactly the state that was reached.
         let is_after_gap = timeline
             .spans
             .iter()
@@ -211,7 +219,8 @@ impl PointSelector {
             terminal::print_error(&format!("Warning: {defect}; using an earlier full backup"));
         }
         let last = replay.point;
-        // A base that cannot be read may be the one that would end the gap.
+        // If the span ends at a gap, report an unreadable full backup instead, because it may be the one that would end
+        // the gap.
         let defective_full_backup =
             timeline.defects.last().filter(|_| span.last_segment < timeline.last_segment);
         match replay.broken_by.as_ref().or(span.broken_by.as_ref()).or(defective_full_backup) {
@@ -237,7 +246,8 @@ impl PointSelector {
     }
 }
 
-/// The timeline that founders would restore, too.
+/// Returns the newest timeline if initial members would also restore it automatically. If the backup is in doubt, fails
+/// with a list of the candidates.
 fn newest_timeline(backup: &OpenBackup) -> Result<&Timeline, Error> {
     let RestoreChoice::Doubt { reasons, .. } = backup.summary.choose(backup.initial_cluster_hash, None)
     else {
@@ -265,8 +275,8 @@ fn newest_timeline(backup: &OpenBackup) -> Result<&Timeline, Error> {
     )))
 }
 
-/// The timeline that has a time, if the candidates are one cluster before and after its recoveries, by the same rule as
-/// for the newest moment. `None` leaves the choice to the user.
+/// Returns the one candidate timeline that covers `time`, provided that the candidates are the same cluster before and
+/// after its recoveries, by the rule used for the latest restore point. Returns `None` if the user must choose.
 fn successive_timeline_at<'a>(
     backup: &OpenBackup,
     candidates: &[&'a Timeline],
@@ -285,7 +295,8 @@ fn successive_timeline_at<'a>(
         if !clock_regressions(backup, timeline)?.is_empty() {
             return Ok(None);
         }
-        // The newest one may still grow. If it ends too early, its replay says so.
+        // The newest timeline may still be growing, so it also covers times after its end. If it ends too early, the
+        // replay reports that.
         if first.time <= time && (time <= end.time || index + 1 == candidates.len()) {
             covering.push(*timeline);
         }
@@ -293,7 +304,8 @@ fn successive_timeline_at<'a>(
     Ok(covering.pop().filter(|_| covering.is_empty()))
 }
 
-/// The ways forward from a fault. `last` has been read, so its point works.
+/// Returns advice on how to proceed after a defect or gap. `last` is the last restore point that was replayed
+/// successfully, so it is safe to suggest.
 fn advice(backup: &OpenBackup, timeline: &Timeline, last: Option<RestorePoint>) -> String {
     let target = last.map(|last| {
         backup.summary.restore_target(timeline.number, &last).bumped(backup.summary.unknown_revision_bump())
@@ -302,8 +314,8 @@ fn advice(backup: &OpenBackup, timeline: &Timeline, last: Option<RestorePoint>) 
     format!("{}{flag}; --rescue skips missing objects", describe_last_point(last.as_ref()))
 }
 
-/// A replay has the state at a time only if the sure times on both sides of its end can be trusted, and no write is
-/// between them.
+/// Checks that a replay really has the state at `time`. The reliable timestamps on either side of its end must not
+/// overlap a clock regression, and no write with an unreliable timestamp may lie between them.
 fn check_time(
     time: i64,
     replay: Result<Replay, Error>,
@@ -326,7 +338,8 @@ fn check_time(
     Ok(replay)
 }
 
-/// Each restore raises the revision into another step, so only there can a timeline have it.
+/// Checks whether a timeline may contain `revision`. Each restore bumps the revision to a new multiple of
+/// `REVISION_STEP`, so a timeline can only have revisions in the steps that it covers.
 fn may_have_revision(timeline: &Timeline, revision: i64) -> bool {
     timeline.extent().is_none_or(|(first, end)| {
         (first.revision / REVISION_STEP..=end.revision.saturating_add(REVISION_STEP / 2) / REVISION_STEP)
@@ -334,7 +347,8 @@ fn may_have_revision(timeline: &Timeline, revision: i64) -> bool {
     })
 }
 
-/// Whether the cluster was new or just restored when its timeline began, and that was after `time`.
+/// Checks whether a timeline's cluster provably did not exist at `time`: the timeline starts later, with a cluster that
+/// was new or just restored.
 fn started_after(timeline: &Timeline, time: i64) -> bool {
     timeline.spans.first().map(|span| &span.full_backups[0].header).is_some_and(|header| {
         let has_no_writes = header.end.revision == 1 || header.end.revision % REVISION_STEP == 0;

@@ -1,4 +1,4 @@
-//! The findings of `backup list` and `backup verify`, as lines or as JSON.
+//! Formats the findings of `decklog backup list` and `decklog backup verify`, as text or JSON.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -12,9 +12,9 @@ use crate::tools::output::OutputArguments;
 use crate::tools::table;
 
 pub(super) enum BackupFinding<'a> {
-    /// The following findings are about this timeline.
+    /// Starts a timeline's section: the findings that follow refer to it.
     Timeline(&'a Timeline),
-    /// Moments that can be restored.
+    /// An unbroken range of restore points.
     Span(&'a Span),
     Remark(RemarkKind, &'a str),
 }
@@ -28,7 +28,8 @@ pub(super) enum RemarkKind {
     Passed,
 }
 
-/// Prints lines at once, because a check may take long. JSON is printed at the end.
+/// Prints findings. Text is printed immediately, because a check may take long, while JSON is collected and printed at
+/// the end.
 pub(super) struct FindingPrinter {
     output: OutputArguments,
     timelines: RefCell<Vec<Value>>,
@@ -46,7 +47,8 @@ impl FindingPrinter {
         let mut timelines = self.timelines.borrow_mut();
         let (list, item) = match finding {
             BackupFinding::Timeline(timeline) => {
-                // A check begins again if the server has pruned the timeline meanwhile.
+                // Replace an earlier section for the same timeline. `verify` starts over if the server prunes the
+                // timeline during the check.
                 timelines.pop_if(|last| last["timeline"] == timeline.number);
                 let (number, cluster) = (timeline.number, cluster_of(timeline));
                 return timelines
@@ -61,7 +63,7 @@ impl FindingPrinter {
         items.expect("a timeline comes before its findings").push(item);
     }
 
-    /// Fails if there are faults.
+    /// Prints the collected JSON, if requested, and fails if `faults` is not zero.
     pub fn finish(self, faults: usize) -> Result<(), Error> {
         let report = json!({ "ok": faults == 0, "timelines": self.timelines.into_inner() });
         let printed = super::print(&self.output.render(String::new, || report));

@@ -1,4 +1,4 @@
-//! `decklog backup list`: the moments that can be restored, as far as names and heads show it.
+//! `decklog backup list`, which shows the available restore points as determined from object names and headers.
 
 use super::choice::describe_last_point;
 use super::findings::RemarkKind::{Fault, Gap, Note};
@@ -7,7 +7,7 @@ use super::{Error, OpenBackup};
 use crate::backup::{Archive, Span, Timeline};
 use crate::tools::output::OutputArguments;
 
-/// Follows a fault that makes the newest writes useless.
+/// Advice appended to a fault that prevents restoring the newest writes.
 pub(super) const REMEDY: &str = "to protect the running cluster again, run decklog backup request-base";
 
 pub(super) fn run(backup: &OpenBackup, output: OutputArguments) -> Result<(), Error> {
@@ -19,7 +19,7 @@ pub(super) fn run(backup: &OpenBackup, output: OutputArguments) -> Result<(), Er
     printer.finish(faults)
 }
 
-/// Returns the number of faults.
+/// Passes a timeline's ranges of restore points, gaps and faults to `emit`. Returns the number of faults.
 pub(super) fn show(timeline: &Timeline, emit: &dyn Fn(BackupFinding<'_>)) -> usize {
     emit(BackupFinding::Timeline(timeline));
     let mut faults = timeline.defects.len();
@@ -55,8 +55,9 @@ pub(super) fn show(timeline: &Timeline, emit: &dyn Fn(BackupFinding<'_>)) -> usi
     faults
 }
 
-/// The way to read a span. With a key file, that refuses objects without encryption, because a writer without the key
-/// could have planted them. A span from before the backup got its key is read without the file, as its restore must be.
+/// Returns the `Archive` with which to read `span`. An archive with a key file rejects unencrypted objects, because a
+/// writer without the key could have planted them. A span from before encryption was enabled is therefore read without
+/// the key file, as a restore of it must be.
 pub(super) fn reader_for(backup: &OpenBackup, timeline: &Timeline, span: &Span) -> Archive {
     let is_encrypted = |span: &Span| span.full_backups[0].key.is_some();
     let is_before_key = match timeline.spans.iter().find(|other| is_encrypted(other)) {
@@ -69,7 +70,8 @@ pub(super) fn reader_for(backup: &OpenBackup, timeline: &Timeline, span: &Span) 
     if is_before_key { backup.archive.without_keys() } else { backup.archive.clone() }
 }
 
-/// With a key file, tries it on the newest base of each span. Returns the number of faults.
+/// If a key file was given, checks that it decrypts the manifest of each span's newest full backup. Returns the number
+/// of faults.
 fn check_keys(backup: &OpenBackup, timeline: &Timeline, printer: &FindingPrinter) -> Result<usize, Error> {
     let mut faults = 0;
     for span in timeline.spans.iter().filter(|_| backup.archive.key_id().is_some()) {

@@ -1,5 +1,6 @@
-//! `decklog open`: serves a snapshot file or a moment of a backup as a temporary copy. The copy is an ordinary single
-//! member within this process, restored into a private folder. It listens only on a socket in that folder.
+//! `decklog open`, which serves a temporary copy of a snapshot file or of a restore point in a backup. The copy is an
+//! ordinary single member that runs in this process and is restored into a private directory. It listens only on a Unix
+//! socket in that directory.
 
 mod directory;
 mod restore;
@@ -28,7 +29,8 @@ use crate::wire::etcdserverpb::RangeRequest;
 use directory::CopyDirectory;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// The `ETCDCTL_` variables that suit the copy. Others could lead a command to production, or make it insist on TLS.
+/// The `ETCDCTL_` variables that are safe to use with the copy. Others could direct a command to production, or make it
+/// require TLS.
 const KEPT_VARIABLES: [&str; 4] = ["ENDPOINTS", "COMMAND_TIMEOUT", "HEX", "WRITE_OUT"];
 
 /// Serve a temporary copy of a snapshot or restore point for etcdctl and the console. The source is not modified.
@@ -74,14 +76,15 @@ impl OpenCommand {
                 failure = running.failed() => Err(failure.into()),
             };
             CleanupGuard::terminate_child();
-            // The data is deleted next, so a failure to save it does not matter.
+            // The copy is about to be deleted, so a failure to save its data does not matter.
             drop(running.stop().await);
             result
         };
         runtime::block_on(work).map_err(Error::Runtime)?
     }
 
-    /// Reads no variable. An operator's shell may have those of a member, which would make the copy write to its backup.
+    /// Builds the copy's configuration, ignoring environment variables. An operator's shell may have a real member's
+    /// variables, which would make the copy write to that member's backup.
     fn configure(&self, directory: &CopyDirectory) -> Result<Config, config::Error> {
         let endpoint = directory.endpoint();
         let flags = [
@@ -89,7 +92,8 @@ impl OpenCommand {
             format!("--data-dir={}", directory.data_dir().display()),
             format!("--listen-client-urls={endpoint}"),
             format!("--advertise-client-urls={endpoint}"),
-            // Nothing listens there. The default URL could be that of a real member on this machine.
+            // Use a peer URL on which nothing listens, because the default could belong to a real member on this
+            // machine.
             format!("--initial-advertise-peer-urls={endpoint}-unused"),
             format!("--initial-cluster=copy={endpoint}-unused"),
         ];
@@ -104,7 +108,7 @@ impl OpenCommand {
         Ok(*config)
     }
 
-    /// Writes the data directory, and returns its store, with a name for what that holds.
+    /// Writes the copy's data directory. Returns its store, and a description of the source for messages.
     fn restore(&self, config: &Config, directory: &CopyDirectory) -> Result<(OpenedStore, String), Error> {
         let wanted = self.revision.map(PointSelector::Revision).or(self.time.map(PointSelector::Time));
         if let Some(path) = SnapshotFile::path_in(&self.source)? {
@@ -133,7 +137,8 @@ impl OpenCommand {
         Ok((restore::from_replay(config, &backup.archive, &replay)?, name))
     }
 
-    /// Runs the command. Without one, it serves the console until a signal ends the process.
+    /// Runs the user's command against the copy. Without a command, serves the web console until a signal stops the
+    /// process.
     async fn serve(&self, name: &str, endpoint: String) -> Result<ExitCode, Error> {
         let channel = ChannelOptions::from_flags(&TlsArguments::default())?;
         let settings = ClientSettings::new(channel, ClientIdentity::Anonymous);
@@ -149,7 +154,7 @@ impl OpenCommand {
             if self.writable { "writable" } else { "read-only" }
         );
         if let Some((executable, args)) = self.command.split_first() {
-            // Standard output belongs to the command.
+            // Print the summary to standard error, because standard output belongs to the user's command.
             terminal::print_error(&summary);
             return run_command(Command::new(executable).args(args).env("ETCDCTL_ENDPOINTS", endpoint)).await;
         }
@@ -177,7 +182,7 @@ async fn run_command(command: &mut Command) -> Result<ExitCode, Error> {
     let failed = |error| Error::Command(executable.clone().into(), error);
     let wait = CleanupGuard::spawn_child(command).map_err(failed)?;
     let status = spawn_blocking(wait).await.expect("waiting does not panic").map_err(failed)?;
-    // As in shells, a signal gives 128 plus its number.
+    // As in shells, a command killed by a signal yields 128 plus the signal number.
     let code = status.code().or(status.signal().map(|signal| 128 + signal));
     Ok(code.and_then(|code| u8::try_from(code).ok()).map_or(ExitCode::FAILURE, ExitCode::from))
 }

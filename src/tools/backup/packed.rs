@@ -1,6 +1,6 @@
-//! Finds the snapshots in a file that is packed by gzip, zstd, zip or tar, and unpacks one into a temporary folder.
-//! These formats may be nested, as in a `.tar.gz` of the zip files of k3s. Only the content tells them apart, and the
-//! names in an archive are only shown to the user.
+//! Finds the snapshots in a gzip, zstd, zip or tar file, and unpacks one into a temporary directory. The formats may be
+//! nested, as in a `.tar.gz` of k3s's zip files. Formats are detected by content alone, and file names within an
+//! archive are used only in messages.
 
 use std::cell::Cell;
 use std::fs::{self, File};
@@ -16,16 +16,19 @@ use crate::tools::table;
 use crate::tools::temporary::{TemporaryDir, UnsuitableTempDir};
 use crate::tools::terminal::{self, ByteProgress};
 
-/// The beginning of a file that tells its kind.
+/// Number of leading bytes that are read to detect a file's format.
 const HEADER_PROBE_BYTES: u64 = 512;
 const CHUNK_BYTES: usize = 1 << 20;
-/// Unpacking leaves this much space to the other users of the disk.
+/// Unpacking leaves this much free space for other users of the disk.
 const SPARE_BYTES: u64 = 100_000_000;
-/// Each layer has its own buffers, and an archive can be made to contain itself.
+/// Limits the nesting of archives, because each layer has its own buffers and an archive can be crafted to contain
+/// itself.
 const MAX_LAYERS: usize = 8;
-/// The tar crate keeps the long name of a file in memory, whatever its size.
+/// Limits the size of a tar entry's headers, because the `tar` crate keeps a long file name in memory regardless of its
+/// size.
 const MAX_HEADER_BYTES: u64 = 16 << 20;
-/// The user may have meant a file with such a name, so it is not skipped silently.
+/// If a file's name contains one of these but its content is not recognized, the user gets a warning, because it may be
+/// the snapshot that they meant.
 const SNAPSHOT_NAME_HINTS: [&str; 2] = [".db", "snap"];
 
 #[derive(Debug, thiserror::Error)]
@@ -40,17 +43,17 @@ pub(super) enum Error {
     Temporary(#[from] UnsuitableTempDir),
 }
 
-/// A snapshot from a packed file. Dropping this deletes it.
+/// A snapshot that was unpacked into a temporary directory. Dropping this value deletes it.
 pub(super) struct Unpacked {
     pub path: PathBuf,
-    /// For the user, such as `snap.db in backups.tar`.
+    /// The snapshot's name in messages, such as `snap.db in backups.tar`.
     pub name: String,
     _directory: TemporaryDir,
 }
 
 #[derive(Clone, Copy)]
 pub(super) enum FileKind {
-    /// With the size that its header states.
+    /// An etcd database file, with the size in bytes that its header states.
     Snapshot(u64),
     Gzip,
     Zstd,
@@ -58,25 +61,26 @@ pub(super) enum FileKind {
     Tar,
 }
 
-/// One pass through a packed file.
+/// One pass through a compressed file or archive, which lists its snapshots and unpacks one of them.
 struct Search<'a> {
     directory: &'a TemporaryDir,
-    /// The number of the snapshot to unpack. The first one has 1.
+    /// The number of the snapshot to unpack, counting from 1.
     wanted: usize,
-    /// The name and the size of each snapshot so far.
+    /// The name and size of each snapshot found so far.
     found: Vec<(String, u64)>,
-    /// The last file that is named like a snapshot, but is none.
+    /// The last file that is named like a snapshot but was not recognized as one.
     skipped: Option<String>,
 }
 
-/// Fails when it has read the bytes that the cell allows.
+/// A reader that fails once it has read the number of bytes in the cell, which its owner can change between reads.
 struct Limited<'a>(&'a mut dyn Read, &'a Cell<u64>);
 
 /// Reads all members of a gzip file. Like `gunzip`, it ignores the zeros with which some versions of tar pad the file.
 struct GzipMembers<R>(Option<GzDecoder<R>>);
 
 impl FileKind {
-    /// `None` also for what is no readable file. Opening a pipe could block.
+    /// Detects a file's format from its content. Returns `None` for an unknown format, and for anything but a readable
+    /// regular file, because opening a pipe could block.
     pub fn of_file(path: &Path) -> Option<Self> {
         let mut file = path.is_file().then(|| File::open(path))?.ok()?;
         Self::of(&read_head(&mut file).ok()?)
@@ -85,7 +89,7 @@ impl FileKind {
     fn of(head: &[u8]) -> Option<Self> {
         match head {
             [0x1f, 0x8b, ..] => Some(Self::Gzip),
-            // The second is a skippable frame, with which `pzstd` begins.
+            // The second pattern is a skippable zstd frame, with which the output of `pzstd` starts.
             [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => Some(Self::Zstd),
             [b'P', b'K', 3, 4, ..] => Some(Self::Zip),
             _ if head.get(257..262) == Some(b"ustar") => Some(Self::Tar),
@@ -95,7 +99,8 @@ impl FileKind {
 }
 
 impl Unpacked {
-    /// `None` if the file is not packed. Without `entry`, it must have exactly one snapshot.
+    /// Unpacks snapshot number `entry` from a compressed file or archive, or returns `None` if the file is neither.
+    /// Without `entry`, the file must contain exactly one snapshot.
     pub fn of(path: &Path, entry: Option<usize>) -> Result<Option<Self>, Error> {
         let kind = match FileKind::of_file(path) {
             None | Some(FileKind::Snapshot(_)) => return Ok(None),
@@ -135,14 +140,14 @@ impl Search<'_> {
         self.directory.path().join("snapshot")
     }
 
-    /// Searches a file that is inside this many layers.
+    /// Searches one file for snapshots. `layers` is the number of archives and compression layers around it.
     fn search_file(&mut self, reader: &mut dyn Read, name: &str, layers: usize) -> Result<(), Error> {
         let failed = unreadable(name);
         let head = read_head(reader).map_err(&failed)?;
         let Some(kind) = FileKind::of(&head) else {
             let file_name =
                 name.split(" in ").next().and_then(|path| path.rsplit('/').next()).unwrap_or(name);
-            // Checksums and the notes of macOS have such names, too, but they are short.
+            // Ignore short files, because checksum files and macOS metadata files are also named like snapshots.
             if head.len() as u64 == HEADER_PROBE_BYTES
                 && SNAPSHOT_NAME_HINTS.iter().any(|part| file_name.contains(part))
             {
@@ -169,7 +174,8 @@ impl Search<'_> {
                 self.search_file(&mut zstd::Decoder::new(&mut whole).map_err(&failed)?, name, layers + 1)?
             }
             FileKind::Tar => self.search_tar(&mut whole, name, layers + 1)?,
-            // The list of its files is at its end, so it cannot be read as a stream.
+            // A zip file's index is at its end, so it cannot be read as a stream and is saved to a temporary file
+            // first.
             FileKind::Zip => {
                 let path = self.directory.path().join(format!("zip-{layers}"));
                 let file = self.save(&mut whole, name, &path, 0)?;
@@ -177,7 +183,8 @@ impl Search<'_> {
                 self.search_zip(file, name, layers + 1)?;
             }
         }
-        // The layer around it compares its checksum at the end. A database from a data directory has no other one.
+        // Read this file to its end if it held the wanted snapshot, because the enclosing layer verifies its checksum
+        // only there. A database copied from a data directory has no other checksum.
         if (found_before + 1..=self.found.len()).contains(&self.wanted) {
             io::copy(&mut whole, &mut io::sink()).map_err(&failed)?;
         }
@@ -208,7 +215,8 @@ impl Search<'_> {
         Ok(())
     }
 
-    /// Writes the rest of a reader to a new file. That may be longer than `expected_bytes`.
+    /// Copies the rest of `reader` to a new file, and fails if the disk is nearly full. `expected_bytes` is only an
+    /// estimate, which the data may exceed.
     fn save(
         &self,
         reader: &mut dyn Read,
@@ -269,6 +277,6 @@ fn read_head(reader: &mut dyn Read) -> io::Result<Vec<u8>> {
 }
 
 fn unreadable(name: &str) -> impl Fn(io::Error) -> Error {
-    // The messages about a damaged tar header quote its bytes.
+    // Escape the message, because errors about a damaged tar header quote its raw bytes.
     move |error| Error::Unreadable(name.to_owned(), escape_bytes(error.to_string().as_bytes()))
 }

@@ -1,4 +1,4 @@
-//! `decklog restore --rescue`: takes what a damaged backup still has, and names what is missing.
+//! `decklog restore --rescue`, which recovers what is left of a damaged backup and reports what is missing.
 
 use std::collections::BTreeSet;
 
@@ -42,7 +42,7 @@ pub(super) fn find(
     Ok((replay, target))
 }
 
-/// The leases that keys name, and whose grant was in a hole.
+/// Returns the leases that rescued keys refer to, but whose grants were lost.
 fn missing_leases(archive: &Archive, replay: &Replay) -> Result<BTreeSet<i64>, backup::Error> {
     let mut leases = BTreeSet::new();
     archive.read_pairs(replay, &|_| true, &mut |change| {

@@ -1,4 +1,5 @@
-//! `decklog restore`: finds a moment, and makes a data directory or a snapshot of it. `undo` has the third use.
+//! `decklog restore`, which finds a restore point and writes it as a data directory or a snapshot file. Restoring keys
+//! into a running cluster (`--into`) is implemented in `undo`.
 
 use std::path::{Path, PathBuf};
 
@@ -41,8 +42,8 @@ const UNDO_FLAGS: [&str; 7] =
 ]))]
 #[command(group = ArgGroup::new("moment").args(["revision", "time", "point"]))]
 #[command(group = ArgGroup::new("no_member").args(["endpoints", "to_snapshot", "dry_run"]).multiple(true))]
-// clap waives `requires` if the required flag conflicts with a given one. So each flag for a running cluster must also
-// conflict with the other outputs itself.
+// clap waives `requires` if the required flag conflicts with one that was given. So each flag for restoring into a
+// running cluster must itself conflict with the other kinds of output.
 #[command(group = ArgGroup::new("undo").args(UNDO_FLAGS).multiple(true).conflicts_with("to_snapshot").conflicts_with_all(MEMBER_FLAGS))]
 #[command(mut_arg("endpoints", |into| {
     into.long("into").env(None).default_value(None).requires("selection")
@@ -105,7 +106,7 @@ impl RestoreCommand {
             return self.undo().with_file(SnapshotFile::open(&path, self.entry)?, self.revision);
         }
         self.entry.reject_if_set(&self.from)?;
-        // Mistakes are found before the long work.
+        // Validate the output flags before reading the backup, which may take long.
         match &self.to_snapshot {
             Some(file) if file.symlink_metadata().is_ok() => return Err(Error::FileExists(file.clone())),
             None if !is_undo && !self.dry_run => drop(self.member.config()?),
@@ -141,7 +142,7 @@ impl RestoreCommand {
             return Err(Error::UnknownRevisions(timeline));
         }
         let target = target.bumped(self.bump_revision);
-        // No point names a rescued state.
+        // A rescued state cannot be specified with `--point`.
         if !self.rescue {
             self.check_earlier_restores(target, &backup.timelines)?;
             self.show_target(target, &replay, &backup.summary);
@@ -196,12 +197,14 @@ impl RestoreCommand {
         }
     }
 
-    /// Members are often restored one by one, while the first ones already write a timeline. A later member could then
-    /// belong to their cluster, or begin another one from the same moment.
+    /// Checks whether a cluster may already have been restored from the same restore point. Members are often restored
+    /// one by one, while the first ones already write a new timeline. A later member could then either join their
+    /// cluster or start another one, so the user must choose with `--point`.
     fn check_earlier_restores(&self, target: RestoreTarget, timelines: &[Timeline]) -> Result<(), Error> {
         let mut restores = if self.point.is_some() { Vec::new() } else { target.earlier_restores(timelines) };
         if !self.dry_run && self.to_snapshot.is_none() {
-            // With the flags of the member, the id of the cluster tells whether that timeline began at this moment.
+            // Given the member flags, compute the cluster ID that the earlier restore would have produced. It shows
+            // whether that timeline really started from this restore point.
             for (number, earlier) in std::mem::take(&mut restores) {
                 let cluster = format!("{:x}", self.member_config_for(earlier)?.member.cluster_id.0);
                 let head = timelines
@@ -228,7 +231,8 @@ impl RestoreCommand {
         Ok(())
     }
 
-    /// The point becomes a part of the cluster's id. So members with different data refuse each other.
+    /// Returns the configuration of the member to be restored. The restore target is appended to the cluster token and
+    /// thus changes the cluster ID, so members restored with different data reject each other.
     fn member_config_for(&self, target: RestoreTarget) -> Result<Config, Error> {
         let mut member = self.member.clone();
         member.initial_cluster_token += &format!("/{target}");

@@ -1,4 +1,5 @@
-//! The lines that `decklog restore` prints while it works. As JSON, each is an object with a `kind`.
+//! The lines that `decklog restore` prints while it works. With JSON output, each line is an object with a `kind`
+//! field.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use clap::Args;
@@ -14,7 +15,7 @@ pub(super) struct RestoreReport {
 }
 
 impl RestoreReport {
-    /// `fields` is an object.
+    /// Prints `text`, or with JSON output, prints the object `fields` with `kind` and `text` added.
     pub fn line(self, kind: &str, text: &str, mut fields: Value) {
         if !self.output.is_json() {
             return print_line(text);

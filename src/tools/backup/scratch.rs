@@ -1,4 +1,5 @@
-//! Writes the state of a moment into a data directory. That is a member's, or a temporary one to read the state from.
+//! Writes the state at a restore point into a data directory: either a new member's, or a temporary one from which the
+//! state is read back.
 
 use std::time::{Duration, Instant};
 
@@ -12,13 +13,13 @@ use crate::state::snapshot::{IncomingSnapshot, ReceivedSnapshot, SnapshotSource}
 use crate::tools::temporary::TemporaryDir;
 use crate::tools::{terminal, utl};
 
-/// No compaction runs, so the time for reading the state is not limited.
+/// How long the restored state stays pinned for reading. This is effectively unlimited, because no compaction runs.
 const PIN_DURATION: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// A state in a backup, and the revision that it gets.
+/// A backup, a replayed state in it, and the revision at which the restored store starts.
 pub(super) type RestoreInput<'a> = (&'a Archive, &'a Replay, i64);
 
-/// Fills a store, and shows the progress.
+/// Fills a new store with the replayed state, showing a progress bar.
 pub(super) fn fill(
     state: RestoreInput<'_>,
     store: IncomingSnapshot,
@@ -29,7 +30,7 @@ pub(super) fn fill(
     Ok(server::fill_from_backup(state, store, position, members, &|done| bar.set_position(done))?)
 }
 
-/// Restores a state into a temporary folder, and lets `read` have it.
+/// Restores a state into a temporary directory, and calls `read` with a snapshot of the result.
 pub(super) fn with_state<T>(
     temp_dir: &TemporaryDir,
     state: RestoreInput<'_>,

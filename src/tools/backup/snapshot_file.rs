@@ -1,4 +1,5 @@
-//! A snapshot file, plain or packed, or the database of a stopped etcd, as the source of `decklog open` and `decklog restore --into`.
+//! Opens a snapshot file (plain, compressed or in an archive), or the database of a stopped etcd member, as the source
+//! of `decklog open` and `decklog restore --into`.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -22,31 +23,33 @@ pub(super) struct EntryChoice {
     entry: Option<u32>,
 }
 
-/// A file whose digest is right, if it has one.
+/// An open snapshot file whose digest, if it has one, has been verified.
 pub(super) struct SnapshotFile {
     pub state: Restore,
-    /// For the user.
+    /// The snapshot's name in messages.
     pub name: String,
-    /// Keeps etcd from changing its database while that is read.
+    /// Prevents etcd from changing its database while it is being read.
     _lock: Option<File>,
     _unpacked: Option<Unpacked>,
 }
 
 impl EntryChoice {
-    /// For a source that is not packed.
+    /// Fails if `--entry` was given. Called for sources that are not archives.
     pub fn reject_if_set(self, source: impl ToString) -> Result<(), Error> {
         self.entry.map_or(Ok(()), |_| Err(Error::NoArchive(source.to_string())))
     }
 }
 
 impl SnapshotFile {
-    /// The file that a location means, or `None` for a continuous backup.
+    /// Returns the snapshot or etcd database file that `location` refers to, or `None` if it should be read as a
+    /// continuous backup.
     pub fn path_in(location: &BackupLocation) -> Result<Option<PathBuf>, Error> {
         let BackupLocation::Directory(path) = location else { return Ok(None) };
         if !path.metadata().map_err(|error| Error::Io(path.clone(), error))?.is_dir() {
             return Ok(Some(path.clone()));
         }
-        // A member may keep its backup in its data directory.
+        // Check for a backup before checking for a data directory, because a member may keep its backup in its data
+        // directory.
         if path.join(PROBE).exists() {
             return Ok(None);
         }
@@ -63,14 +66,16 @@ impl SnapshotFile {
             None => choice.reject_if_set(path.display()).map(|()| (path, path.display().to_string()))?,
         };
         let lock = utl::lock(path, LOCK_TIMEOUT)?;
-        // Together, both read the disk once. A wrong digest explains any other error.
+        // Verify the digest and parse the file concurrently, so that the disk is read only once. A wrong digest is
+        // reported first, because it explains any parsing error.
         let (checked, state) = std::thread::scope(|threads| {
             let opening = threads.spawn(|| Restore::open(path, None));
             let checked = utl::check_file(path);
             let _spinner = terminal::spinner(format!("reading {name}"));
             (checked, opening.join().expect("reading a file does not panic"))
         });
-        // The path of an unpacked file means nothing to the user.
+        // Report the snapshot's name instead of its path, which for an unpacked file is temporary and means nothing to
+        // the user.
         let with_name = |error| match error {
             etcd_files::Error::Damaged { detail, .. } => {
                 etcd_files::Error::Damaged { path: name.clone(), detail }
@@ -92,13 +97,14 @@ impl SnapshotFile {
     }
 }
 
-/// The error for a location without a timeline. It may be a folder of snapshots, or etcd's `member` or `member/snap`.
+/// Returns the error for a location that contains no timeline. If it is a directory of snapshots, or etcd's `member` or
+/// `member/snap`, the error suggests a file to use instead.
 pub(super) fn no_backup_error(location: &BackupLocation) -> Error {
     let BackupLocation::Directory(directory) = location else { return Error::Empty(location.clone()) };
     let entries =
         [directory.read_dir(), directory.join("snap").read_dir()].into_iter().flatten().flatten().flatten();
     let files = entries.filter_map(|entry| {
-        // OpenShift saves an archive of other files next to each snapshot.
+        // Prefer plain snapshots to archives, because OpenShift saves an archive of other files next to each snapshot.
         let is_plain = matches!(FileKind::of_file(&entry.path())?, FileKind::Snapshot(_));
         Some((is_plain, entry.metadata().ok()?.modified().ok()?, entry.path()))
     });

@@ -1,7 +1,8 @@
-//! A simulation of the backup. Real writers on real state machines share a target in memory, and the real restore
-//! reads it. Raft, clocks and threads are simulated.
+//! A randomized simulation of the continuous backup. Real backup writers on real state machines share an in-memory
+//! target, and the real restore code reads it. Raft, clocks and threads are simulated.
 //!
-//! Each restore must give exactly the state that its cluster had, or refuse. On good days, it must not refuse.
+//! Every restore must either produce exactly the state that its cluster had, or be refused. In runs without injected
+//! faults, no restore may be refused.
 
 mod cluster;
 mod member;

@@ -1,4 +1,5 @@
-//! Times as people type and read them. Within the program, a time is a number of microseconds since 1970.
+//! Parses and formats the times in command-line arguments and output. Internally, a time is a number of microseconds
+//! since 1970.
 
 use chrono::{
     DateTime, Days, FixedOffset, Local, MappedLocalTime, NaiveDate, NaiveDateTime, NaiveTime, SecondsFormat,
@@ -9,7 +10,8 @@ pub(super) use crate::backup::{describe_point, format_interval, format_time};
 
 const SYNTAX_HINT: &str = "expected 2026-12-25T14:30:00Z, \"2026-12-25 14:30\", 14:30, \"yesterday 14:30\", \"10m \
                      ago\" or @SECONDS; the time zone can be UTC or an offset such as +01:00";
-/// After ISO 8601 come the outputs of `date` in common locales, and of `date -R`. Their zone is taken out before.
+/// The accepted formats for a date with a time: ISO 8601, then the output of `date` in common locales and of `date -R`.
+/// The time zone is removed before these are applied.
 const DATE_TIME_FORMATS: [&str; 7] = [
     "%Y-%m-%d %H:%M:%S%.f",
     "%Y-%m-%d %H:%M",
@@ -19,10 +21,12 @@ const DATE_TIME_FORMATS: [&str; 7] = [
     "%a %e %b %Y %I:%M:%S %p",
     "%a %e %b %Y %H:%M:%S",
 ];
-/// Seconds since 1970 have this many digits, from 2001 to 2286. Other numbers need an `@`.
+/// A Unix time between 2001 and 2286 has this many digits. Numbers of other lengths are accepted only with an `@`
+/// prefix.
 const UNIX_TIME_DIGITS: usize = 10;
 
-/// A time without a zone is in that of this machine.
+/// Parses an absolute or relative time into microseconds since 1970. A time without a zone is interpreted in the local
+/// time zone.
 pub(super) fn parse(text: &str) -> Result<i64, String> {
     let (text, now) = (text.trim(), Local::now());
     let upper = text.to_ascii_uppercase();
@@ -41,13 +45,13 @@ pub(super) fn parse(text: &str) -> Result<i64, String> {
     time.ok_or_else(|| SYNTAX_HINT.to_owned())
 }
 
-/// A time for programs, by RFC 3339. `None` for one that no calendar has.
+/// Formats a time as RFC 3339 in UTC, for JSON output. Returns `None` if the time is out of range.
 pub(super) fn format_rfc3339(time: i64) -> Option<String> {
     DateTime::from_timestamp_micros(time).map(|time| time.to_rfc3339_opts(SecondsFormat::Micros, true))
 }
 
 fn duration(text: &str) -> Result<TimeDelta, &'static str> {
-    // `--backup-keep` reads this unit as a month, and people who type in capitals mean a minute.
+    // Reject the ambiguous unit `M`: `--backup-keep` reads it as months, but users who type in capitals mean minutes.
     if text.split(|letter: char| !letter.is_ascii_alphabetic()).any(|unit| unit == "M") {
         return Err("M may mean minutes or months; use min or months");
     }
@@ -63,11 +67,12 @@ fn parse_unix_time(text: &str) -> Option<i64> {
     (is_number && is_unix_time).then(|| format!("{seconds}{fraction:0<6.6}").parse().ok())?
 }
 
-/// Takes the zone out of a text in capitals. It is a word of its own, or it ends the time of day.
+/// Splits the time zone off an uppercase time string. The zone is either a separate word or a suffix of the time of
+/// day.
 fn split_zone(text: &str) -> (String, Option<FixedOffset>) {
     let mut text = text.replace(", ", " ").replace(',', ".");
     if text.starts_with(|first: char| first.is_ascii_digit()) {
-        // The T of ISO 8601 follows a digit, unlike that of UTC.
+        // Find the `T` that separates date and time in ISO 8601. Unlike the one in `UTC`, it follows a digit.
         let separator = text.find('T').filter(|at| text.as_bytes()[at - 1].is_ascii_digit());
         separator.into_iter().for_each(|at| text.replace_range(at..=at, " "));
     }
@@ -83,7 +88,7 @@ fn split_zone(text: &str) -> (String, Option<FixedOffset>) {
     (words.join(" "), zone)
 }
 
-/// Other names of zones are refused, because several zones share them.
+/// Parses `Z`, `UTC`, `GMT` or a numeric offset. Other zone names are rejected, because several zones share them.
 fn offset(word: &str) -> Option<FixedOffset> {
     if ["Z", "UTC", "GMT"].contains(&word) {
         return FixedOffset::east_opt(0);
@@ -92,7 +97,8 @@ fn offset(word: &str) -> Option<FixedOffset> {
     time.ok().map(|time| *time.offset())
 }
 
-/// Reads a date, a time of day or both, as the clock of `now` shows them. `None` for any other text.
+/// Parses a date, a time of day or both in the time zone of `now`, which also supplies a missing date. Returns `None`
+/// if the text has none of these forms.
 fn parse_in_zone<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Result<Option<i64>, &'static str> {
     let full = DATE_TIME_FORMATS.iter().find_map(|format| NaiveDateTime::parse_from_str(text, format).ok());
     let midnight = || Some(text.parse::<NaiveDate>().ok()?.and_time(NaiveTime::MIN));

@@ -1,5 +1,6 @@
-//! `decklog restore --into`: puts keys of an earlier moment back into a running cluster, as new writes. It deletes
-//! nothing. Each write has the condition that its key is still as the difference has shown it.
+//! `decklog restore --into`, which writes keys from an earlier restore point or snapshot into a running cluster, as new
+//! writes. It deletes nothing. It first compares the old keys with the cluster, and makes each write conditional on its
+//! key not having changed since that comparison.
 
 mod deletions;
 mod kubernetes;
@@ -37,7 +38,8 @@ pub(super) use selection::{MissingKeys, Selection};
 
 const KEYS_PER_PAGE: i64 = 500;
 const MAX_CONCURRENT_WRITES: usize = 32;
-/// A short lease can end between its grant and the write, if the cluster is slow.
+/// How often a key's lease is granted before giving up. In a slow cluster, a short lease can expire between its grant
+/// and the put.
 const GRANTS_PER_KEY: usize = 3;
 const TOO_LARGE_HINT: &str = "A conditional write is larger than the original put. Increase \
                               --max-request-bytes on the members and for this command, then retry.";
@@ -48,19 +50,21 @@ pub(super) struct Undo<'a> {
     pub report: RestoreReport,
     pub overwrites: bool,
     pub is_dry_run: bool,
-    /// The last revision of the backup, if the user has named no moment. The backup may have stopped long ago.
+    /// The backup's last revision, set only if the user selected no restore point. The command then refuses to
+    /// overwrite newer values, because the backup may have stopped long ago.
     pub implicit_end: Option<i64>,
 }
 
-/// The pairs of the moment, compared with those of the cluster.
+/// The comparison of the selected keys at the restore point with those in the running cluster.
 #[derive(Default)]
 struct KeyDiff {
-    /// Each with the revision that its key has now, or 0 if the key is gone.
+    /// The old key-value pairs that are deleted or changed in the cluster, each with its key's current mod revision, or
+    /// 0 if the key is deleted.
     to_restore: BTreeMap<Bytes, (KeyValue, i64)>,
-    /// Keys that did not exist at the moment.
+    /// Keys in the cluster that did not exist at the restore point.
     added: BTreeSet<Bytes>,
     equal: BTreeSet<Bytes>,
-    /// The keys of `lost` whose live values must not be replaced, each with the reason.
+    /// The keys in `to_restore` whose live values must not be replaced, each with the reason.
     conflicts: BTreeMap<Bytes, &'static str>,
     /// The UIDs of the Kubernetes objects that were read from the cluster and are not terminating.
     live_uids: HashSet<String>,
@@ -83,7 +87,8 @@ impl Undo<'_> {
         if let Some(absent) = self.selection.missing_from(&pairs) {
             return Err(Error::NotAtRevision { absent, revision });
         }
-        // The end of this block deletes an unpacked snapshot. A signal during the password prompt would leave it behind.
+        // Drop the file, which deletes an unpacked snapshot, before connecting. A signal during the password prompt
+        // would leave it behind.
         let ttls = {
             let file = file;
             lease_ttls(file.state.rows.into_iter())
@@ -100,7 +105,8 @@ impl Undo<'_> {
     pub fn with_replay(&self, archive: &Archive, replay: &Replay) -> Result<(), Error> {
         let mut pairs = Vec::new();
         archive.read_pairs(replay, &|key| self.selection.contains(key), &mut |change| {
-            // Copied, because a slice would keep its whole object in memory.
+            // Decode from a borrowed slice, which copies the data. Sharing it would keep the whole backup object in
+            // memory.
             let pair = KeyValue::decode(&*change.pair);
             let pair = pair.map_err(|error| backup::Error::damaged(&replay.full_backup.name(), error))?;
             pairs.push(pair);
@@ -128,8 +134,9 @@ impl Undo<'_> {
         })
     }
 
-    /// Lists the last revision at which each terminating object was intact, and returns the remedy for the error. A
-    /// namespace gets no common revision, because one of its objects may have been terminating for weeks.
+    /// Returns advice on which `--revision` restores the terminating objects as they were before their deletion. If any
+    /// was selected only by `--namespace`, prints a revision for each object instead of a common one, because one of
+    /// them may have been terminating for weeks.
     fn advise_revisions(&self, objects: &[KeyValue], deletions: &Deletions) -> String {
         if objects.iter().all(|object| self.selection.matches_key_flags(&object.key)) {
             let revision = objects.iter().map(|object| deletions.before(object)).fold(i64::MAX, i64::min);
@@ -144,8 +151,9 @@ impl Undo<'_> {
         "the --revision listed for each".into()
     }
 
-    /// Returns the terminating objects that were left out. Pods that only `--namespace` selects are not a failure, because
-    /// the pods of an active namespace end all the time.
+    /// Compares `pairs` with the cluster, reports the differences and writes the keys back. Returns the terminating
+    /// objects that were skipped, except for pods that only `--namespace` selected, because pods terminate all the time
+    /// in an active namespace.
     fn run(&self, pairs: Vec<KeyValue>, ttls: &BTreeMap<i64, i64>) -> Result<Vec<KeyValue>, Error> {
         for namespace in pairs.iter().filter(|pair| self.selection.is_namespace(&pair.key)) {
             if let Some(since) = self.terminating_since(namespace, "at that restore point") {
@@ -200,7 +208,8 @@ impl Undo<'_> {
                 let (first, rest) = to_restore.partition(|(pair, _)| self.selection.is_namespace(&pair.key));
                 write_pairs(self.report, &client, ttls, [first, rest]).await?;
             }
-            // The error for terminating objects takes precedence, because it names the revision to use.
+            // If terminating objects were skipped, let the caller report those instead, because that error states the
+            // revision to use.
             let recreated = if self.overwrites { diff.conflicts.len() } else { 0 };
             match (skipped.len(), volumes, recreated) {
                 (0, 1.., _) => Err(Error::VolumesSkipped(volumes)),
@@ -211,8 +220,8 @@ impl Undo<'_> {
         block_on(work).map_err(Error::Runtime)?
     }
 
-    /// Kubernetes would delete a terminating object again, along with all that depends on it. So such a value must
-    /// neither come back nor replace a live one.
+    /// Removes from `diff`, and returns, the objects that were terminating at the restore point. Kubernetes would
+    /// delete them again, along with their dependents, so they must neither be restored nor replace a live object.
     fn skip_terminating(&self, diff: &mut KeyDiff) -> Vec<KeyValue> {
         let mut skipped = Vec::new();
         diff.to_restore.retain(|key, (pair, _)| {
@@ -225,8 +234,9 @@ impl Undo<'_> {
         skipped
     }
 
-    /// An old PersistentVolume names its claim by UID. If that claim is gone, Kubernetes may erase the storage, even if
-    /// another volume uses it now. Returns the number of volumes that would otherwise have been written.
+    /// Removes PersistentVolumes from `diff`. An old PersistentVolume refers to its claim by UID, and if that claim is
+    /// gone, Kubernetes may erase the storage even if another volume now uses it. Returns the number of volumes that
+    /// would have been written.
     fn skip_volumes(&self, diff: &mut KeyDiff) -> usize {
         let mut skipped = 0;
         diff.to_restore.retain(|key, (pair, revision)| {
@@ -243,7 +253,7 @@ impl Undo<'_> {
         skipped
     }
 
-    /// Names each namespace that gets objects, but will be missing or terminating afterwards.
+    /// Warns about each namespace that receives objects, but will be missing or terminating after the restore.
     async fn warn_of_absent_namespaces(&self, client: &EtcdClient, diff: &KeyDiff) -> Result<(), Error> {
         let keys = || diff.to_restore.keys();
         let mut absent: BTreeSet<&[u8]> =
@@ -262,7 +272,7 @@ impl Undo<'_> {
                 Ok(())
             });
             match read.await {
-                // A user needs rights only for the selected keys.
+                // Skip the warning, because the user needs permissions only for the selected keys.
                 Err(Error::Client(client::Error::Refused(status)))
                     if status.code() == Code::PermissionDenied =>
                 {
@@ -280,7 +290,8 @@ impl Undo<'_> {
         Ok(())
     }
 
-    /// When the deletion of a Namespace began, if it has. Warns if its value does not tell.
+    /// Returns when the deletion of a Namespace object started, if it is terminating. Warns if its value cannot be
+    /// decoded.
     fn terminating_since(&self, namespace: &KeyValue, when: &str) -> Option<String> {
         match Phase::of(&namespace.value) {
             Phase::Terminating(since) => return Some(since),
@@ -317,7 +328,8 @@ impl Undo<'_> {
 }
 
 impl KeyDiff {
-    /// Ranges may overlap, so a key may come twice.
+    /// Compares one key-value pair from the cluster with the old state. The same key may be passed twice, because the
+    /// selected ranges may overlap.
     fn add(&mut self, live: &KeyValue) {
         let key = Bytes::copy_from_slice(&live.key);
         self.live_uids.extend(owners::active_uid(live));
@@ -336,11 +348,12 @@ impl KeyDiff {
         }
     }
 
-    /// `lost` must contain only the pairs that will be written.
+    /// Warns about restored objects whose owners may no longer exist. `to_restore` must contain only the pairs that
+    /// will be written.
     fn warn_of_unknown_owners(&self, report: RestoreReport) {
         let restored_uids = self.to_restore.values().filter_map(|(pair, _)| owners::active_uid(pair));
         let known_uids = self.live_uids.iter().cloned().chain(restored_uids).collect();
-        // A live object that is terminating may have lost its owner, too.
+        // Also check objects that still exist but are terminating, because they may have lost their owner as well.
         let is_active =
             |pair: &KeyValue| owners::active_uid(pair).is_some_and(|uid| self.live_uids.contains(&uid));
         let deleted = self.to_restore.values().filter(|(pair, revision)| *revision == 0 || !is_active(pair));
@@ -349,7 +362,7 @@ impl KeyDiff {
     }
 }
 
-/// Passes the cluster's pairs in a range to `take`, page by page.
+/// Reads a key range from the cluster page by page, and passes each key-value pair to `on_pair`.
 async fn read_range(
     client: &EtcdClient,
     (mut key, range_end): (Bytes, Bytes),
@@ -370,15 +383,16 @@ async fn read_range(
     }
 }
 
-/// The TTL of each lease, by its id. A lease that etcd had lost has one above the longest that a client may ask for.
+/// Returns the TTL of each lease by ID, capped at the maximum that a client may request. A lease that was missing from
+/// an etcd snapshot is stored with a TTL above that maximum.
 fn lease_ttls(rows: impl Iterator<Item = TableWrite>) -> BTreeMap<i64, i64> {
     let rows = rows.filter(|row| row.table == Table::Lease);
     let leases = rows.filter_map(|row| StoredLease::of_row(&row.key, row.value.as_ref()?));
     leases.map(|lease| (lease.id.0, lease.ttl.min(MAX_TTL))).collect()
 }
 
-/// A key that the cluster refuses does not keep the others from coming back. But a stage begins only when the one
-/// before it is complete, so that no object comes back without its Namespace.
+/// Writes the key-value pairs to the cluster in two stages. A key that is rejected does not stop the others in its
+/// stage. The second stage runs only if the first fully succeeded, so that no object is restored without its Namespace.
 async fn write_pairs(
     report: RestoreReport,
     client: &EtcdClient,
@@ -393,7 +407,7 @@ async fn write_pairs(
             report.note("The Namespace was not restored, so the other keys were skipped.");
             break;
         }
-        // The keys of a lease come together, and the shortest leases last, so that few end while the command runs.
+        // Group keys by lease and write the shortest leases last, so that few leases expire while the command runs.
         pairs.sort_by_key(|(pair, _)| (ttls.get(&pair.lease).copied().map(Reverse), pair.lease));
         let writes = stream::iter(pairs).map(async |(pair, revision)| {
             let lease = ttls.get(&pair.lease).map(|ttl| pb::LeaseGrantRequest { id: pair.lease, ttl: *ttl });
@@ -428,8 +442,8 @@ async fn write_pairs(
     }
 }
 
-/// Returns whether the condition held. A key must not outlive its purpose. So a lease that has ended is granted when
-/// its key needs it, and ends again unless its owner renews it.
+/// Sends a conditional put, and returns whether its condition held. If the key's lease no longer exists, grants it
+/// again with the same ID and TTL. The restored key thus still expires unless its owner renews the lease.
 async fn write(
     client: &EtcdClient,
     put: pb::TxnRequest,
@@ -453,14 +467,16 @@ fn is_refusal(error: &client::Error, kind: ClientError) -> bool {
     matches!(error, client::Error::Refused(status) if status.message() == kind.text())
 }
 
-/// Other refusals, such as that of a full store, would meet all later keys, too.
+/// Checks whether the cluster rejected a write for a reason specific to its key. Other rejections, such as for a full
+/// store, would affect all remaining keys as well.
 fn concerns_one_key(status: &Status) -> bool {
     is_too_large(status)
         || status.message().contains(prefix_quota::REFUSAL)
         || matches!(status.code(), Code::PermissionDenied | Code::NotFound)
 }
 
-/// The second text is that of gRPC, on either side.
+/// Checks whether a request was rejected for its size, either by the server's request limit or by gRPC's message limit
+/// on the client or server.
 fn is_too_large(status: &Status) -> bool {
     status.message() == ClientError::RequestTooLarge.text() || status.message().contains("larger than max")
 }

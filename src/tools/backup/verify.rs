@@ -1,5 +1,6 @@
-//! `decklog backup verify`: proves a backup by restoring it. The server recorded the hash of its state with each base.
-//! The base before it and the segments between must give that hash. The newest moment goes into a real store, too.
+//! `decklog backup verify`, which checks a backup by restoring it. With each full backup, the server recorded a hash of
+//! its state. Replaying the previous full backup and the segments in between must produce that hash. The latest restore
+//! point is also restored into a real store.
 
 use std::thread;
 use std::time::Duration;
@@ -15,18 +16,19 @@ use crate::tools::output::OutputArguments;
 use crate::tools::temporary::TemporaryDir;
 use crate::tools::terminal;
 
-/// A server begins a base within a second after a gap. `verify` waits this many seconds for it.
+/// A server starts a full backup within a second after a gap. `verify` waits for it until the newest segment is this
+/// many seconds old.
 const GRACE_SECONDS: i64 = 10;
-/// A timeline is checked this often at most, if a running server prunes all that was listed.
+/// How many times a timeline is checked before giving up, if a running server keeps pruning everything that was listed.
 const ATTEMPTS: usize = 4;
 
-/// The check of one timeline.
+/// The state of the verification of one timeline.
 pub(super) struct TimelineCheck<'a> {
     backup: &'a OpenBackup,
     timeline: &'a Timeline,
     emit: &'a dyn Fn(BackupFinding<'_>),
     pub faults: usize,
-    /// The newest state so far, and the way to read it.
+    /// The newest state replayed so far, and the `Archive` (with or without keys) that can read it.
     newest: Option<(Archive, Replay)>,
 }
 
@@ -42,7 +44,7 @@ pub(super) fn run(backup: &OpenBackup, output: OutputArguments) -> Result<(), Er
     printer.finish(faults)
 }
 
-/// Returns the number of faults.
+/// Verifies one timeline, listing it again if it was pruned during the check. Returns the number of faults.
 fn verify(backup: &OpenBackup, listed: &Timeline, emit: &dyn Fn(BackupFinding<'_>)) -> Result<usize, Error> {
     let mut relisted = wait_for_full_backup(backup, listed)?;
     for _ in 0..ATTEMPTS {
@@ -55,7 +57,8 @@ fn verify(backup: &OpenBackup, listed: &Timeline, emit: &dyn Fn(BackupFinding<'_
     Err(Error::PrunedWhileReading(listed.number))
 }
 
-/// Lists a timeline again, while it lacks a base that a running server may be writing.
+/// Waits briefly if a timeline lacks a full backup that a running server may be writing. Returns the new listing, or
+/// `None` if it did not list the timeline again.
 fn wait_for_full_backup(backup: &OpenBackup, listed: &Timeline) -> Result<Option<Timeline>, Error> {
     let age = listed.head.as_ref().map(|head| backup.now.saturating_sub(head.header.end.time) / 1_000_000);
     let mut relisted = None;
@@ -69,7 +72,7 @@ fn wait_for_full_backup(backup: &OpenBackup, listed: &Timeline) -> Result<Option
 }
 
 impl<'a> TimelineCheck<'a> {
-    /// Reads all objects that a restore could need.
+    /// Reads and checks every object of the timeline that a restore could need.
     pub fn run(
         backup: &'a OpenBackup,
         timeline: &'a Timeline,
@@ -120,7 +123,8 @@ impl<'a> TimelineCheck<'a> {
         Ok(())
     }
 
-    /// Checks the segments from a base to the next one, or to the end of the span.
+    /// Replays the segments from `full_backup` to the `next` full backup and compares the result with its hash. Without
+    /// `next`, replays to the end of the span.
     fn check_change_log(
         &mut self,
         archive: &Archive,
@@ -158,10 +162,12 @@ impl<'a> TimelineCheck<'a> {
         Ok(())
     }
 
-    /// Returns whether there was a moment to restore.
+    /// Restores the newest replayed state into a temporary store, and compares its hash with the backup's. Returns
+    /// `false` if there was no state to restore, or it was pruned meanwhile.
     fn restore_newest(&mut self) -> Result<bool, Error> {
         let Some((archive, replay)) = self.newest.take() else { return Ok(false) };
-        // Scheduled jobs may name a `$TMPDIR` that does not exist yet. The next step reports a failure.
+        // A scheduled job may set `$TMPDIR` to a directory that does not exist yet. If creating it fails, the next
+        // statement reports the error.
         make_directory(&std::env::temp_dir()).unwrap_or_default();
         let (directory, description) = (TemporaryDir::for_tool("verify")?, describe_point(&replay.point));
         let start_revision = replay.point.revision.saturating_add(1);
@@ -192,7 +198,8 @@ impl<'a> TimelineCheck<'a> {
         Ok(true)
     }
 
-    /// The flaw of a base or its log, unless that base was pruned since the listing. Any other error ends the check.
+    /// Returns `error` as a defect to report, or `None` if `full_backup` has been pruned since the listing, which
+    /// explains it. An error that is not an object defect aborts the check.
     fn unless_pruned(
         &mut self,
         full_backup: &FullBackup,
@@ -207,7 +214,7 @@ impl<'a> TimelineCheck<'a> {
         Ok(None)
     }
 
-    /// Reports a flaw of a base, or of its log.
+    /// Reports a defect in a full backup or in the change log after it, with the last usable restore point.
     fn report_defect(&mut self, full_backup: &FullBackup, defect: &backup::Error) {
         let mut text = format!(
             "{defect}; {}",

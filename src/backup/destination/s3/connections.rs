@@ -1,6 +1,6 @@
-//! Carries the requests of the S3 library over this program's own connections, so they follow the same rules of TLS as
-//! all others. Connections are used again, because a restore would otherwise exhaust the local ports. A request has no
-//! time limit while its bytes move.
+//! Sends the S3 requests of `object_store` over Decklog's own HTTP connections, so that they follow the same TLS rules
+//! as all other connections. Connections are reused, because a restore would otherwise exhaust the local ports. A
+//! request does not time out as long as data is being transferred.
 
 use std::convert::Infallible;
 use std::io;
@@ -28,18 +28,19 @@ use crate::backup::destination::MAX_CONCURRENT_FETCHES;
 use crate::backup::object::MAX_OBJECT_BYTES;
 use crate::net::{HttpConnection, Target, Tls};
 
-/// A request fails when none of its bytes has moved for this time.
+/// A request fails if no data is transferred for this long.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// An older connection is not used again, because a firewall may have forgotten it without telling either end.
+/// A connection that has been idle for this long is not reused, because a firewall may have dropped it without
+/// notifying either end.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
-/// An upload shows its progress after each piece of this size.
+/// An upload reports progress after each chunk of this size.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// Clones share their connections, so all requests must run on one runtime.
+/// A pool of HTTP connections to S3. Clones share the pool, so all requests must run on the same runtime.
 #[derive(Clone)]
 pub(super) struct S3Connections {
     tls: Tls,
-    /// At most `MAX_AT_ONCE`; others are closed. A lock, held only to add or take one.
+    /// Up to `MAX_CONCURRENT_FETCHES` idle connections; any more are closed. The lock is held only to add or take one.
     idle: Arc<Mutex<Vec<IdleConnection>>>,
 }
 
@@ -61,7 +62,7 @@ impl S3Connections {
         progress: &Arc<Notify>,
     ) -> io::Result<Response<Bytes>> {
         let mut reused = None;
-        // The server may have closed the idle connection. Then the request is repeated on a new one.
+        // The server may have closed the idle connection, in which case the request is sent again on a new one.
         if let Some(mut connection) = self.take_idle(&target)
             && connection.is_reusable().await
         {
@@ -115,12 +116,13 @@ impl HttpService for S3Connections {
         let invalid = || HttpError::new(HttpErrorKind::Unknown, io::Error::other("the URL is invalid"));
         let target = Target::of(&head.uri.to_string()).ok_or_else(invalid)?;
         head.uri = head.uri.path_and_query().ok_or_else(invalid)?.clone().into();
-        // A signed request has its own `Host`, which must stay as it is.
+        // A signed request already has a `Host` header, which must not be changed.
         let request = Request::from_parts(head, body.collect().await?.to_bytes());
         let progress = Arc::new(Notify::new());
         match unless_stalled(self.exchange(target, &request, &progress), &progress).await {
             Some(Ok(response)) => Ok(response.map(HttpResponseBody::from)),
-            // The library repeats these. The writer of an object expects to meet its own first attempt.
+            // `object_store` retries errors of kind `Request`. That is safe for a PUT, because writers expect that a
+            // retry may find the object from their first attempt.
             Some(Err(error)) => Err(HttpError::new(HttpErrorKind::Request, error)),
             None => {
                 let stalled = io::Error::other(format!("no data was transferred for {STALL_TIMEOUT:?}"));
@@ -130,7 +132,7 @@ impl HttpService for S3Connections {
     }
 }
 
-/// `None` if `progress` is not notified for `STALL_LIMIT`.
+/// Runs `work`, and returns `None` if `progress` is not notified for `STALL_TIMEOUT`.
 async fn unless_stalled<T>(work: impl Future<Output = T>, progress: &Notify) -> Option<T> {
     let mut work = pin!(work);
     loop {
@@ -143,7 +145,7 @@ async fn unless_stalled<T>(work: impl Future<Output = T>, progress: &Notify) -> 
     }
 }
 
-/// A copy of the request that notifies `progress` as the connection takes its body.
+/// Returns a copy of `request` that notifies `progress` whenever the connection consumes a chunk of its body.
 fn with_upload_progress(request: &Request<Bytes>, progress: &Arc<Notify>) -> Request<Body> {
     let (mut head, body) = request.clone().into_parts();
     if body.is_empty() {
@@ -175,7 +177,8 @@ mod tests {
 
     use super::*;
 
-    /// Moves a body of ten pieces, with a pause before each.
+    /// Uploads and downloads a body of ten chunks, with a pause before each chunk. Returns the size of each transfer,
+    /// or `None` for one that timed out.
     async fn transfer(pause: Duration) -> [Option<usize>; 2] {
         let progress = Arc::new(Notify::new());
         let content = Bytes::from(vec![7; 10 * CHUNK_BYTES - 1]);

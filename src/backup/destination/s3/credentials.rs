@@ -1,4 +1,5 @@
-//! Guards the ways in which the S3 library gets its credentials.
+//! Determines where `object_store` will get its AWS credentials, and rejects settings that it would silently ignore or
+//! panic on.
 
 use std::io;
 use std::sync::Arc;
@@ -11,21 +12,22 @@ use crate::backup::Error;
 use crate::config::AwsVariables;
 
 const TOKEN_FILE: &str = "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE";
-/// The variables of each source. The library uses the first source that has them all.
+/// The environment variables that each credential source requires. `object_store` uses the first source whose variables
+/// are all set.
 const SOURCES: [&[&str]; 4] = [
     &["AWS_ACCESS_KEY_ID"],
     &["AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_ROLE_ARN"],
     &["AWS_CONTAINER_CREDENTIALS_RELATIVE_URI"],
     &["AWS_CONTAINER_CREDENTIALS_FULL_URI", TOKEN_FILE],
 ];
-/// Amazon's own tools find credentials by these variables.
+/// Variables through which AWS's own tools find credentials. Decklog ignores them, and warns if they are set.
 const PROFILES: [&str; 3] = ["AWS_PROFILE", "AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE"];
 
 #[derive(PartialEq)]
 pub(super) enum CredentialSource {
-    /// No variable names a source, so the library asks the machine for its role.
+    /// No variable selects a credential source, so `object_store` requests the machine's IAM role.
     Machine,
-    /// An agent gives credentials for the token in this file.
+    /// A container credential agent provides credentials in exchange for the token in this file.
     TokenFile(String),
     Other,
 }
@@ -37,8 +39,11 @@ struct CheckedTokenFile {
 }
 
 impl CredentialSource {
+    /// Determines the credential source from the `AWS_*` variables.
+    ///
     /// # Errors
-    /// `Settings` if the only named source lacks a variable. The library would silently use the machine's role.
+    /// `Settings` if no source is fully configured but one is partly configured. `object_store` would silently use the
+    /// machine's IAM role instead.
     pub fn of(variables: &AwsVariables) -> Result<Self, Error> {
         let is_set = |name: &&str| variables.0.contains_key(*name);
         for name in PROFILES.into_iter().filter(is_set) {
@@ -62,8 +67,9 @@ impl CredentialSource {
         }
     }
 
-    /// The library panics on a token that no HTTP header can hold, and that would stop the member. Tokens are replaced
-    /// while it runs, so the file is checked before each use.
+    /// Wraps `provider` so that the token file, if there is one, is validated before each use. `object_store` panics on
+    /// a token that is not a valid HTTP header value, which would stop the member. One check at startup is not enough,
+    /// because tokens are rotated while the member runs.
     pub fn guard(&self, provider: AwsCredentialProvider) -> AwsCredentialProvider {
         match self {
             Self::TokenFile(path) => Arc::new(CheckedTokenFile { path: path.clone(), provider }),
@@ -77,7 +83,7 @@ impl CredentialProvider for CheckedTokenFile {
     type Credential = AwsCredential;
 
     async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
-        // The library itself reports a file that cannot be read.
+        // An unreadable token file is left for `object_store` to report.
         if std::fs::read(&self.path).is_ok_and(|token| HeaderValue::from_bytes(&token).is_err()) {
             let reason =
                 format!("{TOKEN_FILE} {} has a line break or a control character: remove it", self.path);

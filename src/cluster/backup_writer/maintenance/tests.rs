@@ -1,4 +1,5 @@
-//! The schedule of audits and retries. It spans hours, so the tests turn the clock of an idle single member.
+//! Tests the schedule of audits and retries. The schedule spans hours, so the tests advance the simulated clock of an
+//! idle single-member cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,13 +17,14 @@ use crate::state::ReplicatedState;
 use crate::storage::MemoryStore;
 use crate::telemetry::metrics::Metrics;
 
-/// Only audits download many objects at once, so only those downloads fail, and are counted.
+/// An in-memory target that can fail and count batch downloads (`get_each`), which only audits use here. It can also
+/// reject uploads.
 #[derive(Default)]
 struct FlakyTarget {
     objects: Mutex<BTreeMap<String, Bytes>>,
     fails: Mutex<bool>,
     downloads: Mutex<usize>,
-    /// While the target is read-only, the number of uploads that it has refused.
+    /// `Some` makes the target reject uploads, and counts the rejected ones.
     refused_uploads: Mutex<Option<usize>>,
 }
 

@@ -1,5 +1,5 @@
-//! The temporary folder of a copy. It holds the data directory and the socket, and its mode is all that keeps other
-//! users out.
+//! The temporary directory of `decklog open`, which holds the copy's data directory and socket. Its file mode is the
+//! only protection against access by other users.
 
 use std::os::unix::net::SocketAddr;
 use std::path::PathBuf;
@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use crate::tools::temporary::{TemporaryDir, UnsuitableTempDir};
 
 const SOCKET: &str = "socket";
-/// The space that an empty member reserves for its log and its store.
+/// The disk space that an empty member reserves for its WAL and store.
 const RESERVED_BYTES: u64 = 200_000_000;
 
 pub(super) struct CopyDirectory(TemporaryDir);
@@ -19,7 +19,8 @@ impl CopyDirectory {
         if SocketAddr::from_pathname(&socket).is_err() {
             return Err(directory.unsuitable("its path is too long for a socket"));
         }
-        // The path becomes a part of a URL, of a list of endpoints, and of a line for the shell.
+        // Allow only characters that need no quoting in a URL, a list of endpoints or a shell command, all of which
+        // will contain the path.
         let is_plain = |letter: char| letter.is_alphanumeric() || "/._-+@".contains(letter);
         if !socket.to_string_lossy().chars().all(is_plain) {
             return Err(
@@ -37,7 +38,7 @@ impl CopyDirectory {
         format!("unix://{}", self.0.path().join(SOCKET).display())
     }
 
-    /// Refuses a copy whose keys and values would fill the disk.
+    /// Fails if the disk has too little free space for a copy with `pair_bytes` of keys and values.
     pub fn check_space(&self, pair_bytes: u64) -> Result<(), UnsuitableTempDir> {
         self.0.check_space(pair_bytes + pair_bytes / 10 + RESERVED_BYTES)
     }

@@ -1,5 +1,5 @@
-//! Writes the data directory of a copy. Keys and revisions are those of the source. The other tables are changed, so
-//! that nothing hides or removes a key: see `adapt`.
+//! Writes the data directory of the temporary copy that `decklog open` serves. Keys and revisions are those of the
+//! source. Alarms, authentication and leases are adjusted by `adapt_rows`, so that nothing hides or removes a key.
 
 use super::super::Error;
 use super::super::snapshot_file::SnapshotFile;
@@ -25,7 +25,8 @@ pub(super) fn from_file(config: &Config, mut file: SnapshotFile) -> Result<Opene
     })
 }
 
-/// Unlike the restore of a cluster, this keeps the moment's revision. All earlier ones count as compacted.
+/// Writes the copy from a restore point in a continuous backup. Unlike a cluster restore, this does not bump the
+/// revision. All earlier revisions count as compacted.
 pub(super) fn from_replay(config: &Config, archive: &Archive, replay: &Replay) -> Result<OpenedStore, Error> {
     let revision = Revision(replay.point.revision);
     let mut rows = replay.rows().chain(meta_rows(revision, Some(revision), Some(revision))).collect();
@@ -43,7 +44,7 @@ pub(super) fn from_replay(config: &Config, archive: &Archive, replay: &Replay) -
     })
 }
 
-/// Drops the alarms, turns authentication off, and makes the leases last for centuries. Users and roles stay readable.
+/// Drops the alarms, disables authentication, and makes all leases last for centuries. Users and roles remain readable.
 fn adapt_rows(rows: &mut Vec<TableWrite>) {
     rows.retain(|row| row.table != Table::Alarm && !UserDirectory::is_status_row(row));
     for row in rows.iter_mut().filter(|row| row.table == Table::Lease) {

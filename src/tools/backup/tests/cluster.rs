@@ -1,4 +1,4 @@
-//! A simulated cluster: its raft log, its leader, and a naive model of the state after each entry.
+//! A simulated cluster: its raft log, its leader, and a simple reference model of the state after each write.
 
 use std::collections::BTreeMap;
 
@@ -16,17 +16,17 @@ pub(super) struct SimCluster {
     pub id: ClusterId,
     pub members: Vec<SimMember>,
     pub log: Vec<SimEntry>,
-    /// The first one is that of the empty cluster.
+    /// The model state after each write. The first element is the state of the empty cluster.
     pub history: Vec<ModelState>,
     pub leader: Option<usize>,
     term: u64,
-    /// Chooses the writes. Clusters with the same seed for it have the same data.
+    /// Generates the cluster's writes. Clusters whose generators have the same seed get the same data.
     script: SmallRng,
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct ModelState {
-    /// The true time from which the cluster had it.
+    /// The true time at which the cluster entered this state.
     pub since: i64,
     pub revision: i64,
     pub pairs: BTreeMap<Bytes, Bytes>,
@@ -43,7 +43,7 @@ impl SimCluster {
         self.history.last().expect("the history is never empty")
     }
 
-    /// Elects a leader if there is none, and brings all members that it reaches up to date.
+    /// Elects a leader if there is none and a quorum is reachable, and brings all reachable members up to date.
     pub fn settle(&mut self, random: &mut SmallRng) {
         let reachable: Vec<usize> =
             (0..self.members.len()).filter(|position| self.members[*position].is_reachable()).collect();
@@ -68,7 +68,7 @@ impl SimCluster {
         }
     }
 
-    /// Commits the next write of the script, if there is a leader. `settle` applies it.
+    /// Commits the next generated write, if there is a leader. Members apply it in `settle`.
     pub fn write(&mut self, now: i64, value_bytes: usize) {
         if self.leader.is_none() {
             return;

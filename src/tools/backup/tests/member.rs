@@ -1,4 +1,5 @@
-//! A simulated member: a real state machine, recorder and writer, on a machine whose clock and threads the test turns.
+//! A simulated member: a real state machine and backup writer, on a machine whose clock and background jobs the test
+//! controls.
 
 use std::io;
 use std::path::PathBuf;
@@ -22,7 +23,7 @@ use crate::state::snapshot::SnapshotSource;
 use crate::storage::MemoryStore;
 use crate::telemetry::metrics::Metrics;
 
-/// Small, so that outages overflow the buffer.
+/// Memory for the backup writer. It is small, so that outages of the target overflow the entry buffer.
 const MEMORY_BYTES: usize = 64 << 10;
 static METRICS: LazyLock<Metrics> = LazyLock::new(|| Metrics::new(false));
 
@@ -32,18 +33,19 @@ pub(super) struct SimMember {
     pub machine: Arc<SimMachine>,
     pub link: Arc<SimLink>,
     pub key_file: Option<PathBuf>,
-    /// `None` while it is down.
+    /// The member's backup writer, or `None` while the member is down.
     pub writer: Option<SegmentWriter>,
     pub is_partitioned: bool,
-    /// The number of entries in its raft log, and of those in its store.
+    /// Number of entries in the member's raft log.
     pub logged: usize,
+    /// Number of entries that the member's store has persisted.
     pub stored: usize,
 }
 
 pub(super) struct SimMachine {
     bucket: Arc<Mutex<SimBucket>>,
     local_author: SegmentAuthor,
-    /// All members of its cluster.
+    /// The identities of all members of this machine's cluster.
     authors: Vec<SegmentAuthor>,
     pub state: Mutex<MachineState>,
 }
@@ -77,7 +79,7 @@ impl SimMember {
         }
     }
 
-    /// Recovers the store, and applies the rest of the raft log again.
+    /// Starts the member: recovers its store, and replays the remaining entries of its raft log.
     pub fn start(&mut self, cluster: ClusterId, log: &[SimEntry]) {
         let (state, _) = ReplicatedState::recover(Arc::new(MemoryStore::new())).expect("the store is empty");
         let mut applier = Applier::new(state, LogPosition::default());
@@ -98,7 +100,7 @@ impl SimMember {
         self.apply_batch(&log[self.stored..self.logged]);
     }
 
-    /// Loses the buffer and the running jobs.
+    /// Stops the member, losing its entry buffer and its pending maintenance jobs.
     pub fn crash(&mut self) {
         self.writer = None;
         self.link.faults.lock().requests_left = None;
@@ -115,7 +117,7 @@ impl SimMember {
         self.logged = log.len();
     }
 
-    /// Gets the whole state as a snapshot, without the effects of single entries.
+    /// Catches up as if by a raft snapshot, so that the backup writer does not see the effects of the skipped entries.
     pub fn install_snapshot(&mut self, log: &[SimEntry]) {
         let (position, revision) = self.machine.with_applier(|applier| {
             apply(applier, &log[self.logged..]);
@@ -142,7 +144,7 @@ impl SimMember {
     }
 }
 
-/// A job holds its machine, so only a crash frees both.
+/// Breaks the reference cycle between the machine and its pending jobs, which would leak both.
 impl Drop for SimMember {
     fn drop(&mut self) {
         self.crash();
@@ -175,7 +177,7 @@ impl BackupHost for SimMachine {
         self.state.lock().leader_term
     }
 
-    /// A member with a leader applies each entry at once.
+    /// Never waits, because a simulated member with a leader applies each entry immediately.
     fn catch_up(&self) -> Result<u64, Error> {
         if !self.state.lock().has_leader {
             return Err(ConsensusError::NoLeader.into());

@@ -1,4 +1,5 @@
-//! Restores random moments of the simulated backup, and compares them with the models of the clusters.
+//! Restores random restore points from the simulated backup, and compares the results with the clusters' reference
+//! models.
 
 use std::collections::BTreeMap;
 
@@ -16,13 +17,14 @@ use crate::tools::backup::verify::TimelineCheck;
 use crate::wire::KeyValue;
 
 const RESTORES_PER_TIMELINE: usize = 12;
-/// A quiet cluster shows that it lives once a minute. A step of the simulation adds to that.
+/// How far the backup may lag the true time. An idle cluster writes an empty segment once a minute, and the
+/// simulation's step size adds to that.
 const MAX_DELAY: i64 = 80 * SECOND;
 
 #[derive(Debug, Default)]
 pub(super) struct Outcomes {
     pub correct: usize,
-    /// By the name of the error.
+    /// Number of refused restores, by the name of the error variant.
     pub refused: BTreeMap<String, usize>,
 }
 
@@ -43,7 +45,8 @@ pub(super) fn check(world: &mut SimWorld, outcomes: &mut Outcomes) {
         let mut backup = open(world, archive);
         for index in 0..backup.timelines.len() {
             let (timeline, has_key) = (&backup.timelines[index], backup.archive.key_id().is_some());
-            // The other way to read it could only refuse.
+            // Skip a timeline whose encryption does not match this archive's keys, because every restore would be
+            // refused.
             if timeline.spans.iter().all(|span| span.full_backups[0].key.is_some() != has_key) {
                 continue;
             }
@@ -71,7 +74,7 @@ pub(super) fn check(world: &mut SimWorld, outcomes: &mut Outcomes) {
     }
 }
 
-/// After the faults have ended, the backup has the present state of each cluster.
+/// Checks that, once all faults have been repaired, the backup restores the latest state of each cluster.
 pub(super) fn check_healed(world: &SimWorld) {
     let [archive, _] = world.archives();
     let mut backup = open(world, archive);
@@ -83,7 +86,8 @@ pub(super) fn check_healed(world: &SimWorld) {
     }
 }
 
-/// On good days, it is a moment that the backup must have.
+/// Selects a random restore point in the timeline at `index`. In runs without faults, it is one that the backup must
+/// contain.
 fn choose(world: &mut SimWorld, backup: &OpenBackup, index: usize) -> PointSelector {
     let (now, timeline) = (world.now(), &backup.timelines[index]);
     let cluster = world.bucket.lock().timelines[&timeline.number].cluster;
@@ -100,7 +104,8 @@ fn choose(world: &mut SimWorld, backup: &OpenBackup, index: usize) -> PointSelec
     }
     let (history, time) = (&world.clusters[cluster].history, world.random.random_range(range.clone()));
     let state = state_at(history, time);
-    // A timeline that a wrong clock began has no right time to compare with.
+    // Select by time only in a cluster's first timeline. A later one may have been started with a wrong clock, and then
+    // has no correct time to compare with.
     let is_first = world.bucket.lock().timelines_of(cluster)[0] == timeline.number;
     match world.random.random_range(0..4) {
         0 | 1 if is_first => PointSelector::Time(time),
@@ -145,7 +150,7 @@ fn assert_same(backup: &OpenBackup, replay: &Replay, expected: &ModelState) {
     assert!(pairs == expected.pairs, "{:?} differs from revision {}", replay.point, expected.revision);
 }
 
-/// `verify` succeeds only if a restore does, and always on good days.
+/// Checks that `verify` succeeds only if a restore does, and that it always succeeds in runs without faults.
 fn check_verify(world: &SimWorld, backup: &OpenBackup, index: usize) {
     let lines = parking_lot::Mutex::new(Vec::new());
     let emit = |finding: BackupFinding<'_>| lines.lock().push(finding.to_string());
@@ -159,7 +164,8 @@ fn check_verify(world: &SimWorld, backup: &OpenBackup, index: usize) {
     }
 }
 
-/// A restore chooses a timeline by itself only if no other cluster in the backup had data at that time.
+/// Checks that a restore without `--timeline` picks a timeline only if no other cluster in the backup had data at the
+/// requested time.
 fn check_without_timeline(world: &mut SimWorld, backup: &OpenBackup) {
     let is_several =
         |selector: PointSelector| matches!(selector.find(backup), Err(choice::Error::SeveralTimelines(_)));

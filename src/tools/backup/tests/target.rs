@@ -1,5 +1,5 @@
-//! A target in memory. It checks each change: a cluster keeps to its timelines, never drops their encryption, and never
-//! prunes a moment that it should keep.
+//! An in-memory backup target that checks every change: a cluster may only modify its own timelines, must never stop
+//! encrypting them, and must never prune a restore point within the retention period.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::backup::{Error, ObjectDefect, ObjectIter, ObjectTarget};
 
 #[derive(Default)]
 pub(super) struct SimBucket {
-    /// The true time.
+    /// The simulation's true time in microseconds since 1970, without any member's clock error.
     pub now: i64,
     pub objects: BTreeMap<String, Bytes>,
     pub timelines: BTreeMap<u64, SimTimeline>,
@@ -22,11 +22,11 @@ pub(super) struct SimBucket {
 
 pub(super) struct SimTimeline {
     pub cluster: usize,
-    /// The true time of each segment.
+    /// The true time at which each segment was written, by segment number.
     written: BTreeMap<u64, i64>,
 }
 
-/// One member's way to the bucket, or that of a restore.
+/// The connection from one member, or from a restore, to the simulated bucket.
 pub(super) struct SimLink {
     bucket: Arc<Mutex<SimBucket>>,
     cluster: usize,
@@ -35,27 +35,27 @@ pub(super) struct SimLink {
 
 pub(super) struct LinkFaults {
     random: SmallRng,
-    /// The chance that a request is lost, and the chance that its response is.
+    /// The probability of losing a request, and separately of losing its response.
     pub loss: f64,
-    /// The member crashes after this many requests, so no later one arrives.
+    /// If set, the member crashes after this many more requests, and no later request reaches the bucket.
     pub requests_left: Option<u32>,
 }
 
-/// The timeline of an object, its kind, and the number of its segment.
+/// Parses an object name into its timeline, its kind ("log" or "base") and its segment number.
 fn parse(name: &str) -> Option<(u64, &str, u64)> {
     let parts: Vec<&str> = name.strip_prefix("timeline-")?.split('/').collect();
     let number = parts.get(if *parts.get(1)? == "log" { 3 } else { 2 })?;
     Some((parts[0].parse().ok()?, parts[1], number.parse().ok()?))
 }
 
-/// A damaged object has no head, and does not count.
+/// Checks whether an object is encrypted. A damaged object has no header, and counts as unencrypted.
 fn is_encrypted(content: &[u8]) -> bool {
     let header = content.split(|byte| *byte == b'\n').nth(1);
     header.is_some_and(|header| !String::from_utf8_lossy(header).contains("\"encryption\":null"))
 }
 
 impl SimBucket {
-    /// The timelines of a cluster, from the oldest.
+    /// Returns the numbers of a cluster's timelines, oldest first.
     pub fn timelines_of(&self, cluster: usize) -> Vec<u64> {
         self.timelines
             .iter()
@@ -64,7 +64,7 @@ impl SimBucket {
             .collect()
     }
 
-    /// The segments of the complete bases.
+    /// Returns the segment numbers of a timeline's complete full backups.
     pub fn full_backups(&self, timeline: u64) -> Vec<u64> {
         let manifests =
             self.objects.keys().filter(|name| name.ends_with("/manifest")).filter_map(|name| parse(name));
@@ -77,7 +77,8 @@ impl SimBucket {
         let timeline = self.timelines.entry(number).or_insert_with(new);
         assert_eq!(timeline.cluster, cluster, "another cluster writes {name}");
         if kind == "log" {
-            // If damage has destroyed all encrypted segments and manifests, no member can know of the encryption.
+            // Require encryption only while an encrypted segment or manifest exists. If all of them were destroyed, no
+            // member can know that the timeline was encrypted.
             let prefix = format!("timeline-{number}/");
             let is_evidence = |name: &str| {
                 name.starts_with(&prefix) && (name.contains("/log/") || name.ends_with("/manifest"))
@@ -148,7 +149,7 @@ impl ObjectTarget for SimLink {
         false
     }
 
-    /// A job takes no simulated time.
+    /// Returns immediately, because jobs take no simulated time.
     fn pause(&self, _time: std::time::Duration) {}
 
     fn exists(&self, name: &str) -> Result<bool, Error> {
@@ -164,7 +165,8 @@ impl ObjectTarget for SimLink {
             {
                 let (child, is_directory) =
                     rest.split_once('/').map_or((rest, false), |(child, _)| (child, true));
-                // The character 0 follows the slash.
+                // Skip to the next child. `0` is the character after `/`, so this skips all objects within a
+                // subdirectory.
                 from = format!("{directory}{child}{}", if is_directory { '0' } else { '\0' });
                 children.push(child.to_owned());
             }

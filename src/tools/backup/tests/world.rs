@@ -1,4 +1,4 @@
-//! The simulated world: clusters on one target, the true time, and the faults of a bad day.
+//! The simulated world: clusters that share one backup target, the true time, and the injected faults.
 
 use std::fs;
 use std::path::PathBuf;
@@ -20,12 +20,12 @@ pub(super) const SECOND: i64 = 1_000_000;
 pub(super) const BOOT_TIME: i64 = 1_800_000_000 * SECOND;
 pub(super) const RETENTION: Duration = Duration::from_secs(600);
 const DAY: i64 = 86_400 * SECOND;
-/// The key files, each with the digits of its keys.
+/// Names of the key files. Each digit in a name stands for one key in that file.
 const KEY_FILES: [&str; 4] = ["1", "2", "12", "21"];
 
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Scenario {
-    /// There are elections, quiet times, clusters with the same ids, and pruning.
+    /// No faults are injected, but there are still elections, idle periods, pruning, and clusters with identical IDs.
     FaultFree,
     Faulty,
 }
@@ -35,10 +35,10 @@ pub(super) struct SimWorld {
     pub random: SmallRng,
     pub bucket: Arc<Mutex<SimBucket>>,
     pub clusters: Vec<SimCluster>,
-    /// The key file that members should have.
+    /// The key file that correctly configured members use.
     key_file: Option<PathBuf>,
     keys: TempDir,
-    /// The faults that end by themselves: when, and at which cluster and member.
+    /// Scheduled repairs of temporary faults: the time, the cluster's index, the member's index, and what to repair.
     repairs: Vec<(i64, usize, usize, Repair)>,
     is_idle: bool,
 }
@@ -73,7 +73,8 @@ impl SimWorld {
         world
     }
 
-    /// Ids and writes are often those of the other cluster.
+    /// Adds a cluster of `size` members. It often gets the same IDs and the same writes as the other cluster, to make
+    /// their timelines hard to distinguish.
     fn add_cluster(&mut self, size: u64) {
         let (cluster, random) = (self.clusters.len(), &mut self.random);
         let authors: Vec<_> =
@@ -92,7 +93,7 @@ impl SimWorld {
         self.bucket.lock().now
     }
 
-    /// The backup as a restore sees it: with all keys, and without any.
+    /// Opens the backup for restoring, once with all encryption keys and once without any.
     pub fn archives(&self) -> [Archive; 2] {
         let link = Arc::new(SimLink::new(self.bucket.clone(), usize::MAX, 0));
         let archive =
@@ -114,7 +115,7 @@ impl SimWorld {
         self.run_members();
     }
 
-    /// Ends all faults, and does what the manual says for a damaged backup.
+    /// Repairs all faults, restarts all members, and requests a full backup as the manual advises for a damaged backup.
     pub fn heal(&mut self) {
         (self.scenario, self.is_idle, self.key_file) =
             (Scenario::FaultFree, false, Some(self.keys.path().join("12")));
@@ -177,7 +178,8 @@ impl SimWorld {
         member.crash();
     }
 
-    /// Each fault lasts at least 5 s. A follower that is cut off for a shorter time has times that are a little late.
+    /// Injects a random fault that lasts at least 5 s. After a shorter partition, a follower could record slightly late
+    /// timestamps as reliable, which the checks do not allow for.
     fn add_fault(&mut self) {
         let cluster = self.random.random_range(0..self.clusters.len());
         let size = self.clusters[cluster].members.len();
@@ -206,7 +208,8 @@ impl SimWorld {
         }
     }
 
-    /// No writer can notice a clock that was never right, or one that is wrong for longer than its error.
+    /// Sets a member's clock off by days, for a limited time. This avoids the two errors that no writer can detect: a
+    /// clock that was never right, and one that stays wrong for longer than the size of its error.
     fn skew_clock(&mut self, cluster: usize, index: usize) {
         let bucket = self.bucket.lock();
         let has_full_backup =
@@ -223,7 +226,8 @@ impl SimWorld {
         self.repairs.push((bucket.now + seconds * SECOND, cluster, index, Repair::Clock));
     }
 
-    /// Only the loss of the newest segments leaves no trace, so these are damaged instead.
+    /// Deletes or corrupts a random object. The newest segments are only ever corrupted, because their loss would be
+    /// undetectable.
     fn damage(&mut self) {
         let objects = &mut self.bucket.lock().objects;
         let index = self.random.random_range(0..=objects.len());

@@ -1,4 +1,5 @@
-//! Finds the revision at which a deletion began, for the advice of `decklog restore --into`.
+//! Finds the revision at which the deletion of a key started, so that `decklog restore --into` can suggest a revision
+//! to restore.
 //!
 //! Kubernetes deletes some objects in two steps: it writes a `deletionTimestamp` into the object, and later removes the
 //! key. The revision before the removal is therefore too late to restore.
@@ -11,13 +12,13 @@ use super::kubernetes::Phase;
 use crate::backup::{self, Archive, Replay};
 use crate::wire::KeyValue;
 
-/// The deletions between the base of a replay and its moment. One that began before the base gets a revision that is too
-/// late. A restore of that revision then names an earlier one.
+/// The deletions between a replay's full backup and its restore point. For a deletion that started before the full
+/// backup, the reported revision is too late. An attempt to restore that revision then suggests an earlier one.
 #[derive(Default)]
 pub(super) struct Deletions {
-    /// The first revision of each deletion that is unfinished at the moment.
+    /// For each object that is still terminating at the restore point, the revision at which its deletion started.
     unfinished: HashMap<Box<[u8]>, i64>,
-    /// The first revision of the deletion that finished last.
+    /// The revision at which the most recently completed deletion started.
     last: Option<i64>,
 }
 
@@ -30,7 +31,7 @@ impl Deletions {
         let mut found = Self::default();
         archive.read_changes(replay, &mut |change| {
             let revision = change.at.main.0;
-            // The replay has decoded each pair before.
+            // Decoding cannot fail here, because the replay has already decoded each pair.
             let Some(pair) = KeyValue::decode(change.pair).ok().filter(|pair| is_wanted(&pair.key)) else {
                 return;
             };
@@ -44,12 +45,12 @@ impl Deletions {
         Ok(found)
     }
 
-    /// The last revision at which the key that was removed last was intact.
+    /// Returns the last revision at which the most recently deleted key was still intact.
     pub fn before_last(&self) -> Option<i64> {
         self.last.map(|started| started - 1)
     }
 
-    /// The last revision at which a terminating object was intact.
+    /// Returns the last revision before a terminating object's deletion started.
     pub fn before(&self, object: &KeyValue) -> i64 {
         self.unfinished.get(&*object.key).unwrap_or(&object.mod_revision) - 1
     }

@@ -1,6 +1,6 @@
 //! What `decklog restore --into` knows about the keys and values of Kubernetes.
 //!
-//! Below its root, the API server keeps an object of a namespace under one of these keys:
+//! Below its key prefix (the *root*), the API server stores a namespaced object under one of these keys:
 //!
 //! | key | objects |
 //! | --- | --- |
@@ -8,7 +8,7 @@
 //! | `services/specs/NAMESPACE/NAME`, `services/endpoints/NAMESPACE/NAME` | Services and Endpoints |
 //! | `GROUP/PLURAL/NAMESPACE/NAME` | those of a custom resource, whose group always has a dot |
 //!
-//! The key of an object without a namespace lacks that part. No name has a slash.
+//! The key of a cluster-scoped object has no `NAMESPACE` part. No name contains a slash.
 
 use std::collections::BTreeMap;
 
@@ -20,10 +20,11 @@ use super::super::restore_report::RestoreReport;
 use super::metadata::{Metadata, PROTOBUF_PREFIX};
 use crate::wire::KeyValue;
 
-/// The default of `--etcd-prefix`, and the two values that it has in OpenShift.
+/// The default value of the API server's `--etcd-prefix`, and the two values that OpenShift uses.
 const ROOTS: [&str; 3] = ["/registry/", "/kubernetes.io/", "/openshift.io/"];
 const ENCRYPTED_PREFIX: &[u8] = b"k8s:enc:";
-/// CBOR and YAML, which an API server can be configured to store. Other programs use them too.
+/// How CBOR and YAML values start. An API server can be configured to store these encodings, but other applications use
+/// them too.
 const RARE_ENCODING_PREFIXES: [&[u8]; 2] = [b"\xd9\xd9\xf7", b"apiVersion: "];
 const ADVICE: [&str; 2] = [
     "Stop every kube-controller-manager during the restore. Otherwise, its garbage collector deletes objects \
@@ -36,37 +37,37 @@ const ADVICE: [&str; 2] = [
 #[derive(Clone, Copy)]
 pub(super) struct Namespace<'a>(pub &'a str);
 
-/// The place of an object in its namespace.
+/// The parts of the key of a namespaced Kubernetes object.
 pub(super) struct ObjectPath<'k> {
     pub namespace: &'k [u8],
-    /// Such as `pods`, `services/specs` or `example.com/things`.
+    /// The object's resource, such as `pods`, `services/specs` or `example.com/things`.
     pub resource: &'k [u8],
     /// The key without the object's name.
     pub prefix: &'k [u8],
 }
 
-/// Whether Kubernetes has begun to delete an object.
+/// Whether Kubernetes has started to delete an object.
 #[derive(Debug, PartialEq)]
 pub(super) enum Phase {
     Active,
-    /// With the time of the request to delete it.
+    /// The object is being deleted. Holds the time at which its deletion was requested.
     Terminating(String),
     /// The value is encrypted, or in an unknown encoding.
     Unknown,
 }
 
 impl Namespace<'_> {
-    /// Whether this is the key of the Namespace itself.
+    /// Checks whether `key` is the key of this Namespace object itself.
     pub fn is_namespace_key(self, key: &[u8]) -> bool {
         namespace_name(key) == Some(self.0.as_bytes())
     }
 
-    /// `None` for an event, and for all that is outside the namespace.
+    /// Parses the key of an object in this namespace. Returns `None` for events and for keys outside the namespace.
     pub fn path_of(self, key: &[u8]) -> Option<ObjectPath<'_>> {
         ObjectPath::of(key).filter(|path| path.namespace == self.0.as_bytes())
     }
 
-    /// Counts the objects to put back by their resource, and says what else the operator must know.
+    /// Reports the number of objects to restore per resource, followed by advice for the operator.
     pub fn describe<'k>(self, keys: impl Iterator<Item = &'k Bytes>, report: RestoreReport) {
         let mut counts = BTreeMap::<&[u8], usize>::new();
         for key in keys {
@@ -89,12 +90,13 @@ impl Namespace<'_> {
 }
 
 impl<'k> ObjectPath<'k> {
-    /// `None` for an event, and for all that is outside any namespace.
+    /// Parses the key of a namespaced object. Returns `None` for events and for keys outside any namespace.
     pub fn of(key: &'k [u8]) -> Option<Self> {
         let path = below_root(key)?;
         let parts: Vec<&[u8]> = path.splitn(5, |byte| *byte == b'/').collect();
         let (namespace, name) = match parts[..] {
-            // OpenShift keeps objects without a namespace in folders such as `oauth/clients`.
+            // These keys look namespaced but are not restored as such. For example, OpenShift stores cluster-scoped
+            // objects under prefixes such as `oauth/clients`.
             [b"events" | b"services" | b"oauth" | b"registry", _, _] => return None,
             [resource, namespace, name] if !resource.contains(&b'.') => (namespace, name),
             [b"services", b"specs" | b"endpoints", namespace, name] => (namespace, name),
@@ -110,7 +112,7 @@ impl<'k> ObjectPath<'k> {
 }
 
 impl Phase {
-    /// The pairs of other programs count as active.
+    /// Returns the phase of the object in a key-value pair. Pairs that do not belong to Kubernetes count as active.
     pub fn of_pair(pair: &KeyValue) -> Self {
         if may_be_object(pair) { Self::of(&pair.value) } else { Self::Active }
     }
@@ -121,13 +123,14 @@ impl Phase {
     }
 }
 
-/// `None` for the pairs of other programs, and for values that cannot be decoded.
+/// Decodes the metadata of a Kubernetes object. Returns `None` for other applications' pairs, and for values that
+/// cannot be decoded.
 pub(super) fn metadata_of(pair: &KeyValue) -> Option<Metadata> {
     may_be_object(pair).then(|| Metadata::decode(&pair.value)).flatten()
 }
 
-/// Whether an API server wrote the value, judging without decoding it. The key alone does not tell, because other
-/// programs also use `/registry/`.
+/// Checks whether a value starts with an encoding that an API server writes, without decoding it. The key alone is not
+/// enough, because other applications also use `/registry/`.
 pub(super) fn has_kubernetes_encoding(KeyValue { key, value, .. }: &KeyValue) -> bool {
     let is_rare = RARE_ENCODING_PREFIXES.iter().any(|prefix| value.starts_with(prefix));
     value.starts_with(PROTOBUF_PREFIX)
@@ -146,22 +149,22 @@ pub(super) fn is_persistent_volume(pair: &KeyValue) -> bool {
     parent.is_some_and(|parent| parent == b"persistentvolumes") && may_be_object(pair)
 }
 
-/// Whether no API server can have written this value, although its key is below a default root.
+/// Checks whether a key is below a default Kubernetes prefix, but has a value that no API server can have written.
 pub(super) fn is_foreign_value(pair: &KeyValue) -> bool {
     below_root(&pair.key).is_some() && !has_kubernetes_encoding(pair) && metadata_of(pair).is_none()
 }
 
-/// The name in the key of a Namespace.
+/// Returns the namespace's name if `key` is the key of a Namespace object.
 pub(super) fn namespace_name(key: &[u8]) -> Option<&[u8]> {
     below_root(key)?.strip_prefix(b"namespaces/")
 }
 
-/// The prefixes of the keys of all Namespaces.
+/// Returns the key prefixes under which Namespace objects are stored, one for each known API server prefix.
 pub(super) fn namespace_prefixes() -> [Bytes; 3] {
     ROOTS.map(|root| format!("{root}namespaces/").into())
 }
 
-/// Counts the values that may hide a `deletionTimestamp` or an owner.
+/// Warns about Kubernetes values that cannot be decoded, because they may hide a `deletionTimestamp` or an owner.
 pub(super) fn warn_of_unknown_phases<'p>(pairs: impl Iterator<Item = &'p KeyValue>, report: RestoreReport) {
     let values = pairs.filter(|pair| Phase::of_pair(pair) == Phase::Unknown).count();
     if values > 0 {
@@ -172,7 +175,8 @@ pub(super) fn warn_of_unknown_phases<'p>(pairs: impl Iterator<Item = &'p KeyValu
     }
 }
 
-/// Names the key of each encrypted value. One value that the API server cannot decrypt fails each list of its resource.
+/// Warns about encrypted values, listing the encryption keys that they need. A single value that the API server cannot
+/// decrypt makes every list of its resource fail.
 pub(super) fn warn_of_encryption<'p>(pairs: impl Iterator<Item = &'p KeyValue>, report: RestoreReport) {
     let mut counts = BTreeMap::<_, usize>::new();
     pairs
@@ -189,8 +193,9 @@ pub(super) fn warn_of_encryption<'p>(pairs: impl Iterator<Item = &'p KeyValue>, 
     }
 }
 
-/// Below a custom root, only the value identifies an object. The fields of a custom resource are sorted, so nearly all
-/// begin with `apiVersion`. Other JSON objects are recognized by the `managedFields` that an API server adds.
+/// Checks whether a key-value pair may be a Kubernetes object. With a custom `--etcd-prefix`, only the value can show
+/// this. A custom resource's fields are sorted, so nearly all start with `apiVersion`. Other JSON objects are
+/// recognized by the `managedFields` that an API server adds.
 fn may_be_object(pair: &KeyValue) -> bool {
     const MANAGED_FIELDS: &[u8] = br#""managedFields":[{"#;
     let value = &pair.value;
@@ -205,7 +210,8 @@ fn below_root(key: &[u8]) -> Option<&[u8]> {
     ROOTS.iter().find_map(|root| key.strip_prefix(root.as_bytes()))
 }
 
-/// The provider and the name of its key. Such a value begins with `k8s:enc:PROVIDER:VERSION:NAME:`.
+/// Returns the encryption provider and key name of an encrypted Kubernetes value, which starts with
+/// `k8s:enc:PROVIDER:VERSION:NAME:`.
 fn encryption_of(value: &[u8]) -> Option<(String, String)> {
     let parts: Vec<&[u8]> = value.strip_prefix(ENCRYPTED_PREFIX)?.splitn(4, |byte| *byte == b':').collect();
     let [provider, _version, name, _ciphertext] = parts[..] else { return None };

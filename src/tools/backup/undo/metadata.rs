@@ -1,6 +1,7 @@
 //! Decodes the metadata of a Kubernetes object from its stored value.
 //!
-//! The API server stores protobuf, but JSON for custom resources, or if `--storage-media-type` says so.
+//! The API server stores objects as protobuf, except that it uses JSON for custom resources or if
+//! `--storage-media-type` selects it.
 
 use std::collections::BTreeMap;
 
@@ -10,16 +11,17 @@ use serde_json::Value;
 
 pub(super) const PROTOBUF_PREFIX: &[u8] = b"k8s\0";
 
-/// The fields that decide whether Kubernetes deletes an object.
+/// The metadata fields that determine whether Kubernetes deletes an object.
 pub(super) struct Metadata {
     pub uid: String,
     /// The kind and name of each owner, by its UID.
     pub owners: BTreeMap<String, String>,
-    /// The time of the request to delete the object.
+    /// When the object's deletion was requested, in RFC 3339 format. `None` if it is not terminating.
     pub terminating_since: Option<String>,
 }
 
-/// `runtime.Unknown`, which wraps each object in protobuf. This and the next messages have only the fields used here.
+/// Kubernetes' `runtime.Unknown` message, which wraps every protobuf object. The messages in this file declare only the
+/// fields that are needed.
 #[derive(Message)]
 struct Envelope {
     #[prost(message, optional, tag = "2")]
@@ -61,7 +63,8 @@ struct OwnerReference {
 }
 
 impl Metadata {
-    /// `None` if the value is encrypted, in an unknown encoding, or not an object.
+    /// Decodes the metadata of a stored Kubernetes object. Returns `None` if the value is encrypted, in an unknown
+    /// encoding, or not an object.
     pub fn decode(value: &[u8]) -> Option<Self> {
         match value.strip_prefix(PROTOBUF_PREFIX) {
             Some(encoded) => Self::from_protobuf(encoded),
@@ -103,7 +106,8 @@ impl Metadata {
     }
 }
 
-/// A `deletionTimestamp` is the end of the grace period, which begins with the request.
+/// Returns when an object's deletion was requested. The `deletionTimestamp` is the end of the grace period, which
+/// starts with the request.
 fn time_of_request(timestamp_seconds: i64, grace_seconds: i64) -> String {
     let time = DateTime::from_timestamp(timestamp_seconds.saturating_sub(grace_seconds), 0);
     time.unwrap_or_default().to_rfc3339_opts(SecondsFormat::Secs, true)

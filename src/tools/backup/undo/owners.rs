@@ -21,10 +21,11 @@ const OWNER_ADVICE: &str = "Kubernetes deletes an object and its dependents unle
     with the same UID. If the owner was deleted, select it too, at a restore point before its deletion, and \
     stop every kube-controller-manager during the restore. If it was recreated, read the old values with decklog open instead.";
 
-/// Why the old value of a key must not replace the live one. `None` if it may, which includes the keys of other programs.
+/// Returns why the old value of a key must not replace the live one, or `None` if it may. Keys that do not belong to
+/// Kubernetes never conflict.
 pub(super) fn conflict(old: &KeyValue, live: &KeyValue) -> Option<&'static str> {
     match (metadata_of(old), metadata_of(live)) {
-        // The API server cannot read a damaged value, so replacing it is the only repair.
+        // The live value is damaged and the API server cannot read it, so replacing it is the only repair.
         _ if is_foreign_value(live) => None,
         (Some(old), Some(live)) if old.uid != live.uid => Some("the live object has a different UID"),
         (Some(old), Some(live)) => {
@@ -38,13 +39,14 @@ pub(super) fn conflict(old: &KeyValue, live: &KeyValue) -> Option<&'static str> 
     }
 }
 
-/// `None` for a terminating object, because it will not keep its dependents alive.
+/// Returns the UID of a Kubernetes object. Returns `None` for a terminating object, because it will not keep its
+/// dependents alive.
 pub(super) fn active_uid(pair: &KeyValue) -> Option<String> {
     metadata_of(pair).filter(|metadata| metadata.terminating_since.is_none()).map(|metadata| metadata.uid)
 }
 
-/// Names each owner of a deleted or terminating object that is not among `known_uids`. Such an owner may exist outside the selected keys,
-/// which the user may have no permission to read, so this is only a warning.
+/// Warns about each owner of the `deleted` objects whose UID is not in `known_uids`. This is not an error, because the
+/// owner may exist outside the selected keys, where the user may have no read permission.
 pub(super) fn warn_of_unknown_owners<'p>(
     deleted: impl Iterator<Item = &'p KeyValue>,
     known_uids: &HashSet<String>,

@@ -1,4 +1,5 @@
-//! The keys that `decklog restore --into` is asked for. Its flags add up.
+//! The keys that `decklog restore --into` should restore: the union of those selected by `--prefix`, `--only` and
+//! `--namespace`.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -26,7 +27,7 @@ pub(crate) struct Selection {
     namespace: Option<String>,
 }
 
-/// What a moment lacks, so that the command cannot work.
+/// Describes the selected keys that the restore point lacks, for the error that stops the command.
 #[derive(Debug)]
 pub(crate) struct MissingKeys {
     pub what: String,
@@ -50,12 +51,13 @@ impl Selection {
                 .is_some_and(|namespace| namespace.is_namespace_key(key) || namespace.path_of(key).is_some())
     }
 
-    /// Whether `--prefix` or `--only` selects the key.
+    /// Checks whether `--prefix` or `--only` selects the key.
     pub(super) fn matches_key_flags(&self, key: &[u8]) -> bool {
         has_prefix(&self.prefix, key) || self.only.iter().any(|only| only.as_encoded_bytes() == key)
     }
 
-    /// `pairs` are the selected ones of the moment, here and below.
+    /// Returns what is missing if the restore point lacks the selected Namespace object, or has no selected keys at
+    /// all. `pairs` are the selected key-value pairs at the restore point.
     pub(super) fn missing_from(&self, pairs: &[KeyValue]) -> Option<MissingKeys> {
         let (what, hint) = match &self.namespace {
             Some(name) if !pairs.iter().any(|pair| self.is_namespace(&pair.key)) => {
@@ -70,7 +72,8 @@ impl Selection {
         Some(MissingKeys { what, hint })
     }
 
-    /// Names each flag that has selected nothing.
+    /// Reports each `--prefix` and `--only` value that matches none of `pairs`, the selected key-value pairs at the
+    /// restore point.
     pub(super) fn report_unused_flags(&self, pairs: &[KeyValue], report: RestoreReport) {
         for prefix in self.prefix.iter().map(|prefix| prefix.as_encoded_bytes()) {
             if !pairs.iter().any(|pair| pair.key.starts_with(prefix)) {
@@ -87,7 +90,8 @@ impl Selection {
         }
     }
 
-    /// The ranges to compare with the cluster. For a namespace, they cover only the resources that it had.
+    /// Returns the key ranges to read from the cluster for comparison with `pairs`, the selected key-value pairs at the
+    /// restore point. For a namespace, they cover only the resources that occur in `pairs`.
     pub(super) fn ranges(&self, pairs: &[KeyValue]) -> BTreeSet<(Bytes, Bytes)> {
         let mut prefixes: BTreeSet<&[u8]> =
             self.prefix.iter().map(|value| value.as_encoded_bytes()).collect();
