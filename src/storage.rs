@@ -1,8 +1,12 @@
-//! Storage on disk: the store and the log. This module owns bytes and their checksums. It knows nothing of keys, leases
-//! or raft. Only this module opens data files.
+//! On-disk storage: the store (the equivalent of etcd's backend) and the write-ahead log (WAL). This module handles
+//! bytes and their checksums, and knows nothing about keys, leases or raft. Only this module opens data files.
 //!
-//! `store` has the store on disk. It joins `blocks`, which hold the revisions, and `engine`, a database for all else.
-//! `wal` is the log. `checksum` seals what all of them write.
+//! `store` implements the `Store` trait on disk. It combines `blocks`, which holds the revisions, with `engine`, an
+//! embedded database for everything else. `wal` is the WAL. `checksum` protects the data that these modules write.
+//!
+//! A *change* is a put or a deletion (*tombstone*), addressed by its `FullRevision`. A *pair* is an encoded `KeyValue`.
+//! A *row* is a key and value in the embedded database. The *writer thread* is the only thread that modifies a store.
+//! docs/internals/store.md defines the other terms.
 
 mod access;
 mod blocks;
@@ -37,7 +41,7 @@ pub use memory::MemoryStore;
 pub(crate) use removal::{Effort, Removal};
 pub(crate) use store::available_memory;
 pub use store::{DiskStore, DiskStoreOptions};
-// The names of 0.1.0.
+// Aliases for the names that release 0.1.0 exported.
 #[doc(hidden)]
 pub use {PairSlice as FoundPair, StoreBatch as Round, VisitPair as FoundPairs};
 
@@ -48,18 +52,19 @@ pub type SledStore = DiskStore;
 #[deprecated(since = "0.2.0", note = "use `DiskStoreOptions`")]
 pub type SledOptions = DiskStoreOptions;
 
-/// An I/O error or damaged data. Missing data is no error: methods return an `Option`.
+/// An I/O error or data corruption. Looking up data that does not exist is not an error: such methods return an
+/// `Option`.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("{path}: {source}")]
     Io { path: String, source: std::io::Error },
-    /// Bytes with a wrong checksum or format. They are never used as data.
+    /// Stored bytes have a wrong checksum or format. Corrupt bytes are never returned as data.
     #[error("{place} is damaged: {detail}")]
     Damaged { place: String, detail: String },
-    /// An intact log of another member or cluster. It was not changed.
+    /// The WAL is intact, but belongs to another member or cluster. It has not been modified.
     #[error("the WAL in {path} belongs to {found}, but this is {expected}")]
     ForeignLog { path: String, found: wal::Owner, expected: wal::Owner },
-    /// The disk is full. Nothing of the write is kept, and the write can be repeated.
+    /// The disk is full. No part of the write is kept, and the write can be retried.
     #[error("{path}: no space left on the device")]
     Full { path: String },
     /// Another process holds the data directory.
@@ -76,14 +81,14 @@ pub struct StoredChange {
     pub pair: Bytes,
 }
 
-/// A change with the details that an index needs.
+/// A change that may lack its value, as read from a block summary at startup. It has all that the key index needs.
 #[derive(Clone, Copy, Debug)]
 pub struct OutlinedChange<'a> {
     pub at: FullRevision,
     pub tombstone: bool,
-    /// The encoded `mvccpb.KeyValue`, perhaps without its value.
+    /// The encoded `mvccpb.KeyValue`, possibly without its value.
     pub pair: &'a [u8],
-    /// Size of the whole pair with its value.
+    /// Size of the complete encoded `KeyValue`, including its value.
     pub pair_bytes: usize,
 }
 
@@ -93,10 +98,10 @@ impl<'a> From<&'a StoredChange> for OutlinedChange<'a> {
     }
 }
 
-/// A callback for every change of a store that is being opened.
+/// A callback that receives every change in a store while the store is being opened.
 pub type VisitChange<'a> = dyn FnMut(OutlinedChange<'_>) + 'a;
 
-/// The small tables. Revisions are stored separately.
+/// The store's small tables, comparable to etcd's buckets. Revisions are stored separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Table {
     Meta,
@@ -106,7 +111,7 @@ pub enum Table {
     Auth,
 }
 
-/// A change of one row in a small table. Without a value, the row is removed.
+/// A write to one row of a small table. If `value` is `None`, the row is removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TableWrite {
     pub table: Table,
@@ -114,13 +119,13 @@ pub struct TableWrite {
     pub value: Option<Bytes>,
 }
 
-/// All changes of consecutive log entries, up to and including `applied`.
+/// All changes made by a run of consecutive raft entries, up to and including the entry `applied`.
 #[derive(Clone, Debug, Default)]
 pub struct StoreBatch {
     pub applied: LogPosition,
-    /// In ascending order of revisions, all of them above those in the store.
+    /// Sorted by revision. All revisions are higher than those already in the store.
     pub changes: Vec<StoredChange>,
-    /// In order. A later write of the same key wins.
+    /// Table writes, in the order in which they apply. The last write to a key wins.
     pub tables: Vec<TableWrite>,
 }
 
@@ -129,11 +134,11 @@ pub struct StoreBatch {
 pub struct Sizes {
     /// Size of all files on disk.
     pub on_disk: u64,
-    /// Encoded revisions and table rows that were not removed.
+    /// Logical size: the encoded revisions and table rows that have not been removed (`dbSizeInUse`).
     pub in_use: u64,
 }
 
-/// An encoded pair, and the buffer that contains it.
+/// An encoded key-value pair, and the buffer that contains it.
 #[derive(Clone, Copy)]
 pub struct PairSlice<'a> {
     pub buffer: &'a Bytes,
@@ -141,50 +146,53 @@ pub struct PairSlice<'a> {
 }
 
 impl<'a> PairSlice<'a> {
-    /// A pair that fills its buffer.
+    /// Wraps a key-value pair that occupies its entire buffer.
     pub fn alone(pair: &'a Bytes) -> Self {
         Self { buffer: pair, pair }
     }
 
-    /// The pair without a copy. It keeps the whole buffer in memory.
+    /// Returns the key-value pair without copying it. The result keeps the entire buffer in memory.
     pub fn to_bytes(self) -> Bytes {
         self.buffer.slice_ref(self.pair)
     }
 }
 
-/// A callback that gets one pair per call, or `None` for a change that does not exist.
+/// A callback that receives one key-value pair per call, or `None` if the requested change does not exist.
 pub type VisitPair<'a> = dyn FnMut(Option<PairSlice<'_>>) + 'a;
 
-/// Verifies a copy of the rows, on any thread. Returns whether there was room for it, or `Damaged`.
+/// A deferred check of a copy of the database rows, which may run on any thread. Returns `true` if the rows are intact,
+/// `false` if the copy could not be made or opened (usually for lack of space), and `Damaged` if they are corrupt.
 type RowCheck = Box<dyn FnOnce() -> Result<bool, Error> + Send>;
 
-/// A callback for key and value of a database row.
+/// A callback that receives the key and value of a database row.
 type VisitRow<'a> = dyn FnMut(&[u8], &[u8]) -> Result<(), Error> + 'a;
 
 /// Persistent storage of the replicated state. One thread writes. Any thread may read, also during a write.
 ///
-/// After a crash, the store holds the state after a whole number of batches. It includes at least the batches before
-/// the last completed `flush`.
+/// Batches are atomic: after a crash, the store holds the state at a batch boundary. That state includes at least all
+/// batches written before the last completed `flush`.
 pub trait Store: Send + Sync + 'static {
-    /// The log position of the newest batch. After opening, the position of the recovered state.
+    /// Returns the raft log position of the last written batch, or of the recovered state if nothing has been written
+    /// since the store was opened.
     fn applied(&self) -> LogPosition;
 
     /// Writes one batch atomically. It is durable after `flush`.
     fn write(&self, batch: &StoreBatch) -> Result<(), Error>;
 
-    /// Makes all earlier batches durable and returns the position that they reach.
+    /// Makes all written batches durable, and returns the raft log position of the last one.
     fn flush(&self) -> Result<LogPosition, Error>;
 
-    /// Reads one change.
+    /// Reads the change at revision `at`, if it exists.
     fn read(&self, at: FullRevision) -> Result<Option<StoredChange>, Error>;
 
-    /// Like `read`, for a change that is unlikely to be read again, whereas its neighbours may be wanted next.
+    /// Reads the change at revision `at`, with the hint that it is unlikely to be read again, although adjacent changes
+    /// may be read next.
     fn read_once(&self, at: FullRevision) -> Result<Option<StoredChange>, Error> {
         self.read(at)
     }
 
-    /// Passes the pairs of sorted changes to `found`: one call for each change, in order, until an error. A change may
-    /// occur several times. The flag allows repeatedly read data to stay in memory.
+    /// Reads the changes in `wanted`, which must be sorted and may contain duplicates. Calls `found` once per element,
+    /// in order, and stops at the first error. If `fills_cache` is set, data that is read repeatedly may be cached.
     fn visit_ascending(
         &self,
         wanted: &[FullRevision],
@@ -206,11 +214,12 @@ pub trait Store: Send + Sync + 'static {
         visit: &mut dyn FnMut(&StoredChange) -> ControlFlow<()>,
     ) -> Result<(), Error>;
 
-    /// All rows of a small table, in key order.
+    /// Returns all rows of a small table, in key order.
     fn table(&self, table: Table) -> Result<Vec<(Bytes, Bytes)>, Error>;
 
-    /// Removes the changes in `from..=through` that `keep` refuses. A call examines about `limit` changes. It returns
-    /// where the next call continues, or `None` at the end. An interrupted removal can be repeated.
+    /// Removes the changes in `from..=through` for which `keep` returns `false`. One call examines about `limit`
+    /// changes, and returns the `from` for the next call, or `None` when finished. An interrupted removal can be
+    /// repeated.
     fn retain(
         &self,
         from: FullRevision,
@@ -219,8 +228,8 @@ pub trait Store: Send + Sync + 'static {
         keep: &mut dyn FnMut(&StoredChange) -> bool,
     ) -> Result<Option<FullRevision>, Error>;
 
-    /// Like `retain`, but `keep` gets only the changes in `ranges`, which are sorted and do not overlap. All others
-    /// stay, and need not be read.
+    /// Removes changes as `retain` does, but only within `ranges`, which must be sorted and must not overlap. Changes
+    /// outside the ranges are kept without calling `keep`, and need not be read.
     fn retain_within(
         &self,
         ranges: &[Range<Revision>],
@@ -235,7 +244,8 @@ pub trait Store: Send + Sync + 'static {
         self.remove(&Removal { ranges: &ranges, from, through, limit, effort: Effort::Full }, keep)
     }
 
-    /// Like `retain_within`, with ranges that may end within a revision.
+    /// Removes the changes within `removal.ranges` for which `keep` returns `false`, and returns where the next call
+    /// continues. Unlike in `retain_within`, a range may end in the middle of a main revision.
     #[doc(hidden)]
     fn remove(
         &self,
@@ -246,8 +256,8 @@ pub trait Store: Send + Sync + 'static {
         self.retain(from, through, limit, &mut |change| !removal.covers(change.at) || keep(change))
     }
 
-    /// Verifies about a megabyte of changes by reading them. The first call passes the default revision. Each call
-    /// returns where the next one continues, or `None` at the end.
+    /// Reads about 1 MiB of changes to verify their checksums. Start with `FullRevision::default()`. Returns the `from`
+    /// for the next call, or `None` when finished.
     ///
     /// # Errors
     /// `Damaged`; I/O errors.
@@ -255,7 +265,8 @@ pub trait Store: Send + Sync + 'static {
         scan_chunk(self, from..FullRevision::start_of(Revision(i64::MAX)), &mut |_| {})
     }
 
-    /// Like `verify`, but for about `bytes` of all changes, and as the device has them. For the writing thread.
+    /// Verifies about `bytes` of changes by reading them from the device, bypassing the page cache. Returns the `from`
+    /// for the next call, or `None` when finished. Only the writer thread may call this method.
     ///
     /// # Errors
     /// `Damaged`; I/O errors.
@@ -263,8 +274,9 @@ pub trait Store: Send + Sync + 'static {
         Ok(None)
     }
 
-    /// Verifies that a start would find all rows on the device, and rewrites them otherwise. For the writing thread.
-    /// The callback runs after each part of the work. Returns `false` if there is no room for it.
+    /// Verifies that a restart would find all database rows intact on the device, and rewrites them if not. Returns
+    /// `false` if the check was skipped, usually for lack of space for a temporary copy. Calls `on_progress` after each
+    /// step. Only the writer thread may call this method.
     ///
     /// # Errors
     /// `Damaged` if the rows cannot be rewritten; `Full`; I/O errors.
@@ -272,7 +284,8 @@ pub trait Store: Send + Sync + 'static {
         Ok(true)
     }
 
-    /// Like `scrub_rows`, but the writing thread only copies the rows. The returned check rewrites nothing.
+    /// Copies the database rows from the device, and returns a check that verifies the copy. The writer thread only
+    /// does the copying, so the check can run on another thread. Unlike `scrub_rows`, it does not rewrite corrupt rows.
     ///
     /// # Errors
     /// `Full`; I/O errors.
@@ -281,7 +294,8 @@ pub trait Store: Send + Sync + 'static {
         Ok(Box::new(|| Ok(true)))
     }
 
-    /// Lets the writing thread learn of damage that only a reader has met, if that damage lasts.
+    /// Retries a read that failed with corruption on a reader thread, so that the writer thread learns of the
+    /// corruption if it persists.
     ///
     /// # Errors
     /// `Damaged`.
@@ -289,56 +303,61 @@ pub trait Store: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Evicts a part of the cached data that no read used since the previous sweep. `true` means that more is left,
-    /// so the next call should come soon. `false` ends the sweep, and the next call begins a new one.
+    /// Runs one step of an eviction pass, which drops cached data that has not been read since the previous pass.
+    /// Returns `true` if the pass is unfinished, so the next call should follow soon. After `false`, the next call
+    /// starts a new pass.
     fn evict_unread(&self) -> bool {
         false
     }
 
-    /// Frees a little of the disk space that `retain` has left for later. Returns `false` if there was none. For the
-    /// writing thread.
+    /// Reclaims some of the disk space that changes removed by `retain` still occupy. Returns `false` if there was
+    /// nothing to do. Only the writer thread may call this method.
     fn free_deferred_space(&self) -> bool {
         false
     }
 
-    /// The same for a caller that handles errors, and that verifies the values after a start itself.
+    /// Runs one step of reclaiming block file space. Returns `false` if there was nothing to do. Unlike
+    /// `free_deferred_space`, it returns errors, and expects the caller to report verified values through
+    /// `note_verified`.
     #[doc(hidden)]
     fn clean(&self) -> Result<bool, Error> {
         Ok(self.free_deferred_space())
     }
 
-    /// Tells the store that its values before `next` were read since the start. `None` stands for all values.
+    /// Records that all values before revision `next` have been read and verified since startup. `None` means all
+    /// values.
     #[doc(hidden)]
     fn note_verified(&self, _next: Option<FullRevision>) {}
 
     fn sizes(&self) -> Sizes;
 
-    /// Checks that `bytes` more fit on the disk, not counting the reserve for requests that free space. `write` can
-    /// still use that reserve for a while.
+    /// Checks that another `bytes` fit on the disk, without counting the space reserved for requests that free space.
+    /// Even if the check fails, `write` can still use that reserve for a while.
     ///
     /// # Errors
-    /// `Full` without this space; I/O errors.
+    /// `Full` if they do not fit; I/O errors.
     fn check_space(&self, bytes: u64) -> Result<(), Error>;
 
-    /// The disk is nearly full. Callers should accept no more than the store can write soon.
+    /// Checks whether the disk is nearly full. If so, callers should accept no more data than the store can write soon.
     fn is_nearly_full(&self) -> bool {
         false
     }
 
-    /// Makes a staged store the one that a start opens, and removes the files of the old store. Has no effect on the
-    /// active store.
+    /// Turns a staged store (one that is being populated, for example from a snapshot) into the live store that startup
+    /// opens, and removes the files of the old store. Does nothing if this store is already live.
     fn activate(&self) -> Result<(), Error>;
 
-    /// Removes the files of a staged store that is not needed. Files that cannot be removed now are removed with the
-    /// next staged store, or at the next start.
+    /// Removes the files of a staged store (one that was never activated). Files that cannot be removed immediately are
+    /// removed when the next staged store is created, or at the next startup.
     fn discard(&self);
 
-    /// Runs one slice of a defragmentation, of about `bytes`. Returns `true` while more work is left. Reads and
-    /// writes continue between slices.
+    /// Runs one defragmentation step, which copies about `bytes`. Returns `true` if more steps are needed. Reads and
+    /// writes may continue between steps.
     fn defragment(&self, bytes: u64) -> Result<bool, Error>;
 }
 
-/// Visits about `PART_BYTES` of the changes in `range`. Returns where the next call continues, or `None` at the end.
+/// Visits about `CHUNK_BYTES` of the changes in `range`. Returns the revision at which the next call continues, or
+/// `None` when finished.
 pub(crate) fn scan_chunk(
     store: &(impl Store + ?Sized),
     range: Range<FullRevision>,
@@ -355,20 +374,21 @@ pub(crate) fn scan_chunk(
     Ok(next)
 }
 
-/// The key of a change in etcd's storage form.
+/// Size of a revision key in etcd's backend, which each change adds to the logical size.
 pub(crate) const CHANGE_KEY_BYTES: u64 = 17;
 
-/// The share of a change in `Sizes::in_use`.
+/// Returns the bytes that a change adds to `Sizes::in_use`.
 fn change_size(change: &StoredChange) -> u64 {
     CHANGE_KEY_BYTES + change.pair.len() as u64
 }
 
-/// The share of a table row in `Sizes::in_use`.
+/// Returns the bytes that a table row adds to `Sizes::in_use`.
 fn row_size(key: &[u8], value: &[u8]) -> u64 {
     (key.len() + value.len()) as u64
 }
 
-/// Adds a directory to the place of damage, because decoders know only the row.
+/// Prefixes the location in a `Damaged` error with `directory`, because decoders only know which row or block is
+/// corrupt.
 fn locate_damage<T>(directory: &Path, decoded: Result<T, Error>) -> Result<T, Error> {
     decoded.map_err(|error| match error {
         Error::Damaged { place, detail } => {

@@ -1,5 +1,5 @@
-//! Checks that this process can write existing files. Otherwise, a file of another user would cause a failure later,
-//! under load.
+//! Checks in advance that this process can write existing files. Without the check, a file owned by another user would
+//! cause a failure later, under load.
 
 use std::fs;
 use std::io;
@@ -9,11 +9,11 @@ use rustix::fs::{Access, access};
 
 /// The directory that file systems create at a mount point.
 pub const LOST_AND_FOUND: &str = "lost+found";
-/// The folder of a damaged store that was set aside has this name, and a number.
+/// Name prefix of a directory that holds a corrupt store after it was moved aside. A number follows the prefix.
 pub(crate) const LOST_STORE_PREFIX: &str = "store.lost-";
 
-/// Checks write access to a file or directory. In a directory, it also checks the entries for which `is_ours` is
-/// true, with all their contents. A missing path is no error, because it can be created.
+/// Checks write access to a file or directory. For a directory, it also recursively checks the entries whose names
+/// `is_included` accepts. A missing path is not an error, because it can be created.
 ///
 /// # Errors
 /// The first path without write access, and the reason.

@@ -1,7 +1,10 @@
-//! The blocks of the store. Revisions are packed into blocks, and closed blocks are in files of their own. This module
-//! owns these files, the index of all blocks, and the cache. Database rows hold the open block, and the locations of
-//! the others. This module reads rows by the trait `BlockRows`, and adds new ones to a `RowBatch`. It knows nothing
-//! else of the database. One thread writes, any thread may read.
+//! Stores revisions in blocks. A *block* is a run of consecutive changes with one checksum. The newest block is *open*
+//! for more changes and is stored in a database row. *Closed* blocks are stored in block files, and their rows only
+//! hold their *extents* (file, offset and length). A *summary* is a copy of a block without the values, which speeds up
+//! startup.
+//!
+//! This module owns the block files, the block index and the cache. Its only access to the database is to read rows
+//! through `BlockRows` and to add rows to a `RowBatch`. One thread writes, and any thread may read.
 
 mod batch;
 mod block;
@@ -45,43 +48,47 @@ pub use index::BlockIndex;
 pub use pair_summary::add_pair_summaries;
 use recent::RecentBlocks;
 
-/// Attempts to read a change while its block is being replaced.
+/// Maximum attempts to read a change while the writer thread keeps replacing its block.
 const MAX_READ_TRIES: usize = 8;
-/// The same for each block of a scan, because a compaction may replace blocks all along its way.
+/// Maximum attempts to read each block during a scan. The limit is high because a concurrent compaction may keep
+/// replacing the blocks that the scan reaches.
 const MAX_SCAN_TRIES: usize = 1000;
 
-/// The rows of the database, as far as blocks need them.
+/// Read access to the database rows that hold blocks or their locations.
 pub trait BlockRows: Send + Sync {
-    /// The value of a row. After a failed write, only a row that satisfies `is_wanted` is trusted. Any other may never
-    /// have been written, so the call waits until the database is reopened.
+    /// Returns the value of a row. After a failed write, the database may show rows that never reached the disk. In
+    /// that state, only a row that satisfies `is_wanted` is returned at once; for any other result, the call waits
+    /// until the database is reopened.
     ///
     /// # Errors
     /// `Damaged` and I/O errors.
     fn read(&self, key: &[u8], is_wanted: &dyn Fn(&[u8]) -> bool) -> Result<Option<Bytes>, Error>;
 
-    /// Passes key and value of the rows whose key begins with `prefix` to `visit`, in order.
+    /// Calls `visit` with the key and value of each row whose key starts with `prefix`, in key order.
     ///
     /// # Errors
-    /// `Damaged`, I/O errors, and those of `visit`.
+    /// `Damaged`, I/O errors, and errors returned by `visit`.
     fn visit(&self, prefix: &[u8], visit: &mut VisitRow<'_>) -> Result<(), Error>;
 }
 
-/// All revisions of a store.
+/// Holds all revisions of a store, packed into blocks.
 pub struct Blocks {
-    /// The directory of the store, for errors.
+    /// The store's directory, used in error messages.
     directory: PathBuf,
     rows: Arc<dyn BlockRows>,
     files: BlockFiles,
     cache: BlockCache,
-    /// The lock is held for a few lookups, part of an eviction scan, or a batch that removes blocks.
+    /// Maps each block's first revision to its location. The lock is held for a few lookups, for part of an eviction
+    /// scan, or while writing a batch that removes blocks.
     index: RwLock<BlockIndex>,
     recent: RecentBlocks,
-    /// Where and when a reader has met damage, until the writing thread has checked that place.
+    /// The revision and time at which a reader hit corruption. Cleared when the writer thread retries that read.
     failed_read: Mutex<Option<(FullRevision, Instant)>>,
 }
 
 impl Blocks {
-    /// Opens the blocks of the store in `directory`. Their files are in `files`. `visit` gets every change, in order.
+    /// Opens the blocks of the store in `directory`, and calls `visit` for every change in revision order. `files` is
+    /// the directory of the block files.
     ///
     /// # Errors
     /// `Damaged` and I/O errors.
@@ -105,12 +112,13 @@ impl Blocks {
         Ok(blocks)
     }
 
-    /// Locks the index for `WrittenBlocks::publish` or `WrittenBlocks::roll_back`. Readers wait meanwhile.
+    /// Write-locks the block index for `WrittenBlocks::publish` or `WrittenBlocks::roll_back`. Readers block until the
+    /// guard is dropped.
     pub fn lock_index(&self) -> RwLockWriteGuard<'_, BlockIndex> {
         self.index.write()
     }
 
-    /// Reads one change.
+    /// Reads the change at revision `at`, if it exists.
     ///
     /// # Errors
     /// `Damaged` and I/O errors.
@@ -119,7 +127,7 @@ impl Blocks {
             let Some((found, cached)) = self.find_cached(at) else {
                 return Ok(None);
             };
-            // A missing block, or one without the change, may have been replaced since the index lookup.
+            // If the block is gone or lacks the change, it may have been replaced since the index lookup.
             let block = if cached.is_some() { cached } else { self.read_uncached(found, at, true)? };
             if let Some((position, block)) = block.as_ref().and_then(|block| Some((block.find(at)?, block))) {
                 return self.load_change(block.entry(position));
@@ -131,7 +139,7 @@ impl Blocks {
         Err(self.missing_block_error(at))
     }
 
-    /// See `Store::scan`.
+    /// Visits the changes in `from..to` in ascending order, until `visit` breaks.
     ///
     /// # Errors
     /// `Damaged` and I/O errors.
@@ -147,8 +155,8 @@ impl Blocks {
                 return Ok(());
             };
             let block = self.load(block_and_successor.0, |block| block.covers(next))?;
-            // The block may have been replaced since the index lookup. It may be gone, or may have
-            // absorbed the next one.
+            // The block may have been replaced since the index lookup: it may be gone, or merged with the next block.
+            // Retry unless the index is unchanged.
             let Some(block) = block.filter(|_| self.block_and_successor(next) == Some(block_and_successor))
             else {
                 tries += 1;
@@ -175,23 +183,23 @@ impl Blocks {
         Ok(())
     }
 
-    /// See `Store::evict_unread`.
+    /// Runs one step of evicting cached blocks that have not been read recently. See `Store::evict_unread`.
     pub fn evict_unread(&self) -> bool {
         self.cache.evict_unread(&self.index)
     }
 
-    /// The space in each file, by its number.
+    /// Returns the space usage of each block or summary file, by file number.
     pub fn usage(&self) -> BTreeMap<u32, FileUsage> {
         self.files.usage()
     }
 
-    /// Bytes of the files on the disk.
+    /// Returns the disk space used by all block and summary files.
     pub fn size_on_disk(&self) -> u64 {
         self.files.size_on_disk()
     }
 
-    /// The blocks that may hold changes in `from..end`. Each is looked up on demand, so a caller that
-    /// needs few blocks pays for few.
+    /// Returns the blocks that may hold changes in `from..end`. The iterator is lazy, so only the blocks that the
+    /// caller consumes are looked up.
     fn blocks_between(&self, from: FullRevision, end: FullRevision) -> impl Iterator<Item = IndexedBlock> {
         let start = self.find_block(from).map_or(from, |(first, _)| first);
         let mut rest = Bound::Included(start);
@@ -203,8 +211,8 @@ impl Blocks {
         })
     }
 
-    /// The block that may hold `at`, or else the first block after it. Also returns the first revision
-    /// of the next block.
+    /// Returns the block that may hold `at` (or the first block, if `at` precedes all blocks), and the first revision
+    /// of the following block.
     fn block_and_successor(&self, at: FullRevision) -> Option<(IndexedBlock, Option<FullRevision>)> {
         let index = self.index.read();
         let (first, indexed) = index.at_or_before(at).or_else(|| index.iter_from(Bound::Unbounded).next())?;

@@ -1,27 +1,28 @@
-//! Bytes are sealed here before they go to the disk, and checked when they come back. Sealed bytes begin with the
-//! CRC32C of the rest: u32, little endian. This is the form of rows, blocks, outlines and large pairs. Records of the
-//! log and the file `CURRENT` have a field for their checksum.
+//! Adds and verifies the checksums of stored data. *Sealed* bytes start with the CRC32C (u32, little endian) of the
+//! remaining bytes. Database rows, blocks, block summaries and large key-value pairs are stored in this form. WAL
+//! records and the file `CURRENT` have their own checksum fields instead.
 
 use bytes::{BufMut, Bytes};
 
 use super::Error;
 
-/// Length of the checksum before sealed bytes.
+/// Length of the checksum at the start of sealed bytes.
 pub(super) const CHECKSUM_BYTES: usize = 4;
 
-/// The checksum of these parts, one after the other.
+/// Returns the CRC32C of the concatenation of `parts`.
 pub fn of(parts: &[&[u8]]) -> u32 {
     parts.iter().fold(0, |checksum, part| crc32c::crc32c_append(checksum, part))
 }
 
-/// Spreads the bits of a number as SplitMix64 does. In a sum of such numbers, two changes do not cancel each other.
+/// Mixes the bits of a number as SplitMix64 does. If mixed numbers are added up, changes to two of them are unlikely to
+/// cancel out.
 pub(crate) fn mix_bits(number: u64) -> u64 {
     let number = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let number = (number ^ (number >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     number ^ (number >> 31)
 }
 
-/// A sealed copy.
+/// Returns a copy of `bytes`, prefixed with their checksum.
 pub(super) fn seal(bytes: &[u8]) -> Vec<u8> {
     let mut sealed = Vec::with_capacity(CHECKSUM_BYTES + bytes.len());
     sealed.put_u32_le(of(&[bytes]));
@@ -29,21 +30,21 @@ pub(super) fn seal(bytes: &[u8]) -> Vec<u8> {
     sealed
 }
 
-/// Seals without a copy. The first `CHECKSUM_BYTES` must be reserved for the checksum.
+/// Writes the checksum of the remaining bytes into the first `CHECKSUM_BYTES` of `reserved`.
 pub(super) fn seal_in_place(reserved: &mut [u8]) {
     let checksum = of(&[&reserved[CHECKSUM_BYTES..]]);
     reserved[..CHECKSUM_BYTES].copy_from_slice(&checksum.to_le_bytes());
 }
 
-/// Checks sealed bytes and returns a copy of what was sealed. `name` is for the error.
+/// Verifies the leading checksum, and returns a copy of the bytes after it. `name` describes the data in the error.
 ///
 /// # Errors
-/// `Damaged` if the bytes were modified.
+/// `Damaged` if the checksum is wrong.
 pub(super) fn check(sealed: &[u8], name: impl FnOnce() -> String) -> Result<Bytes, Error> {
     unseal(sealed).map(Bytes::copy_from_slice).ok_or_else(|| damaged(name()))
 }
 
-/// The same without a copy.
+/// Verifies the leading checksum, and returns the bytes after it without copying them.
 ///
 /// # Errors
 /// See `check`.
@@ -63,17 +64,18 @@ fn damaged(place: String) -> Error {
     Error::Damaged { place, detail: "its checksum is wrong".to_owned() }
 }
 
-/// The effect of some bytes on a CRC32C that they continue. Applying it takes one product, however many bytes there are.
-/// `crc32c::crc32c_combine` computes the same, but takes microseconds each time, and a compaction needs millions.
+/// The precomputed effect on a CRC32C of appending a byte string. Applying it takes one multiplication, whatever the
+/// string's length. `crc32c::crc32c_combine` computes the same result, but takes microseconds per call, and a
+/// compaction needs millions of calls.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ChecksumSuffix {
     checksum: u32,
-    /// The polynomial x to the power of the number of bits.
+    /// The polynomial x^n, where n is the length of the appended bytes in bits.
     shift: u32,
 }
 
 impl ChecksumSuffix {
-    /// `checksum` is the CRC32C of the bytes alone.
+    /// Prepares a suffix of length `bytes` whose own CRC32C is `checksum`.
     pub fn new(checksum: u32, bytes: u64) -> Self {
         // The polynomials 1 and x^8. The highest bit is the coefficient of x^0.
         let (mut shift, mut power) = (1 << 31, 1 << 23);
@@ -86,13 +88,13 @@ impl ChecksumSuffix {
         Self { checksum, shift }
     }
 
-    /// The CRC32C of earlier bytes with the checksum `before`, followed by these.
+    /// Returns the CRC32C of some data followed by this suffix. `before` is the CRC32C of that data alone.
     pub fn append_to(self, before: u32) -> u32 {
         multiply(before, self.shift) ^ self.checksum
     }
 }
 
-/// The product of two polynomials, modulo that of CRC32C.
+/// Multiplies two polynomials modulo the CRC32C polynomial.
 fn multiply(left: u32, right: u32) -> u32 {
     // Integers multiply like polynomials if only every fourth bit is set, because no carry reaches the next such bit.
     let part = |value: u64, first_bit: u32| value & 0x1111_1111_1111_1111 << (first_bit % 4);
@@ -101,7 +103,7 @@ fn multiply(left: u32, right: u32) -> u32 {
         let partial = part(left.into(), from_left) * part(right.into(), from_right);
         product ^= part(partial, from_left + from_right);
     }
-    // The highest bit becomes the coefficient of x^0, so the lower half begins with x^32.
+    // Shift so that the highest bit is the coefficient of x^0, and the lower half starts at x^32.
     product <<= 1;
     // Without its two inversions, a CRC multiplies by x^32 and reduces.
     (product >> 32) as u32 ^ !crc32c::crc32c_append(!0, &product.to_le_bytes()[..4])

@@ -1,5 +1,5 @@
-//! Reads that reveal damage on a device. Bad sectors, and file systems with checksums, report it as an error that
-//! repeats. The page cache may hide it for as long as the machine runs.
+//! File reads that detect corruption on the device. Bad sectors and file systems with checksums report corruption as a
+//! persistent read error. The page cache can hide it until the machine reboots.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -14,22 +14,24 @@ use super::Error;
 use super::disk::io_error;
 use crate::base::system;
 
-/// A device may fail for a moment. So a running member stops only for damage that is still there after this time.
+/// How long a running member waits before it retries a failed read. A device may fail briefly, so the member stops only
+/// if the failure persists.
 pub(crate) const SECOND_READ_DELAY: Duration = Duration::from_secs(3);
-/// Offset, length and memory of a direct read are multiples of this.
+/// Required alignment of the offset, length and buffer of a direct read.
 const ALIGNMENT: usize = 4 << 10;
-/// Data counts as damaged when this many reads of it have failed.
+/// Data counts as corrupt after this many failed reads.
 const MAX_FAILED_READS: u32 = 3;
 
-/// Where a read gets its bytes.
+/// Whether a read may use the page cache.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReadFrom {
     Cache,
-    /// Where the file system has no direct reads, the cache of the file is dropped instead.
+    /// Bypasses the page cache. If the file system does not support direct reads, the file's cached pages are dropped
+    /// instead.
     Device,
 }
 
-/// A file that is open for reading.
+/// A read-only file whose reads are retried on device errors, and can bypass the page cache.
 pub(super) struct SourceFile {
     file: File,
     path: PathBuf,
@@ -52,10 +54,11 @@ impl SourceFile {
         self.read(0, usize::try_from(self.length()?).expect("addresses have 64 bits"))
     }
 
-    /// Returns fewer bytes only at the end of the file.
+    /// Reads `bytes` bytes at `offset`, neither of which needs to be aligned. Returns fewer bytes only at the end of
+    /// the file.
     ///
     /// # Errors
-    /// See `read_or_damage`.
+    /// See `read_with_retries`.
     pub fn read(&self, offset: u64, bytes: usize) -> Result<Vec<u8>, Error> {
         let skipped = (offset % ALIGNMENT as u64) as usize;
         let (start, wanted) = (offset - skipped as u64, skipped + bytes);
@@ -76,7 +79,8 @@ impl SourceFile {
 
     fn read_at(&self, pages: &mut [u8], offset: u64) -> io::Result<usize> {
         match self.file.read_at(pages, offset) {
-            // The device needs another alignment, or the previous read has ended within a page.
+            // The direct read was rejected: the device needs another alignment, or the previous read ended within a
+            // page. Fall back to buffered reads.
             Err(error) if error.kind() == ErrorKind::InvalidInput => {
                 rustix::fs::fcntl_setfl(&self.file, OFlags::empty())?;
                 self.file.read_at(pages, offset)
@@ -86,10 +90,10 @@ impl SourceFile {
     }
 }
 
-/// Repeats a read of the file at `path` that the device fails.
+/// Runs `read` on the file at `path`, and retries it after device errors.
 ///
 /// # Errors
-/// `Damaged` if it keeps failing. Other I/O errors.
+/// `Damaged` if the read keeps failing. Other I/O errors.
 pub(super) fn read_with_retries<T>(path: &Path, mut read: impl FnMut() -> io::Result<T>) -> Result<T, Error> {
     let mut failures = 0;
     loop {
@@ -100,10 +104,10 @@ pub(super) fn read_with_retries<T>(path: &Path, mut read: impl FnMut() -> io::Re
     }
 }
 
-/// Returns `Ok` if the read should be repeated.
+/// Counts a failed read in `failures`, and returns `Ok` if the read should be retried.
 ///
 /// # Errors
-/// See `read_or_damage`.
+/// See `read_with_retries`.
 pub(super) fn count_failed_read(path: &Path, source: io::Error, failures: &mut u32) -> Result<(), Error> {
     match Errno::from_io_error(&source) {
         Some(Errno::INTR) => {}
@@ -117,7 +121,8 @@ pub(super) fn count_failed_read(path: &Path, source: io::Error, failures: &mut u
     Err(Error::Damaged { place: path.display().to_string(), detail: format!("it cannot be read: {source}") })
 }
 
-/// Makes later reads of a file, also those of the next start, find what the device has.
+/// Drops a file from the page cache, so that later reads, including those of the next startup, see what is on the
+/// device.
 pub(super) fn drop_page_cache(path: &Path) {
     let dropped = File::open(path).and_then(|file| system::drop_cached(&file, 0, None));
     if let Err(error) = dropped {

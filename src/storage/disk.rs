@@ -1,5 +1,6 @@
-//! A directory of files for the log: on disk, or in memory with injected faults. This module owns paths and file
-//! handles. It does not know what the files contain.
+//! The WAL's file system interface: a flat directory, either on disk or in memory with fault injection. This module
+//! owns paths and file handles, and knows nothing about file contents. It also has file helpers for the other storage
+//! modules.
 
 mod memory;
 
@@ -21,32 +22,33 @@ use crate::base::system;
 #[doc(hidden)]
 pub use memory::{Fault, MemoryDisk};
 
-/// The size of one write of zeros.
+/// Number of zero bytes per write call when a file is filled.
 const ZERO_BYTES: usize = 1 << 20;
 
-/// A flat directory. File names contain no separators. `sync` makes the writes to a file durable. `sync_directory`
-/// makes its name durable.
+/// A flat directory of files, whose names contain no path separators. Writes to a file are durable after `sync`.
+/// Changes to file names are durable after `sync_directory`.
 pub trait Disk: Send + Sync + 'static {
-    /// The name of the directory in errors.
+    /// Returns the directory's path for error messages.
     fn place(&self) -> String;
 
     fn list(&self) -> Result<Vec<String>, Error>;
 
-    /// Creates a file of `bytes` zeros, allocated and synced. After an error, no file is left.
+    /// Creates a file, fills it with `bytes` zeros, and fsyncs it. After an error, no file is left.
     fn create(&self, name: &str, bytes: u64) -> Result<(), Error>;
 
-    /// Starts `create` on another thread. After `None`, the caller creates the file itself when it needs it.
+    /// Starts `create` on a background thread. If this returns `None`, the caller must create the file itself when it
+    /// is needed.
     fn begin_create(&self, name: &str, bytes: u64) -> Option<JoinHandle<Result<(), Error>>>;
 
-    /// Like `create`, but without writing the zeros. The space is allocated. The first write to each part of the file
-    /// costs more.
+    /// Creates a file of `bytes` zeros by allocating the space without writing it. Compared with `create`, the first
+    /// write to each part of the file is more expensive.
     fn allocate(&self, name: &str, bytes: u64) -> Result<(), Error>;
 
     fn read(&self, name: &str) -> Result<Vec<u8>, Error>;
 
     fn length(&self, name: &str) -> Result<u64, Error>;
 
-    /// Writes within the length of the file.
+    /// Overwrites bytes at `offset`. The write must not extend the file.
     fn write(&self, name: &str, offset: u64, bytes: &[u8]) -> Result<(), Error>;
 
     fn sync(&self, name: &str) -> Result<(), Error>;
@@ -57,32 +59,32 @@ pub trait Disk: Send + Sync + 'static {
 
     fn sync_directory(&self) -> Result<(), Error>;
 
-    /// Allocates the holes that a copy may have left in a file. Its contents stay the same.
+    /// Allocates space for any holes in a file, which copying it may have introduced. The contents are unchanged.
     fn allocate_holes(&self, _name: &str) -> Result<(), Error> {
         Ok(())
     }
 
-    /// Whether writes to this file need no further space.
+    /// Checks whether the file can be overwritten without needing more disk space.
     fn overwrites_in_place(&self, _name: &str) -> bool {
         true
     }
 
-    /// The free space of the file system, if it is known.
+    /// Returns the file system's free space, if it is known.
     fn free_bytes(&self) -> Option<u64> {
         None
     }
 }
 
-/// Files of the operating system.
+/// A `Disk` backed by a real directory.
 pub struct RealDisk {
     directory: PathBuf,
-    /// Open files by name. The trait requires a lock, although only one thread writes.
+    /// Open files by name. Only one thread writes, but the trait's methods take `&self`, so a lock is needed.
     files: Mutex<HashMap<String, Arc<File>>>,
     skips_flushes: bool,
 }
 
 impl RealDisk {
-    /// Creates the directory if it is missing. Only its owner has access.
+    /// Opens `directory`. If it is missing, creates it with access for the owner only.
     ///
     /// # Errors
     /// I/O errors.
@@ -92,12 +94,12 @@ impl RealDisk {
         Ok(Self::existing(directory))
     }
 
-    /// A directory that exists already.
+    /// Opens an existing directory, without creating or modifying anything.
     pub fn existing(directory: &Path) -> Self {
         Self { directory: directory.to_owned(), files: Mutex::default(), skips_flushes: false }
     }
 
-    /// For `--unsafe-no-fsync`: `sync` does nothing, so writes survive the end of the process, but not a power cut.
+    /// Makes `sync` a no-op, for `--unsafe-no-fsync`. Writes then survive a process crash, but not a power failure.
     pub(crate) fn without_flushes(self) -> Self {
         Self { skips_flushes: true, ..self }
     }
@@ -118,7 +120,7 @@ impl RealDisk {
         Ok(file)
     }
 
-    /// Creates a synced file with the contents that `fill` writes. After an error, no file is left.
+    /// Creates a file, writes its contents with `fill`, and fsyncs it. After an error, no file is left.
     fn create_with(&self, name: &str, fill: impl FnOnce(&File) -> io::Result<()>) -> Result<(), Error> {
         let path = self.path(name);
         let make = || {
@@ -160,7 +162,7 @@ impl Disk for RealDisk {
 
     fn begin_create(&self, name: &str, bytes: u64) -> Option<JoinHandle<Result<(), Error>>> {
         let (disk, name) = (Self::existing(&self.directory), name.to_owned());
-        // Syncs each piece separately. A concurrent flush of the log waits for all data that the device already has.
+        // Fsync after each chunk, because a concurrent WAL fsync must wait for all data already queued at the device.
         let create = move || disk.create_with(&name, |file| fill(file, bytes, File::sync_data));
         let spawned = std::thread::Builder::new().name("log-spare".to_owned()).spawn(create);
         spawned.inspect_err(|error| tracing::warn!(%error, "cannot prepare the next WAL segment")).ok()
@@ -168,8 +170,8 @@ impl Disk for RealDisk {
 
     fn allocate(&self, name: &str, bytes: u64) -> Result<(), Error> {
         self.create_with(name, |file| {
-            // Allocates the space before it sets the length. A process that ends in between leaves no file that
-            // claims missing space.
+            // Allocate the space before setting the length, so that a crash in between cannot leave a file that is
+            // longer than its allocated space.
             match system::reserve_space(file, 0, bytes) {
                 Err(rustix::io::Errno::OPNOTSUPP) => fill(file, bytes, |_| Ok(())),
                 allocated => Ok(allocated.map(|()| file.set_len(bytes))??),
@@ -210,7 +212,7 @@ impl Disk for RealDisk {
         let mut files = self.files.lock();
         files.remove(to);
         if let Some(file) = files.remove(from) {
-            // The file is closed, because the log may keep thousands of renamed segments.
+            // Close the file, because the WAL may retain thousands of renamed segments.
             drop_cache(&file);
         }
         fs::rename(self.path(from), self.path(to)).map_err(|source| io_error(&self.path(from), source))
@@ -246,15 +248,15 @@ impl Disk for RealDisk {
     }
 }
 
-/// Frees the page cache of a synced file. Linux caches long writes and reads in folios of up to 1 MiB. A later write
-/// of 4 KiB would make its whole folio dirty. That costs CPU time, and `/proc/PID/io` counts the whole folio.
+/// Drops an fsynced file from the page cache. Linux caches long writes and reads in folios of up to 1 MiB, and a later
+/// 4 KiB write would dirty its whole folio. That costs CPU time, and `/proc/PID/io` counts the whole folio as written.
 fn drop_cache(file: &File) {
     if let Err(error) = system::drop_cached(file, 0, None) {
         tracing::debug!(%error, "cannot free the page cache of a log file");
     }
 }
 
-/// Writes zeros, and calls `after` after each piece.
+/// Fills the first `bytes` of a file with zeros, and calls `after_chunk` after each write.
 fn fill(file: &File, bytes: u64, after_chunk: impl Fn(&File) -> io::Result<()>) -> io::Result<()> {
     let zeros = vec![0; ZERO_BYTES];
     let mut offset = 0;
@@ -267,7 +269,8 @@ fn fill(file: &File, bytes: u64, after_chunk: impl Fn(&File) -> io::Result<()>) 
     Ok(())
 }
 
-/// Creates a directory and its missing parents, and makes their names durable. Only the owner has access.
+/// Creates a directory and its missing parents, with access for the owner only, and makes their directory entries
+/// durable.
 ///
 /// # Errors
 /// I/O errors.
@@ -284,25 +287,28 @@ pub fn make_directory(path: &Path) -> io::Result<()> {
     let missing = path.ancestors().take_while(|path| !path.as_os_str().is_empty() && !path.exists()).count();
     let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
     made.map_err(|source| explain_denied_path(path, source))?;
-    // Syncs an existing directory, too. An earlier start may have created it and ended before the sync.
+    // Fsync the parent even if the directory already existed. An earlier process may have created it and crashed before
+    // the fsync.
     path.ancestors().take(missing.max(1)).try_for_each(fsync_parent)
 }
 
-/// Makes the name of a file or directory durable. This needs no rights in the folder above.
+/// Makes the directory entry of `path` durable by fsyncing its parent. Without permission to open the parent, it syncs
+/// the whole file system instead.
 pub(crate) fn fsync_parent(path: &Path) -> io::Result<()> {
     use io::ErrorKind::{InvalidInput, PermissionDenied, ReadOnlyFilesystem};
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     match fsync_dir(parent.unwrap_or(Path::new("."))) {
         Err(error) if error.kind() == PermissionDenied => system::sync_file_system(&File::open(path)?),
-        // The path is a mount point, and the file system above it cannot be written or synced.
+        // The path is a mount point, and the parent's file system is read-only or does not support fsync.
         Err(error) if matches!(error.kind(), InvalidInput | ReadOnlyFilesystem) => Ok(()),
         synced => synced,
     }
 }
 
-/// If a path cannot be reached or created for lack of rights, adds the folder whose rights are the cause.
+/// If `error` is a permission error, adds the nearest ancestor of `path` that is known to exist to its message, because
+/// that directory's permissions are the cause.
 pub(crate) fn explain_denied_path(path: &Path, error: io::Error) -> io::Error {
-    // Only errors of the system have a code. The others have their folder already.
+    // Only errors straight from the OS have a code. An error without one already mentions its directory.
     let is_denied = error.kind() == io::ErrorKind::PermissionDenied && error.raw_os_error().is_some();
     match path.ancestors().find(|ancestor| ancestor.exists()) {
         Some(ancestor) if is_denied && ancestor != path => {
@@ -312,15 +318,15 @@ pub(crate) fn explain_denied_path(path: &Path, error: io::Error) -> io::Error {
     }
 }
 
-/// Opens a file for writing. If it is missing, it is created so that only its owner has access.
+/// Returns options that open a file for writing, and create it with access for the owner only if it is missing.
 pub(crate) fn private_file() -> OpenOptions {
     let mut options = OpenOptions::new();
     options.write(true).create(true).mode(0o600);
     options
 }
 
-/// Takes the rights of other users from the files in a directory, and below it. `is_ours` selects the entries at the
-/// top. Links are not followed. A failure is only logged, because some file systems have no modes.
+/// Recursively removes group and other permissions from the files in `directory`. `is_included` selects the top-level
+/// entries. Symbolic links are not followed. A failure is only logged, because some file systems do not support modes.
 pub(crate) fn make_private(directory: &Path, is_included: &dyn Fn(&str) -> bool) {
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         // The file may just have been removed.
@@ -340,12 +346,12 @@ pub(crate) fn make_private(directory: &Path, is_included: &dyn Fn(&str) -> bool)
     }
 }
 
-/// Makes the names in a directory durable.
+/// Fsyncs a directory, which makes its entries durable.
 pub(super) fn fsync_dir(directory: &Path) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
-/// An I/O error with its path. A full disk has its own variant.
+/// Converts an I/O error on `path` into a storage error. A full disk or exceeded quota becomes `Full`.
 pub(super) fn io_error(path: &Path, source: io::Error) -> Error {
     let path = path.display().to_string();
     match source.kind() {
@@ -354,13 +360,13 @@ pub(super) fn io_error(path: &Path, source: io::Error) -> Error {
     }
 }
 
-/// Allocates space for a range of a file, also after its end. The length of the file stays the same.
+/// Allocates space for a range of a file, which may extend past its end. The file's length is unchanged.
 ///
 /// # Errors
 /// `StorageFull` if there is too little space, and other I/O errors.
 pub(super) fn allocate(file: &File, from: u64, bytes: u64) -> io::Result<()> {
     match system::reserve_space(file, from, bytes) {
-        // No file can be that large.
+        // The request exceeds the maximum file size, so treat it as a full disk.
         Err(rustix::io::Errno::FBIG) => Err(io::ErrorKind::StorageFull.into()),
         // This file system cannot reserve space, so only the free space is checked.
         Err(rustix::io::Errno::OPNOTSUPP) => check_free(rustix::fs::fstatvfs(file)?, bytes),
@@ -368,10 +374,11 @@ pub(super) fn allocate(file: &File, from: u64, bytes: u64) -> io::Result<()> {
     }
 }
 
-/// Checks that a file system has `bytes` free bytes. One that reports no size, such as ramfs, passes.
+/// Checks that a file system has at least `bytes` free. A file system that reports no size, such as ramfs, always
+/// passes.
 ///
 /// # Errors
-/// `StorageFull` otherwise.
+/// `StorageFull` if there is less free space.
 pub(super) fn check_free(stats: StatVfs, bytes: u64) -> io::Result<()> {
     if stats.f_blocks > 0 && stats.f_bavail.saturating_mul(stats.f_frsize) < bytes {
         return Err(io::ErrorKind::StorageFull.into());

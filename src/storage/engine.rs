@@ -1,6 +1,10 @@
-//! The database of rows, based on sled. Rows are written in batches. This module owns the live or staged database, its
-//! defragmentation, its recovery after a failed write, and disk space. If sled panics on damaged files, the caller gets
-//! an error. It knows no contents but the applied entry and the sum of the rows. Only this module uses sled.
+//! The embedded database, based on sled, that holds the store's *rows* (keys and values). Rows are written in atomic
+//! batches. This module owns the database, its defragmentation, its recovery after a failed write, and disk space
+//! management. A sled panic on corrupt files is returned as an error. The only rows that this module interprets are the
+//! applied entry and the checksum over all rows. No other module uses sled.
+//!
+//! The *live* database is the one that the file `CURRENT` points to. A *staged* database is still being populated, for
+//! example from a snapshot. The *ballast* is a reserve file that is truncated to free space on a full disk.
 
 mod applied;
 mod batch;
@@ -44,43 +48,44 @@ pub use panics::are_caught_here as panics_are_caught_here;
 use retired::RetiredDatabase;
 use row_checksum::RowChecksum;
 
-/// Bytes of rows in a typical store batch. The rest goes to block files.
+/// Bytes of database rows in a typical store batch. The remaining data of a batch goes to block files.
 const BATCH_ROW_BYTES: u64 = 256 << 10;
 
-/// A live or staged database, and the means to replace it.
+/// A sled database, either live or staged, with the state needed to reopen or replace it.
 pub(super) struct Engine {
     directory: PathBuf,
-    /// The size of sled's cache if the rows do not fit into memory; see `resident`.
+    /// The size of sled's cache if the rows do not all fit into memory; see `resident`.
     cache_bytes: u64,
     live: ArcSwap<LiveDatabase>,
     writing: Mutex<WriterState>,
-    /// The original of the open candidate, until its rows are verified. The lock is never contended.
+    /// If startup opened a copy (the *candidate*) whose rows are not verified yet, the path of the original database.
+    /// The lock is never contended.
     unverified: Mutex<Option<PathBuf>>,
     ballast: Ballast,
-    /// Whether the database is staged. The ballast is only for the live one.
+    /// Whether the database is staged (still being populated). Only the live database may use the ballast.
     is_staged: AtomicBool,
     /// Offset up to which disk space is allocated for the live database's file; 0 if unknown.
     allocated: AtomicU64,
-    /// The most bytes by which the file has outgrown its allocated space.
+    /// The largest number of bytes by which sled's file has outgrown its preallocated space.
     pub(super) excess_bytes: AtomicU64,
 }
 
-/// The writer's state. It is locked for a batch, a flush, or a slice of a defragmentation.
+/// The writer thread's state. It is locked during a batch, a flush, or a defragmentation step.
 #[derive(Default)]
 struct WriterState {
     defragmentation: Option<Defragmentation>,
-    /// The database that a finished copy has replaced.
+    /// The old database that a defragmentation has replaced, until its space is freed.
     retired: Option<RetiredDatabase>,
-    /// A batch was written since the last flush.
+    /// Whether a batch was written since the last flush.
     is_unflushed: bool,
     checksum: RowChecksum,
     startup_copy: Option<StartupCopy>,
-    /// The number of the database whose sum this process has made binding.
+    /// The number of the database for which this process has created the marker that enforces the row checksum.
     enforced_for: Option<u64>,
 }
 
 impl Engine {
-    /// An engine for a staged database. It becomes the live one with `mark_live`.
+    /// Creates an engine in the staged state. `mark_live` makes it live.
     fn from_parts(directory: &Path, live: LiveDatabase, checksum: RowChecksum, cache_bytes: u64) -> Self {
         Self {
             directory: directory.to_owned(),
@@ -95,18 +100,18 @@ impl Engine {
         }
     }
 
-    /// Whether this database is staged, so that nothing relies on it yet.
+    /// Checks whether this database is staged, meaning that it is still being populated and nothing relies on it yet.
     pub fn is_staged(&self) -> bool {
         self.is_staged.load(Ordering::Acquire)
     }
 
-    /// The directory for files to which the rows refer. Copies of this database share it. When a received snapshot
-    /// replaces them, this directory is removed, too.
+    /// Returns the directory of the block files that the rows reference. All copies of this database share it. It is
+    /// removed when a received snapshot replaces the store.
     pub fn files_directory(&self) -> PathBuf {
         manifest::block_files_path(&self.directory, staging::generation(self.live.load().number))
     }
 
-    /// The row of the applied entry. Only a staged database can lack it.
+    /// Reads the row that records the last applied raft entry. Only a staged database can lack it.
     ///
     /// # Errors
     /// `Damaged` and I/O errors.
@@ -115,11 +120,11 @@ impl Engine {
         row.map(|row| locate_damage(&self.directory, AppliedRow::decode(&row))).transpose()
     }
 
-    /// Runs `attempt`, which needs disk space outside the database's own file. While the disk is full, some ballast is
-    /// released and `attempt` runs again.
+    /// Runs `attempt`, which needs disk space outside sled's file. Whenever it fails with `Full`, releases part of the
+    /// ballast (the reserve file) and retries. A staged database gets only one attempt.
     ///
     /// # Errors
-    /// `Full` if the ballast does not suffice, and other errors of `attempt`.
+    /// `Full` if the ballast is not enough; other errors returned by `attempt`.
     pub fn with_ballast<T>(
         &self,
         share: BallastShare,
@@ -137,15 +142,15 @@ impl Engine {
         self.get_wanted(key, |_| true)
     }
 
-    /// After a failed write, only a row that satisfies `is_wanted` is trusted. Any other row may exist in memory alone,
-    /// so the call waits until the database is reopened.
+    /// Reads a row. After a failed write, sled may show rows that exist only in memory. In that state, only a row that
+    /// satisfies `is_wanted` is returned at once; for any other result, the call waits until the database is reopened.
     pub fn get_wanted(&self, key: &[u8], is_wanted: impl Fn(&[u8]) -> bool) -> Result<Option<Bytes>, Error> {
         let is_found = |found: &Option<IVec>| found.as_deref().is_some_and(&is_wanted);
         let row = self.live.load().read(&self.directory, is_found, |db| db.get(key))?;
         Ok(row.map(|row| Bytes::copy_from_slice(&row)))
     }
 
-    /// Visits the rows whose key begins with `prefix`, in order.
+    /// Visits the rows whose key starts with `prefix`, in key order.
     pub fn scan(&self, prefix: &[u8], visit: &mut VisitRow<'_>) -> Result<(), Error> {
         if self.verify_candidate(prefix, visit)? {
             return Ok(());
@@ -160,12 +165,15 @@ impl Engine {
         })
     }
 
-    /// Writes a batch. In a live database, the previous batch is flushed first, because sled then reuses the space of
-    /// replaced rows. Without the flush, a power cut could lose both the old and the new rows.
-    /// `before_change` runs just before readers can see a difference. The old rows were read from the disk by then.
+    /// Writes a batch of rows. In a live database, the previous batch is flushed first, because sled goes on to reuse
+    /// the space of the rows that it replaced. Without that flush, a power failure could lose both the old and the new
+    /// rows.
+    ///
+    /// `before_change` runs just before the batch becomes visible to readers, after the old rows have been read from
+    /// disk.
     ///
     /// # Errors
-    /// `Full`: if `has_failed` is true afterwards, the batch may or may not have been written. I/O errors.
+    /// `Full`; if `has_failed` is then true, the batch may or may not have been written. I/O errors.
     pub fn apply(
         &self,
         rows: &RowBatch,
@@ -189,7 +197,8 @@ impl Engine {
         let all_rows = batch::build(rows, checksum, |_| true);
         before_change();
         match live.write(&self.directory, |db| db.apply_batch(all_rows)) {
-            // After a failed write, sled writes nothing more. A staged database is discarded after any error.
+            // sled may have applied only part of the batch, so complete it. That is unnecessary after a failed write,
+            // because sled then writes nothing more, and for a staged database, which is discarded after any error.
             Err(cause) if !live.has_failed() && !self.is_staged() => {
                 batch::complete(&live, &self.directory, rows, checksum, &cause)?;
             }
@@ -197,7 +206,8 @@ impl Engine {
         }
         writing.checksum = checksum;
         if let Some(defragmentation) = &writing.defragmentation {
-            // A defragmentation copies the rows in key order. It would miss changes of those that it has passed.
+            // A defragmentation copies rows in key order, so changes to rows that it has already copied must be applied
+            // to the copy too.
             let copied = batch::build(rows, writing.checksum, |key| key < defragmentation.next.as_slice());
             if let Err(error) = defragmentation.db.write(|db| db.apply_batch(copied)) {
                 tracing::warn!(%error, "cannot write to the defragmentation copy; restarting defragmentation");
@@ -219,7 +229,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Makes the sum binding, if the database has the right one. All batches must be durable.
+    /// Creates the marker that makes startup verify the row checksum, provided that the stored checksum is up to date.
+    /// All batches must be durable.
     fn enforce_checksum(&self, writing: &mut WriterState) {
         let number = self.live.load().number;
         if writing.enforced_for != Some(number)
@@ -230,14 +241,14 @@ impl Engine {
         }
     }
 
-    /// Whether a write has failed. Nothing can be written then before `reopen_if_failed`.
+    /// Checks whether a write has failed. If so, nothing can be written until `reopen_if_failed` succeeds.
     pub fn has_failed(&self) -> bool {
         self.live.load().has_failed()
     }
 
     /// Reopens the database if a write has failed on a full disk, and returns the result of `on_open`. Returns `None`
-    /// if no write has failed. `on_open` runs when the database is open, but not yet visible to readers. Of the last
-    /// unflushed batch, the database then has everything or nothing.
+    /// if no write has failed. `on_open` runs after the database is opened, but before readers can see it. The reopened
+    /// database contains either all or none of the last unflushed batch.
     ///
     /// # Errors
     /// `Full`: nothing can be written until there is disk space. I/O errors.
@@ -250,7 +261,7 @@ impl Engine {
         writing.defragmentation = None;
         self.remove_copies(live.number)?;
         let path = database_path(&self.directory, live.number);
-        // The failed database stays open until there is space, because readers can still use much of it.
+        // Keep the failed database open until there is space to reopen it, because it can still serve most reads.
         with_ballast(&self.ballast, BallastShare::Opening, || {
             disk_space::probe(&self.directory, OPENING_BYTES)
         })?;
@@ -268,8 +279,8 @@ impl Engine {
         Ok(Some(outcome))
     }
 
-    /// Flushes the database and syncs its file, because sled syncs neither the device's cache nor the file's length. A
-    /// staged database is not synced here: nothing relies on it before `make_durable`.
+    /// Flushes sled and then fsyncs its file, because sled itself makes neither the device's write cache nor the file's
+    /// length durable. A staged database is not fsynced here, because nothing relies on it before `make_durable`.
     fn flush_live(&self, live: &LiveDatabase) -> Result<(), Error> {
         live.write(&self.directory, |db| db.flush())?;
         if self.is_staged() {
@@ -280,7 +291,7 @@ impl Engine {
         synced.map_err(|source| io_error(&path, source))
     }
 
-    /// Bytes of the database's files. Unreadable files count as 0.
+    /// Returns the total size of the database's files. Unreadable files count as 0.
     pub fn size_on_disk(&self) -> u64 {
         fn size(path: &Path) -> u64 {
             let Ok(entries) = fs::read_dir(path) else {
@@ -296,11 +307,11 @@ impl Engine {
         size(&database_path(&self.directory, self.live.load().number))
     }
 
-    /// Checks that `bytes` more fit on the disk, not counting the ballast. For the live database, this also refills the
-    /// ballast and allocates space for the next store batch.
+    /// Checks that another `bytes` fit on the disk without using the ballast (the reserve file). For the live database,
+    /// this also refills the ballast and preallocates space for the next store batch.
     ///
     /// # Errors
-    /// `Full` if they do not fit. I/O errors.
+    /// `Full` if there is not enough space. I/O errors.
     pub fn check_space(&self, bytes: u64) -> Result<(), Error> {
         if self.is_staged() {
             return disk_space::check_available(&self.directory, bytes.saturating_add(SEGMENT_BYTES));
@@ -314,7 +325,7 @@ impl Engine {
         disk_space::is_nearly_full(&self.directory)
     }
 
-    /// Allocates space for the file of a database to grow by `needed` bytes.
+    /// Preallocates space so that the file of database `number` can grow by `needed` bytes.
     fn preallocate(&self, number: u64, needed: u64) -> Result<(), Error> {
         let length = disk_space::preallocate(&database_path(&self.directory, number).join("db"), needed)?;
         if number == self.live.load().number {
@@ -329,8 +340,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Allocates space for an accepted write, if necessary from the ballast. Fails if too little ballast would be left
-    /// to reopen the database after a failed write.
+    /// Preallocates space for a write that has already been accepted, releasing ballast if necessary. Fails if too
+    /// little ballast would be left to reopen the database after a failed write.
     fn allocate_with_ballast(&self, number: u64, needed: u64, share: BallastShare) -> Result<(), Error> {
         let allocated = self.preallocate(number, needed);
         if self.is_staged() {
@@ -351,10 +362,10 @@ impl Engine {
         Error::Damaged { place, detail: detail.to_owned() }
     }
 
-    /// Removes unfinished copies and replaced databases.
+    /// Removes unfinished copies and replaced databases, keeping the database numbered `live`.
     ///
     /// # Errors
-    /// `Damaged` if `CURRENT` names another database, because an earlier replacement failed halfway. I/O errors.
+    /// `Damaged` if `CURRENT` points to another database, because an earlier replacement failed halfway. I/O errors.
     fn remove_copies(&self, live: u64) -> Result<(), Error> {
         if read_manifest(&self.directory)? != Some(live) {
             let place = self.directory.join(CURRENT).display().to_string();
@@ -364,7 +375,7 @@ impl Engine {
     }
 }
 
-/// Creates an empty database. It is not durable yet, and `CURRENT` does not name it.
+/// Creates an empty database. It is not durable yet, and `CURRENT` does not point to it.
 fn create_database(directory: &Path, number: u64) -> Result<(LiveDatabase, RowChecksum), Error> {
     let path = database_path(directory, number);
     if path.exists() {

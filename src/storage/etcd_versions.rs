@@ -1,5 +1,6 @@
-//! The versions of etcd that a member has met, or that its operator has named. etcd's files and entries tell only the
-//! minor version, but some of its rules depend on the patch. Each version is the name of an empty file.
+//! Records the etcd versions that a member has encountered, or that its operator has specified. etcd's files and raft
+//! entries reveal only the minor version, but some of its behaviour depends on the patch version. Each version is
+//! stored as the name of an empty file.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -15,18 +16,18 @@ pub(crate) struct EtcdVersions {
 }
 
 impl EtcdVersions {
-    /// Those of the member with this store.
+    /// Returns the version list of the member whose store is in the directory `store`.
     pub fn next_to(store: &Path) -> Self {
         Self { directory: store.with_file_name(DIRECTORY) }
     }
 
-    /// The minor version and the patch in a version such as "3.5.30".
+    /// Parses the minor and patch numbers from a version such as "3.5.30".
     pub fn parse(version: &str) -> Option<(u32, u32)> {
         let (minor, patch) = version.strip_prefix("3.")?.split_once('.')?;
         Some((minor.parse().ok()?, patch.parse().ok()?))
     }
 
-    /// Each minor version with its patch.
+    /// Returns all recorded versions as (minor, patch).
     ///
     /// # Errors
     /// `Io`.
@@ -38,7 +39,8 @@ impl EtcdVersions {
         Ok(files.iter().filter_map(|file| Self::parse(file.file_name().to_str()?)).collect())
     }
 
-    /// Adds a version durably. A text that names no release, as from a development build, tells nothing.
+    /// Records a version durably. A string that is not a release version, such as that of a development build, is
+    /// ignored.
     ///
     /// # Errors
     /// `Io`.
@@ -56,7 +58,7 @@ impl EtcdVersions {
         create().map_err(|source| self.error(source))
     }
 
-    /// Replaces all versions by this one.
+    /// Replaces all recorded versions with `version`.
     ///
     /// # Errors
     /// `Io`.

@@ -1,6 +1,6 @@
-//! Tells a thread that hangs from one that is busy, or that waits for a processor. Consensus looks at the thread once
-//! per tick. A tick counts only if the thread sleeps within the same piece of work. So neither a busy host nor a paused
-//! process looks like a fault of the disk.
+//! Distinguishes a hung thread from one that is busy or waiting for a CPU. The consensus loop samples the thread once
+//! per tick. A tick counts towards a hang only if the thread is sleeping and still on the same *task* (unit of work). A
+//! busy host or a paused process is therefore not mistaken for a disk fault.
 
 use std::fmt;
 use std::sync::OnceLock;
@@ -8,17 +8,17 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::base::system;
 
-/// A thread that uses the store's disk.
+/// The activity of a thread that uses the store's disk, as sampled by a `HangDetector`.
 #[derive(Default)]
 pub(crate) struct WatchedThread {
-    /// Whether the thread runs, or waits only for a processor. Without it, the thread counts as asleep.
+    /// Returns whether the thread is running or only waiting for a CPU. If unset, the thread counts as sleeping.
     is_runnable: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
     tasks_started: AtomicU64,
     has_work: AtomicBool,
 }
 
 impl WatchedThread {
-    /// Called once, on the thread itself.
+    /// Sets up monitoring of the calling thread's scheduler state. The monitored thread must call this once.
     pub fn register(&self) {
         match system::observe_this_thread() {
             Ok(is_runnable) => self.set_runnable_check(is_runnable),
@@ -26,23 +26,24 @@ impl WatchedThread {
         }
     }
 
-    /// Sets who tells whether the thread runs: the system, or a simulation. Only the first call counts.
+    /// Sets the function that reports whether the thread is runnable, based on the OS or on a simulation. Only the
+    /// first call has an effect.
     pub fn set_runnable_check(&self, is_runnable: impl Fn() -> bool + Send + Sync + 'static) {
         self.is_runnable.get_or_init(|| Box::new(is_runnable));
     }
 
-    /// The thread begins its next piece of work.
+    /// Records that the thread is starting its next unit of work.
     pub fn start_task(&self) {
         self.tasks_started.fetch_add(1, Ordering::Relaxed);
         self.has_work.store(true, Ordering::Relaxed);
     }
 
-    /// The thread waits for work.
+    /// Records that the thread is waiting for work.
     pub fn set_idle(&self) {
         self.has_work.store(false, Ordering::Relaxed);
     }
 
-    /// The number of the present piece of work.
+    /// Returns the sequence number of the thread's current unit of work, or `None` if it is idle.
     pub fn current_task(&self) -> Option<u64> {
         self.has_work.load(Ordering::Relaxed).then(|| self.tasks_started.load(Ordering::Relaxed))
     }
@@ -61,7 +62,8 @@ pub(crate) struct HangDetector {
 }
 
 impl HangDetector {
-    /// Returns the ticks that the thread has slept within this piece of work.
+    /// Samples the thread, and returns the number of ticks for which it has slept during `task`. The count resets when
+    /// `task` changes.
     pub fn tick(&mut self, thread: &WatchedThread, task: Option<u64>) -> u32 {
         if task != self.task {
             *self = Self { task, ticks: 0 };

@@ -25,7 +25,7 @@ struct State {
     calls: u64,
     fail_at: Option<(u64, Fault)>,
     stopped: bool,
-    /// The name of the call that met the last fault.
+    /// The operation that failed with the last injected fault.
     failed_call: Option<&'static str>,
 }
 
@@ -37,23 +37,25 @@ impl MemoryStore {
         Self::default()
     }
 
-    /// Injects a fault into a later writing call. `call` counts from 0, beginning with the next one.
+    /// Injects a fault into a future write operation: the next one if `call` is 0, the one after it if `call` is 1, and
+    /// so on.
     pub fn fail_at(&self, call: u64, fault: Fault) {
         let mut state = self.0.lock();
         state.fail_at = Some((state.calls + call, fault));
     }
 
-    /// The name of the call that met a fault since the last crash.
+    /// Returns the operation that hit an injected fault since the last crash.
     pub fn failed_call(&self) -> Option<&'static str> {
         self.0.lock().failed_call
     }
 
-    /// The number of calls so far that can fail.
+    /// Returns how many calls that support fault injection have been made.
     pub fn calls(&self) -> u64 {
         self.0.lock().calls
     }
 
-    /// Simulates a crash. `pick` selects the state that is left: the flushed one, or one after a later batch.
+    /// Simulates a crash. `pick` selects the surviving state: the flushed one, or the state after one of the later
+    /// batches.
     pub fn crash(&self, pick: u64) {
         let mut state = self.0.lock();
         if !state.since_flush.is_empty() {
@@ -78,7 +80,7 @@ impl MemoryStore {
             return Err(Error::Io { path, source: std::io::Error::other("injected fault") });
         }
         if fault == Some(Fault::Full) {
-            // Like a store that was reopened after a write without space.
+            // Lose the unflushed batches, as a real store may when it is reopened after a write fails on a full disk.
             state.discard_unflushed();
             return Err(Error::Full { path });
         }
@@ -196,7 +198,7 @@ impl Store for MemoryStore {
         Ok(())
     }
 
-    /// Changes nothing: the test chooses which store a start opens.
+    /// Does nothing except fail on demand, because the test itself chooses which store to open after a restart.
     fn activate(&self) -> Result<(), Error> {
         self.call("take_place").map(drop)
     }

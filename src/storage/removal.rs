@@ -1,4 +1,4 @@
-//! What a compaction asks of the store in one slice.
+//! Describes which changes one slice (step) of a compaction may remove from the store.
 
 use std::ops::Range;
 
@@ -6,7 +6,7 @@ use crate::base::ids::{FullRevision, Revision};
 
 /// The arguments of `Store::remove`. For `from`, `through` and `limit`, see `Store::retain`.
 pub struct Removal<'a> {
-    /// Sorted, and without overlaps. Changes outside of them stay, and need not be read.
+    /// The revision ranges to examine, sorted and non-overlapping. Changes outside them are kept, and need not be read.
     pub(crate) ranges: &'a [Range<FullRevision>],
     pub(crate) from: FullRevision,
     pub(crate) through: Revision,
@@ -14,15 +14,17 @@ pub struct Removal<'a> {
     pub(crate) effort: Effort,
 }
 
-/// How much the store copies to remove changes. Removing one change means copying the rest of its block.
+/// How much copying the store accepts in order to remove changes. Removing one change means copying the rest of its
+/// block.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Effort {
-    /// Removes every rejected change.
+    /// Removes every change that the `keep` callback rejects.
     #[default]
     Full,
-    /// May leave rejected changes whose removal would copy more than it frees.
+    /// May leave rejected changes in place if removing them would copy more bytes than it frees.
     Cheap,
-    /// Like `Cheap`, for a nearly full disk: it does not merge small blocks, and postpones the cleaner.
+    /// Copies as little as possible, for a nearly full disk. It leaves changes as `Cheap` does, does not merge small
+    /// blocks, and postpones the cleaner.
     Minimal,
 }
 
@@ -31,7 +33,6 @@ impl Removal<'_> {
         FullRevision::start_of(Revision(self.through.0 + 1))
     }
 
-    /// The first range that ends after `at`.
     pub(super) fn first_range_ending_after(&self, at: FullRevision) -> Option<&Range<FullRevision>> {
         self.ranges.get(self.ranges.partition_point(|range| range.end <= at))
     }

@@ -1,12 +1,13 @@
-//! Changes of database rows that are written together. The store and its blocks fill a batch, and the engine writes it.
+//! A batch of database row writes that are applied atomically. The store and its blocks fill the batch, and the engine
+//! writes it.
 
-/// Rows to put and to remove, in order.
+/// Database rows to put or remove, in order.
 #[derive(Default)]
 pub(super) struct RowBatch {
-    /// Keys and values. A row without a value is removed.
+    /// The key and new value of each row. A value of `None` removes the row.
     pub rows: Vec<(Vec<u8>, Option<Vec<u8>>)>,
     pub put_bytes: u64,
-    /// Bytes of the removed rows.
+    /// Estimated total size of the removed rows.
     pub removed_bytes: u64,
 }
 
@@ -16,7 +17,8 @@ impl RowBatch {
         self.rows.push((key, Some(value)));
     }
 
-    /// Removes a row of about `bytes` bytes.
+    /// Removes a row. `bytes` is the approximate size of its value, used to estimate the disk space that the batch
+    /// needs.
     pub fn remove(&mut self, key: Vec<u8>, bytes: usize) {
         self.removed_bytes += (key.len() + bytes) as u64;
         self.rows.push((key, None));

@@ -1,5 +1,6 @@
-//! Reads all that is left of a damaged log and store, for `decklog rescue`. Unlike a start, it continues after damage,
-//! and opens no file of the member for writing. It reports the damage, and leaves the conclusions to its caller.
+//! Reads whatever is left of a corrupt WAL and store, for `decklog rescue`. Unlike startup, it continues past
+//! corruption, and never opens the member's files for writing. It reports the corruption, and leaves the conclusions to
+//! its caller.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -13,16 +14,16 @@ pub(crate) use super::blocks::salvage::{LoggedValues, SalvagedBlocks, SalvagedCh
 pub(crate) use super::engine::salvage::{RowProof, SalvagedRows};
 pub(crate) use super::wal::salvage::SalvagedLog;
 
-/// A device fails for whole pages.
+/// The granularity at which reads from a device fail.
 const PAGE_BYTES: usize = 4096;
 
-/// The rows of a database by their keys. Their values still have their checksums.
+/// Database rows by key. The values still include their leading checksums.
 pub(super) type RowMap = BTreeMap<Vec<u8>, Bytes>;
 
 /// The bytes of a file, with zeros in place of its unreadable pages.
 pub(super) struct ReadableBytes {
     pub bytes: Bytes,
-    /// The end of the last unreadable page, or 0.
+    /// The end offset of the last unreadable page, or 0 if the whole file was readable.
     pub unreadable_until: usize,
 }
 
@@ -43,7 +44,8 @@ impl ReadableBytes {
     }
 }
 
-/// The sorted names in a folder, as far as it can be listed. Callers notice a missing file by its missing contents.
+/// Returns the sorted file names in `directory`, ignoring errors. Callers detect a missing file by its missing
+/// contents.
 pub(crate) fn list_names(directory: &Path) -> Vec<String> {
     let entries = directory.read_dir().into_iter().flatten().flatten();
     let mut names: Vec<_> = entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();

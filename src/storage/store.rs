@@ -1,20 +1,20 @@
-//! The store on disk. It joins two parts that do not know each other. `engine` is a database of rows, based on sled.
-//! `blocks` packs revisions into blocks, and keeps them in files and in rows.
+//! The on-disk implementation of `Store`. It combines two independent parts. `engine` is a database of rows, based on
+//! sled. `blocks` packs revisions into blocks, which it keeps in files and in rows.
 //!
-//! A write has three steps. `blocks` writes full blocks to files and adds its rows to a batch. `engine` writes the
-//! batch, which also has the rows of the small tables. Then `blocks` publishes the new revisions to readers. Reads go
-//! to `blocks`, which gets rows by the trait `BlockRows`.
+//! A write has three steps. First, `blocks` writes closed blocks to files and adds its rows to a batch. Next, `engine`
+//! writes the batch, which also contains the rows of the small tables. Finally, `blocks` publishes the new revisions to
+//! readers. Reads go to `blocks`, which accesses rows through the trait `BlockRows`.
 //!
 //! ```text
 //! CURRENT                   "decklog store 2 SUM N": db-N is live; SUM is the CRC32C of N (u64, big endian)
-//! db-N/                     the database with the rows below; a start or a defragmentation writes the next one
-//! blocks-G/1, 2, ...        full blocks and large pairs; G is N / 2^32, and a received snapshot begins the next G
-//! blocks-G/outlines-1, ...  blocks without values, for a fast start
-//! blocks-G/suspect          empty; damage was seen, so the next start reads all values
+//! db-N/                     the database with the rows below; a startup or defragmentation writes the next one
+//! blocks-G/1, 2, ...        closed blocks and large pairs; G is N / 2^32, and a received snapshot starts the next G
+//! blocks-G/outlines-1, ...  block summaries (blocks without values), for a fast startup
+//! blocks-G/suspect          empty; corruption was found, so the next startup reads all values
 //! ballast                   48 MiB that are reserved for a full disk
 //! ```
 //!
-//! The value of each row begins with the CRC32C of the rest: u32, little endian. Numbers in keys are big endian.
+//! Each row's value starts with the CRC32C (u32, little endian) of its remaining bytes. Numbers in keys are big endian.
 //!
 //! | row | key | value after the checksum |
 //! | --- | --- | --- |
@@ -56,42 +56,43 @@ use crate::base::memory;
 use cleaner::Goal;
 use commit::{StoreWriter, WriteState};
 
-/// A slice of a compaction ends after one byte of revisions in `SLICE_SHARE` of the memory, within `SLICE_BYTES`. Each
-/// slice costs two syncs, so larger ones are faster.
+/// One compaction slice (step) examines the memory limit divided by this number, clamped to `SLICE_BYTES`. Each slice
+/// costs two fsyncs, so larger slices are faster.
 const SLICE_MEMORY_DIVISOR: usize = 256;
 const SLICE_BYTES: RangeInclusive<u64> = 2 << 20..=8 << 20;
-/// The same when the disk is nearly full: the slice must then fit into the ballast.
+/// Bytes that one compaction slice examines on a nearly full disk, where its output must fit into the ballast (the
+/// reserve file).
 const NEARLY_FULL_SLICE_BYTES: u64 = 256 << 10;
 
-/// One byte in `CACHE_SHARE` of the memory is for decoded blocks, within `CACHE_BYTES`. This was measured with 1 M keys
-/// that were overwritten at random. A page of keys costs three times as much CPU with 64 MiB as with 512 MiB. More than
-/// 512 MiB gains little.
+/// The block cache gets the available memory divided by this number, clamped to `CACHE_BYTES`. In a measurement with 1
+/// M randomly overwritten keys, reading a page of keys cost three times as much CPU with 64 MiB as with 512 MiB. More
+/// than 512 MiB gains little.
 const CACHE_DIVISOR: u64 = 8;
 const CACHE_BYTES: RangeInclusive<u64> = 32 << 20..=512 << 20;
-/// The same for the pages of sled, if they do not all fit into memory. It counts their bytes on the disk; in memory,
-/// small rows take three times as much.
+/// If sled's pages do not all fit into memory, its cache gets the available memory divided by this number, clamped to
+/// `ENGINE_CACHE_BYTES`. sled counts the pages' size on disk; in memory, small rows take three times as much.
 const ENGINE_CACHE_DIVISOR: u64 = 64;
 const ENGINE_CACHE_BYTES: RangeInclusive<u64> = 1 << 20..=256 << 20;
 
-/// Memory for reads, in bytes.
+/// Cache sizes of a `DiskStore`, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct DiskStoreOptions {
-    /// Decoded blocks that are read repeatedly.
+    /// Size of the cache for decoded blocks that are read repeatedly.
     pub cache_bytes: u64,
-    /// Pages of sled. This limit applies only if the rows would take over eight times as much memory when the store is
-    /// opened. Otherwise all pages stay in memory.
+    /// Size of sled's page cache. It applies only if the rows would need over eight times this much memory when the
+    /// store is opened. Otherwise all pages stay in memory.
     pub engine_cache_bytes: u64,
 }
 
 impl Default for DiskStoreOptions {
-    /// For tools, which rarely read a block twice.
+    /// Returns small cache sizes that suit command-line tools, which rarely read a block twice.
     fn default() -> Self {
         Self { cache_bytes: *CACHE_BYTES.start(), engine_cache_bytes: *CACHE_BYTES.start() }
     }
 }
 
 impl DiskStoreOptions {
-    /// Options that suit the memory available to this process.
+    /// Returns cache sizes that suit the memory available to this process.
     pub fn for_this_machine() -> Self {
         let memory = memory::limit().map_or_else(available_memory, |bytes| bytes as u64);
         let part =
@@ -103,7 +104,8 @@ impl DiskStoreOptions {
     }
 }
 
-/// A store in a directory. It owns everything there. One thread calls the writing methods, any thread may read.
+/// A `Store` in a directory, whose entire contents it owns. One thread calls the writing methods, and any thread may
+/// read.
 pub struct DiskStore {
     directory: PathBuf,
     engine: Arc<Engine>,
@@ -122,7 +124,7 @@ impl DiskStore {
         let applied = AppliedRow { position, in_use: in_use.saturating_sub(slice.dropped_bytes) };
         let after = WriteState { applied, open: OpenBlock::default() };
         self.commit(writer, RowBatch::default(), after, slice.changes, BallastShare::Compaction)?;
-        // The removed blocks count as dead only after the flush.
+        // Flush immediately, because the cleaner can reclaim the removed blocks only after the batch is durable.
         self.flush_batch(writer)?;
         self.update_size();
         Ok(())
@@ -146,10 +148,12 @@ impl Store for DiskStore {
     fn write(&self, batch: &StoreBatch) -> Result<(), Error> {
         let mut writer = self.writer.lock();
         self.begin_batch(&mut writer)?;
-        // A batch without new revisions may use more of the ballast: it is small, or completes a compaction.
+        // A batch without new revisions may use more of the ballast (the reserve file), because it is small or
+        // completes a compaction.
         let share =
             if batch.changes.is_empty() { BallastShare::Compaction } else { BallastShare::StoreBatch };
-        // The cleaner must copy before it can free. If new revisions took its last room, the disk would stay full.
+        // The cleaner must copy data before it can free any. If new revisions used up its working space, the disk would
+        // stay full forever.
         if share == BallastShare::StoreBatch
             && self.file_to_empty(&writer, Goal::WorkingSpace).is_some()
             && self.engine.spare_bytes() == 0
@@ -222,11 +226,12 @@ impl Store for DiskStore {
         keep: &mut dyn FnMut(&StoredChange) -> bool,
     ) -> Result<Option<FullRevision>, Error> {
         let mut writer = self.writer.lock();
-        // A slice writes new blocks and frees nothing. So a cleaner that is behind gets this turn, and the caller
-        // repeats the slice.
+        // A compaction slice writes new blocks but frees no file space. If the cleaner is behind, run a cleaner step
+        // instead, and let the caller repeat this slice.
         match self.clean_for(&mut writer, Goal::for_removal(removal)) {
             Ok(true) => return Ok(Some(removal.from)),
-            // Without room for a copy, the slice may still leave files that need none.
+            // Continue even if the cleaner has no space to copy: the slice may leave entirely dead files, which it can
+            // free without copying.
             Ok(false) | Err(Error::Full { .. }) => {}
             Err(fault) => return Err(fault),
         }
@@ -234,13 +239,14 @@ impl Store for DiskStore {
             return Ok(None);
         }
         self.begin_batch(&mut writer)?;
-        // Closes the open block, so that it can be compacted like all others.
+        // Close the open (newest) block, so that it can be compacted like any other.
         writer.state.open = OpenBlock::default();
         let max_bytes = if self.engine.is_nearly_full() { NEARLY_FULL_SLICE_BYTES } else { slice_bytes() };
         let slice = self.blocks.compact(removal, max_bytes, keep)?;
         let next = slice.next;
         self.write_slice(&mut writer, slice)?;
-        // After the last slice, the compaction stays open until the cleaner has brought the files within their limit.
+        // After the last slice, report the compaction as unfinished until the cleaner has brought the files within
+        // their size limit.
         let at_end = Removal { from: removal.end(), ..*removal };
         Ok(next.or_else(|| self.file_to_empty(&writer, Goal::for_removal(&at_end)).map(|_| at_end.from)))
     }

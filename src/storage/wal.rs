@@ -1,14 +1,16 @@
-//! The raft log on disk. It consists of segments of fixed size, which are zeroed before use and reused later. Each
-//! batch takes one record and one flush. Callers decide which entries are removed (`cut`). `record` has the format,
-//! and docs/internals/files.md the rules of recovery.
+//! The write-ahead log (WAL), which stores the raft log on disk. It consists of fixed-size *segment* files, which are
+//! zeroed before their first use and reused later. Each batch of entries takes one record and one fsync. Callers decide
+//! when old entries are truncated (`cut`). `record` defines the format, and docs/internals/files.md describes the
+//! recovery rules.
 //!
-//! `ID.wal` is a segment of at least 16 MiB. IDs have 16 hexadecimal digits and rise by one. `N.spare` is a prepared
-//! segment. In the header of a record, `flushed` counts the synced bytes of the segment before that record. The length
-//! `0xffffffff` means that the next segment continues, `0xfffffffe` an orderly stop, and 0 the end of the log. Directly
-//! after `0xffffffff`, `0xfffffffe` confirms that the next segment was created.
+//! `ID.wal` is a segment of at least 16 MiB. IDs have 16 hexadecimal digits and are consecutive. `N.spare` is a
+//! *spare*: a file prepared to become a segment. In a record's header, `flushed` is the number of bytes of the segment
+//! that had been fsynced when the record was written. Three record lengths are special: `0xffffffff` (the *end marker*)
+//! means that the WAL continues in the next segment, `0xfffffffe` (the *close marker*) means a clean shutdown, and 0
+//! means the end of the WAL. Directly after an end marker, a close marker confirms that the next segment was created.
 //!
-//! Entries of kind 0 hold commands, and those of kind 2 a change of members, both as `EntryBatch` of `proto/log.proto`.
-//! Kind 255 marks that the log continues after a snapshot of this entry.
+//! Entries of kind 0 hold commands, and entries of kind 2 hold a membership change, each encoded as an `EntryBatch`
+//! from `proto/log.proto`. Kind 255 is a *snapshot marker*: the log continues after a snapshot that ends at this index.
 
 mod kept;
 mod opening;
@@ -41,19 +43,20 @@ pub(crate) use scrub::scrub_segment;
 #[cfg(test)]
 pub(crate) use spares::MAX_SPARES;
 pub(crate) use spares::Shortage;
-// The name of 0.1.0.
+// An alias for the name that release 0.1.0 exported.
 #[doc(hidden)]
 pub use InspectedRecord as Inspected;
 
-/// Writes cover whole pages. For a partial page, the system first reads the rest from the disk, unless it is cached.
+/// Writes always cover whole pages of this size. To write part of an uncached page, the OS would first have to read it
+/// from disk.
 const PAGE_BYTES: usize = 4096;
-/// One part in `MARGIN_PARTS` of a segment stays free behind reserved entries. It is for records without entries.
+/// Reservations leave 1/`MARGIN_DIVISOR` of a segment free, as a margin for records without entries.
 const MARGIN_DIVISOR: u64 = 64;
-/// The log counts as full for this time after a refused entry. An earlier retry may find no space, either.
+/// How long the WAL counts as full after it rejects an entry for lack of space. An earlier retry may well fail too.
 const SHORTAGE_DURATION: Duration = Duration::from_secs(30);
 
-/// The member and cluster that a log belongs to. Every segment begins with them, so that a member never uses a
-/// foreign log.
+/// The member and cluster that a WAL belongs to. Every segment starts with these IDs, so that a member never uses
+/// another member's WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Owner {
     pub member: MemberId,
@@ -66,7 +69,7 @@ impl fmt::Display for Owner {
     }
 }
 
-/// Raft's hard state. All fields are 0 in an empty log.
+/// Raft's hard state. All fields are 0 in an empty WAL.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
     pub term: u64,
@@ -75,7 +78,7 @@ pub struct HardState {
     pub commit: u64,
 }
 
-/// One log entry. Consensus defines the meaning of `kind`.
+/// One raft log entry. The consensus module defines the meaning of `kind`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WalEntry {
     pub index: u64,
@@ -84,22 +87,22 @@ pub struct WalEntry {
     pub data: Bytes,
 }
 
-/// The kind of a mark, which is not a real entry. The log continues after its index, and earlier entries do not
-/// count.
+/// The `kind` of a snapshot marker, which is not a real entry. The log continues after the marker's index, and all
+/// earlier entries are obsolete.
 const SNAPSHOT_MARKER: u8 = u8::MAX;
 
 impl WalEntry {
-    /// Whether this is a mark instead of an entry: the log continues after its index.
+    /// Checks whether this is a snapshot marker rather than a real entry. The log continues after a marker's index.
     pub fn is_mark(&self) -> bool {
         self.kind == SNAPSHOT_MARKER
     }
 }
 
-/// The layout of the log.
+/// Options for the WAL's file layout.
 #[derive(Clone, Copy, Debug)]
 pub struct WalOptions {
-    /// Size of a segment. A larger record gets a larger segment. All bytes are written before use. A record then
-    /// changes no file metadata, which keeps its sync cheap.
+    /// Size of a segment. A record that exceeds it gets a larger segment. Segments are fully written before use, so
+    /// appending a record changes no file metadata, which keeps its fsync cheap.
     pub segment_bytes: u64,
 }
 
@@ -109,20 +112,22 @@ impl Default for WalOptions {
     }
 }
 
-/// The contents of a log when it was opened.
+/// The contents of a WAL, as recovered when it was opened.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WalContent {
     pub hard_state: HardState,
-    /// Entries without gaps. After a cut, the first index can be far above 1.
+    /// Entries with consecutive indexes. If the WAL has been truncated, the first index can be far above 1.
     pub entries: Vec<WalEntry>,
-    /// The last entry of a snapshot that replaced the beginning of the log. The log continues after it.
+    /// The last entry of the snapshot that replaced the start of the log, if there is one. `entries` continues after
+    /// it.
     pub begins_after: Option<LogPosition>,
-    /// Size of an unfinished write that was dropped.
+    /// Size of the torn (incomplete) final write that recovery dropped, or 0.
     pub torn_bytes: u64,
 }
 
 impl WalContent {
-    /// Whether the log is complete. Its entries then follow the one that every member begins with.
+    /// Checks whether the WAL holds the entire raft log since bootstrap. Every member starts with an implicit entry 1,
+    /// so the first stored entry must have index 2.
     pub fn is_complete(&self) -> bool {
         let is_first = |first: &WalEntry| first.index == 2;
         self.begins_after.is_none() && self.entries.first().map_or(self.hard_state.commit <= 1, is_first)
@@ -131,45 +136,48 @@ impl WalContent {
 
 pub struct Wal {
     disk: Arc<dyn Disk>,
-    /// Consensus uses this clock, too. A simulation replaces it after `open`.
+    /// The clock shared with the consensus loop. A simulation replaces it after `open`.
     pub(crate) clock: Clock,
     owner: Owner,
     options: WalOptions,
-    /// All segments, oldest first. Records are appended to the last one.
+    /// The segments that recovery reads, oldest first. Records are appended to the last one.
     segments: VecDeque<Segment>,
-    /// The segments before those, as far as lagging members need them.
+    /// Truncated segments, older than all in `segments`, that are retained because lagging members need them.
     kept: VecDeque<KeptSegment>,
-    /// Entries in segments with a lower id are not sent to other members, because later entries are missing.
+    /// The ID of the oldest segment whose entries may be sent to other members. Older segments are unusable, because
+    /// some entries after them are missing.
     readable_from: u64,
     spares: Vec<Spare>,
     next_spare: u64,
-    /// A spare segment that another thread prepares, so that no write waits for it.
+    /// A spare segment that a background thread is creating, so that no write has to wait for it.
     preparing: Option<(Spare, JoinHandle<Result<(), Error>>)>,
     hard_state: HardState,
-    /// The end of the last record in the current segment, and the end of its flushed part.
+    /// The end of the last record in the current segment. `flushed` is the end of the fsynced part.
     offset: usize,
     flushed: usize,
     /// Bytes that were reserved since the last `append` or `release`.
     reserved: usize,
-    /// When the log last got no space for an entry, and why.
+    /// When and why the WAL last failed to get space for an entry.
     last_shortage: Option<(Instant, Shortage)>,
-    /// The known part of the last page before `offset`. The next record writes it again.
+    /// The contents of the current page up to `offset`, as far as known. The next record rewrites them, so that it
+    /// writes whole pages.
     last_page: Vec<u8>,
     bytes_written: u64,
     failed: bool,
-    /// The work that is left for `repair`.
+    /// The end of the last segment as recovery found it, until `repair` has rewritten it.
     pending_repair: Option<recovery::LogTail>,
 }
 
 #[derive(Clone, Debug)]
 struct Segment {
     id: u64,
-    /// See `record`.
+    /// The random number that is mixed into the checksums of this segment's records; see `record`.
     salt: u64,
     bytes: usize,
-    /// The highest index in the segment, or 0 without entries.
+    /// The highest entry index in the segment, or 0 if it has no entries.
     last_index: u64,
-    /// The lowest index in the segment, or the one after its last mark. `NO_ENTRY` without entries.
+    /// The lowest entry index in the segment, or the index after its last snapshot marker. `NO_ENTRY` if it has no
+    /// entries.
     first_index: u64,
 }
 
@@ -178,7 +186,7 @@ impl Segment {
         Self { id, salt, bytes, last_index: 0, first_index: NO_ENTRY }
     }
 
-    /// Notes the entries of a record.
+    /// Updates the segment's index range for a record with these entries.
     fn add(&mut self, entries: &[WalEntry]) {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return };
         self.first_index = if first.is_mark() { first.index + 1 } else { self.first_index.min(first.index) };
@@ -201,16 +209,16 @@ fn segment_name(id: u64) -> String {
 }
 
 impl Wal {
-    /// Reserves space for another entry of `bytes`. The next `append` then succeeds even if the disk fills up. The
-    /// last spare segment stays free for entries that free space.
+    /// Reserves space for one more entry of `bytes`, so that the next `append` succeeds even if the disk fills up.
+    /// Leaves the last spare segment for entries that free space.
     ///
     /// # Errors
-    /// `Full`: nothing has changed. I/O errors.
+    /// `Full`, in which case nothing has changed. I/O errors.
     pub fn reserve(&mut self, bytes: usize) -> Result<(), Error> {
         self.reserve_leaving_spares(bytes, 1)
     }
 
-    /// The bytes that are reserved for the next `append`.
+    /// Returns the bytes reserved for the next `append`.
     pub(crate) fn reserved_bytes(&self) -> usize {
         self.reserved
     }
@@ -225,28 +233,29 @@ impl Wal {
         self.remove_excess_spares()
     }
 
-    /// The size of the spare segment that is kept for entries that free space on a full disk.
+    /// Returns the size of the spare segment that is set aside for entries that free space on a full disk.
     pub(crate) fn full_disk_reserve_bytes(&self) -> u64 {
         self.options.segment_bytes
     }
 
-    /// Whether the log refused an entry for lack of space during the last `FULL_TIME`.
+    /// Checks whether the WAL has rejected an entry for lack of space within the last `SHORTAGE_DURATION`.
     pub fn is_full(&self) -> bool {
         self.last_shortage.is_some_and(|(at, shortage)| {
             shortage == Shortage::Full && self.clock.now() < at + SHORTAGE_DURATION
         })
     }
 
-    /// Like `reserve`, but may use all spare segments. For entries that free space, and for entries that other
-    /// members have accepted.
+    /// Reserves space for one more entry of `bytes`, using even the last spare segment if necessary. Use it for entries
+    /// that free space, and for entries that other members have already accepted.
     ///
     /// # Errors
-    /// `Full`: nothing has changed. I/O errors.
+    /// `Full`, in which case nothing has changed. I/O errors.
     pub fn reserve_with_spares(&mut self, bytes: usize) -> Result<(), Error> {
         self.reserve_leaving_spares(bytes, 0)
     }
 
-    /// Leaves `kept` spare segments for other entries.
+    /// Reserves space for an entry of `bytes`, leaving `min_spares` spare segments unused. On a full disk, it removes
+    /// some retained segments and retries once.
     fn reserve_leaving_spares(&mut self, bytes: usize, min_spares: usize) -> Result<(), Error> {
         self.ensure_writable()?;
         let mut reserved = self.try_reserve(bytes, min_spares);
@@ -261,7 +270,8 @@ impl Wal {
 
     fn try_reserve(&mut self, bytes: usize, min_spares: usize) -> Result<(), Error> {
         let reserved = self.reserved + record::entry_size(bytes);
-        // Records without entries are not reserved, for example those of elections. The margin has space for them.
+        // Records without entries, such as those written during elections, have no reservation. The margin leaves space
+        // for them.
         let margin = usize::try_from(self.options.segment_bytes / MARGIN_DIVISOR).unwrap_or(0);
         let fits_here = self.offset + reserved + margin + HEADER_BYTES <= self.current().bytes;
         let needed = record::HEAD_BYTES + reserved + margin + 4 * HEADER_BYTES;
@@ -280,7 +290,7 @@ impl Wal {
     /// `flush`.
     ///
     /// # Errors
-    /// I/O errors. After one, the log refuses all further calls.
+    /// I/O errors. After an error, the WAL rejects all further calls.
     pub fn append(&mut self, hard_state: Option<HardState>, entries: &[WalEntry]) -> Result<(), Error> {
         self.ensure_writable()?;
         self.reserved = 0;
@@ -289,13 +299,14 @@ impl Wal {
             let rolled = self.roll(size);
             self.fail_on(rolled)?;
         }
-        // Set after `roll`, because a new segment begins with the hard state of the earlier records.
+        // Update the hard state only after `roll`, because a new segment must start with the hard state of the earlier
+        // records.
         self.hard_state = hard_state.unwrap_or(self.hard_state);
         let position = self.current().position(self.offset);
         let mut pages = std::mem::take(&mut self.last_page);
         let start = self.offset - pages.len();
         if pages.capacity() < pages.len() + size + PAGE_BYTES {
-            // The next record is often as long, and may follow a longer part of a page.
+            // Reserve an extra page, because the next record is often as long, and may start further into its page.
             pages.reserve(size + 2 * PAGE_BYTES);
         }
         record::encode(&mut pages, position, self.flushed, self.hard_state, entries);
@@ -315,11 +326,11 @@ impl Wal {
         Ok(())
     }
 
-    /// Makes the log continue after `position`, whatever it contains. A snapshot holds the earlier entries. The
-    /// change is durable after `flush`.
+    /// Appends a snapshot marker, which discards all existing entries and makes the log continue after `position`. A
+    /// snapshot must hold the state up to `position`. The change is durable after `flush`.
     ///
     /// # Errors
-    /// I/O errors. After one, the log refuses all further calls.
+    /// I/O errors. After an error, the WAL rejects all further calls.
     pub fn begin_after(&mut self, hard_state: HardState, position: LogPosition) -> Result<(), Error> {
         let marker = WalEntry {
             index: position.index.0,
@@ -332,11 +343,11 @@ impl Wal {
         Ok(())
     }
 
-    /// Makes all appended records durable. A failed flush is never repeated, because the system may have dropped the
-    /// unwritten data.
+    /// Fsyncs all appended records. A failed fsync is never retried, because the OS may have dropped the unwritten
+    /// data.
     ///
     /// # Errors
-    /// I/O errors. After one, the log refuses all further calls.
+    /// I/O errors. After an error, the WAL rejects all further calls.
     pub fn flush(&mut self) -> Result<(), Error> {
         self.ensure_writable()?;
         if self.flushed < self.offset {
@@ -347,7 +358,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Removes the segments without entries above `through`.
+    /// Truncates the start of the WAL by removing the oldest segments that have no entry above `through`. The current
+    /// segment always stays.
     ///
     /// # Errors
     /// I/O errors.
@@ -355,8 +367,8 @@ impl Wal {
         self.cut_retaining(through, None)
     }
 
-    /// Closes the log with a mark. It tells the next start that no record is missing. Afterwards, the log refuses all
-    /// calls.
+    /// Fsyncs the WAL and appends a close marker, which shows the next startup that no record is missing. Afterwards,
+    /// the WAL rejects all calls.
     ///
     /// # Errors
     /// I/O errors.
@@ -365,7 +377,7 @@ impl Wal {
         self.failed = true;
         let position = self.current().position(self.offset);
         if position.offset + 2 * HEADER_BYTES > self.current().bytes {
-            // There is no space for the mark. Without it, a start treats damage at the end as an unfinished write.
+            // The close marker does not fit. Without it, startup treats corruption in the last records as a torn write.
             return Ok(());
         }
         let name = segment_name(position.segment);
@@ -373,7 +385,7 @@ impl Wal {
         self.disk.sync(&name)
     }
 
-    /// Bytes written since the log was opened.
+    /// Returns the bytes appended since the WAL was opened.
     pub fn bytes_written(&self) -> u64 {
         self.bytes_written
     }
@@ -382,7 +394,7 @@ impl Wal {
         self.segments.back().expect("a log has at least one segment")
     }
 
-    /// Must precede each change of the files.
+    /// Runs the pending repair, or fails if an earlier write has failed. Must be called before any change to the files.
     fn ensure_writable(&mut self) -> Result<(), Error> {
         if self.pending_repair.is_some() {
             return self.repair();
@@ -399,7 +411,7 @@ impl Wal {
         result
     }
 
-    /// Ends the segment and begins the next one, which has space for a record of `size`.
+    /// Ends the current segment, and starts a new one with space for a record of `size` bytes.
     fn roll(&mut self, size: usize) -> Result<(), Error> {
         let position = self.current().position(self.offset);
         let name = segment_name(position.segment);
@@ -409,9 +421,10 @@ impl Wal {
         let has_space = next.offset + HEADER_BYTES <= self.current().bytes;
         self.start_segment(position.segment + 1, size)?;
         if has_space {
-            // This tells a lost next segment from one that a crash has prevented. No promise waits for its sync.
+            // This second marker lets recovery distinguish a lost next segment from one that a crash prevented from
+            // being created. No durability guarantee depends on it, so it is not fsynced.
             match self.disk.write(&name, next.offset as u64, &record::close_marker(next, position.offset)) {
-                // The log works without this mark, so the spares do not give up their space for it.
+                // The WAL works without this marker, so do not remove spare segments to make space for it.
                 Err(Error::Full { .. }) => {}
                 written => written?,
             }
@@ -419,7 +432,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Begins a segment with its owner and the hard state. Both are durable before the next record.
+    /// Turns a spare into segment `id`, with space for a record of `size` bytes. Its head record, with the owner and
+    /// hard state, is durable on return.
     fn start_segment(&mut self, id: u64, size: usize) -> Result<(), Error> {
         let needed = record::HEAD_BYTES + size + 2 * HEADER_BYTES;
         self.ensure_spares(needed, 1)?;
@@ -427,8 +441,8 @@ impl Wal {
         let spare = self.spares.remove(fitting);
         let salt = rand::random();
         let head = record::head(id, self.owner, self.hard_state, salt);
-        // The head is durable before the segment gets its name. An unreadable head is therefore always damage, never
-        // an unfinished write.
+        // Make the head record durable before renaming the file. An unreadable head is then always corruption, never a
+        // torn write.
         self.overwrite(&spare.name, 0, &head)?;
         self.disk.sync(&spare.name)?;
         self.disk.rename(&spare.name, &segment_name(id))?;

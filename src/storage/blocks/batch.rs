@@ -1,6 +1,6 @@
-//! Writes of blocks. Changes are packed into blocks, closed blocks go to files, and a `RowBatch` gets the rows. The
-//! caller writes the rows and then publishes the blocks to readers. If the batch cannot become durable, the caller
-//! rolls them back.
+//! Writes blocks. Changes are packed into blocks, closed blocks are appended to block files, and the resulting database
+//! rows are added to a `RowBatch`. The caller writes the rows and then publishes the blocks to readers. If the batch
+//! cannot be made durable, the caller rolls the blocks back.
 
 use std::collections::BTreeSet;
 
@@ -13,16 +13,17 @@ use super::rows::{self, BlockLocation};
 use super::{BlockIndex, Blocks, pair_summary, summary};
 use crate::base::ids::FullRevision;
 
-/// The newest block until it is full. Each store batch writes it again.
+/// The newest block, which accepts changes until it is full. Every store batch with new changes rewrites it.
 #[derive(Clone, Default)]
 pub struct OpenBlock {
     pub(super) entries: Vec<BlockEntry>,
-    /// Their part of `BLOCK_BYTES`.
+    /// Total `BlockEntry::fill` of the entries. The block is full when this reaches `BLOCK_BYTES`.
     pub(super) fill: usize,
 }
 
 impl OpenBlock {
-    /// The open block after a step of the cleaner. If that has rewritten it, new changes begin another one.
+    /// Returns the open block that remains after the cleaner has moved the blocks in `moved`. If the open block is
+    /// among them, it has been closed, so the result is empty.
     pub fn after_cleaning(&self, moved: &BlockChanges) -> Self {
         let first = self.entries.first().map(|entry| entry.at);
         if moved.added.iter().any(|block| Some(block.first) == first) {
@@ -32,8 +33,8 @@ impl OpenBlock {
         }
     }
 
-    /// Adds the changes of a store batch, and begins new blocks as they fill up. `pairs` holds the extents of large
-    /// pairs. Returns the blocks to write.
+    /// Adds the changes of a store batch, closing the block and starting a new one whenever it is full. `pairs` holds
+    /// the extents of the large key-value pairs, in order. Returns the blocks that must be written.
     pub fn add(&mut self, changes: &[StoredChange], pairs: &[Extent]) -> Vec<NewBlock> {
         let (mut blocks, mut pairs) = (Vec::new(), pairs.iter());
         for change in changes {
@@ -55,18 +56,18 @@ impl OpenBlock {
     }
 }
 
-/// A new block. It replaces the one with the same first revision, if there is one.
+/// An encoded block to be written. It replaces any existing block with the same first revision.
 pub struct NewBlock {
     first: FullRevision,
     bytes: Vec<u8>,
-    /// A start reads this instead of the block. Only blocks in files have one.
+    /// The block without its values, which startup reads instead of the block. Only blocks in files have a summary.
     summary: Option<Vec<u8>>,
-    /// The next store batch writes the block again.
+    /// Whether this is the newest, unfinished block, which the next store batch rewrites.
     is_open: bool,
 }
 
 impl NewBlock {
-    /// A block with these changes, if there are any.
+    /// Encodes a block, or returns `None` if `entries` is empty.
     fn from_entries(entries: &[BlockEntry], is_open: bool) -> Option<Self> {
         let first = entries.first()?.at;
         let mut block = Self { first, bytes: block::encode(entries), summary: None, is_open };
@@ -76,7 +77,8 @@ impl NewBlock {
         Some(block)
     }
 
-    /// Packs changes into full blocks. A large pair begins its own, so that readers of its neighbours do not load it.
+    /// Packs changes into closed blocks. A large key-value pair starts a new block, so that reading adjacent changes
+    /// does not load it.
     pub(super) fn pack(entries: &[BlockEntry]) -> impl Iterator<Item = Self> {
         let mut filled = 0;
         let blocks = entries.chunk_by(move |entry, next| {
@@ -88,27 +90,30 @@ impl NewBlock {
         blocks.filter_map(|entries| Self::from_entries(entries, false))
     }
 
-    /// The open block is soon replaced, which costs less in a row. Closed blocks would make the database large, and
-    /// each compaction would rewrite its pages.
+    /// Checks whether the block goes to a block file rather than a database row. The open block is soon replaced, which
+    /// is cheaper in a row. Closed blocks in rows would bloat the database, and every compaction would rewrite its
+    /// pages.
     fn is_stored_in_file(&self) -> bool {
         !self.is_open
     }
 }
 
-/// The blocks that a batch changes.
+/// The blocks that one batch adds, removes or moves.
 #[derive(Default)]
 pub struct BlockChanges {
     pub added: Vec<NewBlock>,
     pub removed: Vec<FullRevision>,
-    /// Extents of the large pairs that were written for the batch.
+    /// Extents of the large key-value pairs that were written for the batch.
     pub pairs: Vec<Extent>,
-    /// Extents of the large pairs that the batch removes.
+    /// Extents of the large key-value pairs that the batch removes.
     pub dropped: Vec<Extent>,
-    /// Blocks that stay at their extents, while their outlines move. An unreadable outline is dropped.
+    /// Blocks that stay in place while their summaries move: first revision, block extent, and summary. The summary is
+    /// `None` if it was unreadable, and is then dropped.
     pub summaries: Vec<(FullRevision, Extent, Option<Vec<u8>>)>,
 }
 
-/// The same after they were written, with everything to publish them or to undo that.
+/// The block changes of a batch after they were written to files, with everything needed to publish them or roll them
+/// back.
 pub struct WrittenBlocks {
     added: Vec<(FullRevision, BlockLocation)>,
     removed: Vec<FullRevision>,
@@ -121,19 +126,20 @@ pub struct WrittenBlocks {
 }
 
 impl WrittenBlocks {
-    /// Whether blocks were removed. The index must then be locked from before the rows are written until `publish`.
-    /// Otherwise it can be locked later, because no reader asks for new revisions before they are published.
+    /// Checks whether the batch removes blocks. If so, the block index must be locked from before the rows are written
+    /// until `publish`, or a reader could find an indexed block whose row is gone. If not, the index can be locked
+    /// later, because no reader requests new revisions before they are published.
     pub fn removes_blocks(&self) -> bool {
         !self.removed.is_empty()
     }
 
-    /// Makes the index agree with the written rows.
+    /// Updates the block index to match the written rows, which makes the new blocks visible to readers.
     pub fn publish(&self, index: &mut BlockIndex) {
         remove_from_index(index, self.removed.iter());
         add_to_index(index, &self.added);
     }
 
-    /// Makes the index agree with the rows from before the batch.
+    /// Restores the block index to its state before the batch.
     pub fn roll_back(&self, index: &mut BlockIndex) {
         remove_from_index(index, self.added.iter().map(|(first, _)| first));
         add_to_index(index, &self.replaced);
@@ -141,10 +147,11 @@ impl WrittenBlocks {
 }
 
 impl Blocks {
-    /// Writes the pairs that are too large for a block. The caller must free them if their blocks are not written.
+    /// Writes each key-value pair that is too large for a block to its own extent. The caller must free these extents
+    /// if it does not write the blocks that reference them.
     ///
     /// # Errors
-    /// `Full`: no pair is kept. I/O errors.
+    /// `Full`, in which case no pair is kept; I/O errors.
     pub fn write_pairs(&self, changes: &[StoredChange]) -> Result<Vec<Extent>, Error> {
         let large = changes.iter().filter(|change| change.pair.len() > MAX_PAIR_BYTES);
         let sealed: Vec<_> = large.clone().map(|change| checksum::seal(&change.pair)).collect();
@@ -153,10 +160,11 @@ impl Blocks {
         Ok(extents)
     }
 
-    /// Writes those new blocks to files that belong there. They are durable after `sync`.
+    /// Appends the closed blocks among `blocks` to a block file, and returns their extents. They are durable after
+    /// `sync`.
     ///
     /// # Errors
-    /// `Full`: no block is kept. I/O errors.
+    /// `Full`, in which case no block is kept; I/O errors.
     pub fn write_blocks(&self, blocks: &[NewBlock]) -> Result<Vec<Extent>, Error> {
         let closed = blocks.iter().filter(|block| block.is_stored_in_file());
         self.write_to_files(&closed.map(|block| block.bytes.as_slice()).collect::<Vec<_>>())
@@ -166,7 +174,7 @@ impl Blocks {
         if all.is_empty() { Ok(Vec::new()) } else { self.files.write(all) }
     }
 
-    /// Makes all blocks and pairs in files durable.
+    /// Fsyncs the block files, making all written blocks and large key-value pairs durable.
     ///
     /// # Errors
     /// I/O errors.
@@ -174,12 +182,13 @@ impl Blocks {
         self.files.sync()
     }
 
-    /// Begins to write blocks in files to the device, without waiting.
+    /// Starts writeback of newly written blocks to the device, without waiting for it.
     pub fn start_writeback(&self) {
         self.files.start_block_writeback();
     }
 
-    /// Adds the rows of changed blocks to a batch. `extents` is the result of `write_blocks`.
+    /// Adds the database rows for `changes` to `batch`, and writes the block summaries. `extents` is the result of
+    /// `write_blocks`.
     pub fn add_rows(
         &self,
         changes: BlockChanges,
@@ -237,7 +246,8 @@ impl Blocks {
         WrittenBlocks { added, removed, replaced, new_extents, old_extents }
     }
 
-    /// A start can do without outlines, so a failed write does not fail the batch. It returns no extents.
+    /// Writes block summaries and returns their extents. On failure, it returns no extents instead of failing the
+    /// batch, because startup works without summaries.
     fn write_summaries(&self, summaries: &[&[u8]]) -> Vec<Extent> {
         if summaries.is_empty() {
             return Vec::new();
@@ -248,8 +258,9 @@ impl Blocks {
         written.unwrap_or_default()
     }
 
-    /// Whether the database holds the rows of these blocks. The first block that was moved or removed shows this.
-    /// `false` without such a block: the batch is then written again, which does no harm.
+    /// Checks whether the database contains the batch that produced `written`. Batches are atomic, so checking the row
+    /// of one moved or removed block is enough. Returns `false` if there is no such block; the batch is then written
+    /// again, which is harmless.
     ///
     /// # Errors
     /// `Damaged` and I/O errors.
@@ -265,17 +276,17 @@ impl Blocks {
         }
     }
 
-    /// Leaves data in files that no row names to the cleaner.
+    /// Marks extents that no row references as dead, so that the cleaner can reclaim them.
     pub fn free(&self, unused: &[Extent]) {
         self.files.free(unused);
     }
 
-    /// Frees what was written for a batch that was rolled back.
+    /// Marks the extents written for a rolled-back batch as dead.
     pub fn free_new(&self, written: &WrittenBlocks) {
         self.files.free(&written.new_extents);
     }
 
-    /// Frees what a durable batch has replaced or removed.
+    /// Marks the extents that a batch has replaced or removed as dead. The batch must be durable.
     pub fn free_old(&self, written: &WrittenBlocks) {
         self.files.free(&written.old_extents);
     }
@@ -287,7 +298,7 @@ fn remove_from_index<'a>(index: &mut BlockIndex, first_revisions: impl Iterator<
     }
 }
 
-/// Adds blocks without their cached contents, which may be outdated.
+/// Inserts fresh index entries for the blocks, which drops any cached contents because they may be stale.
 fn add_to_index(index: &mut BlockIndex, blocks: &[(FullRevision, BlockLocation)]) {
     for (first, location) in blocks {
         index.insert(*first, IndexEntry::new(*location));

@@ -1,15 +1,15 @@
-//! Blocks: runs of changes that are written and read together. Any bytes can be decoded without a panic. A block is
-//! verified once, when it is loaded.
+//! The block format. A block is a run of consecutive changes that are written and read together. Decoding never panics,
+//! whatever the input. A block is verified once, when it is loaded.
 //!
 //! ```text
 //! checksum u32 | count u32 | changes (main i64, sub u32, flags u8, length u32, pair)
 //! ```
-//! All numbers are little endian. A new pair above `MAX_PAIR_BYTES` gets an extent of its own in a block
-//! file. Its change then has the length of that extent as `length`. Instead of the pair, it has the
-//! extent's file and start, each u32.
+//! All numbers are little endian. A new key-value pair larger than `MAX_PAIR_BYTES` (a *large pair*) is stored outside
+//! the block, in its own extent of a block file. In its change, `length` is then the length of that extent, and the
+//! extent's file and start (each u32) replace the pair.
 //!
 //! A pair is an encoded `mvccpb.KeyValue`. Flag 1 marks a deletion, whose pair has only its key. Flag 2 marks a pair
-//! with an extent of its own. That extent begins with the pair's CRC32C, and `length` includes both.
+//! with its own extent. That extent starts with the pair's CRC32C, and `length` includes the checksum.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 
@@ -21,14 +21,15 @@ use super::cache::MemoryCharge;
 use super::files::Extent;
 use crate::base::ids::{FullRevision, Revision};
 
-/// A block of this size is full. The change that fills it usually brings it to just below 16 KiB. For a little more,
-/// the allocator would use 20 KiB. With smaller blocks, single reads are cheaper. Ranges of keys that were written in
-/// random order are then more expensive.
+/// The size at which a block is full. The last change usually brings the block to just below 16 KiB; slightly more
+/// would make the allocator use 20 KiB. Smaller blocks would make single reads cheaper, but range reads of keys written
+/// in random order more expensive.
 pub(super) const BLOCK_BYTES: usize = 15 << 10;
-/// A pair of this size ends its block. Up to 0.5.0, smaller blocks were stored in rows.
+/// A key-value pair of at least this size closes its block. Releases up to 0.5.0 stored blocks smaller than this in
+/// database rows.
 pub(super) const MIN_BYTES_IN_FILE: usize = 8 << 10;
-/// Larger new pairs are stored outside their blocks, in extents of their own. The cleaner turns such a
-/// pair into a block when it moves it.
+/// New key-value pairs above this size are stored outside their block, in their own extent. When the cleaner moves such
+/// a pair, it stores the pair inline in a block.
 pub(super) const MAX_PAIR_BYTES: usize = 32 << 10;
 
 pub(super) const CHANGE_BYTES: usize = 17;
@@ -43,7 +44,7 @@ pub(super) struct BlockEntry {
     pub pair: Pair,
 }
 
-/// The encoded pair of a change, or its extent.
+/// The key-value pair of a change: either the encoded bytes, or the extent that holds a large pair.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Pair {
     Inline(Bytes),
@@ -51,13 +52,13 @@ pub(super) enum Pair {
 }
 
 impl BlockEntry {
-    /// An entry with its pair in the block, or in an extent if one is given.
+    /// Creates an entry that references the key-value pair in `external`, or holds it inline if `external` is `None`.
     pub fn from_change(change: &StoredChange, external: Option<Extent>) -> Self {
         let pair = external.map_or_else(|| Pair::Inline(change.pair.clone()), Pair::External);
         Self { at: change.at, tombstone: change.tombstone, pair }
     }
 
-    /// Its part of `BLOCK_BYTES`.
+    /// Returns how much this entry counts towards the block size limit, `BLOCK_BYTES`.
     pub fn fill(&self) -> usize {
         match &self.pair {
             Pair::Inline(pair) => fill(pair.len(), false),
@@ -65,8 +66,9 @@ impl BlockEntry {
         }
     }
 
-    /// Whether a block that has `fill` with this entry takes no further one. A pair that is worth a block of its own ends
-    /// it. Otherwise a compaction that drops one of two such pairs would have to copy the other.
+    /// Checks whether this entry closes its block. `fill` is the block's size including this entry. A pair of at least
+    /// `MIN_BYTES_IN_FILE` always closes its block: if two such pairs shared a block, a compaction that drops one would
+    /// have to copy the other.
     pub fn ends_block(&self, fill: usize) -> bool {
         fill >= BLOCK_BYTES || matches!(&self.pair, Pair::Inline(pair) if pair.len() >= MIN_BYTES_IN_FILE)
     }
@@ -79,13 +81,13 @@ impl BlockEntry {
     }
 }
 
-/// Large pairs count for 1/64 of their length. A block then has at most about 1 MiB of them. A compaction loads all
-/// pairs of a block at once.
+/// Returns how much a change counts towards `BLOCK_BYTES`. An external pair counts for 1/64 of its length, which limits
+/// a block to about 1 MiB of them. The limit matters because a compaction loads all pairs of a block at once.
 fn fill(pair_bytes: usize, is_external: bool) -> usize {
     CHANGE_BYTES + if is_external { pair_bytes / 64 } else { pair_bytes }
 }
 
-/// Encodes a block.
+/// Encodes `entries` as a block, including its checksum.
 pub(super) fn encode(entries: &[BlockEntry]) -> Vec<u8> {
     let bytes: usize = entries.iter().map(BlockEntry::fill).sum();
     let mut out = Vec::with_capacity(CHECKSUM_BYTES + 4 + bytes);
@@ -93,7 +95,7 @@ pub(super) fn encode(entries: &[BlockEntry]) -> Vec<u8> {
     out
 }
 
-/// Appends a block to `out`. `put_pair` writes each pair that is stored in the block.
+/// Encodes a block and appends it to `out`. `put_pair` writes each inline key-value pair.
 pub(super) fn encode_into(
     out: &mut Vec<u8>,
     entries: &[BlockEntry],
@@ -126,7 +128,7 @@ pub(super) fn encode_into(
     checksum::seal_in_place(&mut out[begin..]);
 }
 
-/// Advances over one encoded change, and returns its revision. Nothing is verified.
+/// Advances `rest` past one encoded change, and returns its revision. Does not validate the change.
 pub(super) fn skip_change(rest: &mut &[u8]) -> Option<FullRevision> {
     let (mut head, data) = rest.split_at_checked(CHANGE_BYTES)?;
     let at = FullRevision { main: Revision(head.get_i64_le()), sub: head.get_u32_le() };
@@ -134,22 +136,22 @@ pub(super) fn skip_change(rest: &mut &[u8]) -> Option<FullRevision> {
     Some(at)
 }
 
-/// A decoded block: its bytes, and where each change is in them.
+/// A decoded block: its bytes, and the offset of each change in them.
 pub(super) struct Block {
     data: Bytes,
     changes: Vec<ChangePosition>,
-    /// Revisions of the first and the last change. These copies save memory accesses, because a page may have its pairs
-    /// from hundreds of blocks.
+    /// Revisions of the first and last change, duplicated from `changes` to save memory accesses. One page of a range
+    /// read may touch hundreds of blocks.
     first: FullRevision,
     last: FullRevision,
-    /// One bit for each `EvictionReason`. It is set by a read and cleared by `take_read`.
+    /// One "recently read" bit per `EvictionReason`. A read sets all bits, and `take_read_mark` clears one.
     read_marks: AtomicU8,
-    /// Counts the block's memory for the cache.
+    /// Counts the block's memory against the cache limit until the block is dropped.
     _charge: Option<MemoryCharge>,
 }
 
-/// The two reasons to evict unread blocks: the cache is full, or they were unread for long. Each has its own read mark.
-/// With a common one, a check for space would make blocks look unread for long.
+/// Why unread blocks are evicted: the cache is full (`Space`), or they have been idle for long (`Age`). Each reason has
+/// its own "recently read" bit. With a shared bit, an eviction for space would make blocks look idle.
 #[derive(Clone, Copy)]
 pub(super) enum EvictionReason {
     Space = 1,
@@ -160,12 +162,12 @@ impl EvictionReason {
     const ALL: u8 = Self::Space as u8 | Self::Age as u8;
 }
 
-/// Revision of a change, and where its data begins. The length of the pair is not copied here. It precedes the pair, so
-/// a reader of the pair loads it anyway.
+/// The revision of a change and the offset of its data in the block. The pair's length is not duplicated here, because
+/// it directly precedes the pair, so reading the pair loads it anyway.
 struct ChangePosition {
     main: Revision,
     sub: u32,
-    /// Offset of the data after the revision.
+    /// Offset in `Block::data` of the change's flags, which follow its revision.
     start: u32,
 }
 
@@ -175,29 +177,30 @@ impl ChangePosition {
     }
 }
 
-/// Data of a change after its revision.
+/// The fields of an encoded change that follow its revision.
 struct Change<'a> {
     flags: u8,
     length: u32,
-    /// Begins with the pair, or with the file and start of its extent.
+    /// The remainder of the block, starting with this change's key-value pair, or with the file and start of its
+    /// extent.
     rest: &'a [u8],
 }
 
-/// The name of a block in errors.
+/// Describes a block for error messages.
 fn block_name(first: FullRevision) -> String {
     format!("the block of revision {}.{}", first.main, first.sub)
 }
 
 impl Block {
-    /// Decodes a block without taking its bytes, which are copied.
+    /// Verifies and decodes a block, copying its bytes.
     ///
     /// # Errors
-    /// `Damaged` unless `encode` made them for this first revision.
+    /// `Damaged` unless the bytes are a valid block whose first revision is `first`.
     pub fn decode(first: FullRevision, row: &[u8]) -> Result<Self, Error> {
         Self::from_bytes(first, checksum::check(row, || block_name(first))?)
     }
 
-    /// The same without a copy.
+    /// Verifies and decodes a block, taking ownership of its bytes instead of copying them.
     ///
     /// # Errors
     /// See `decode`.
@@ -249,24 +252,24 @@ impl Block {
         rest.is_empty().then_some(changes)
     }
 
-    /// Copies the bytes, so that a larger buffer they belong to can be freed.
+    /// Copies the block's bytes into their own allocation, so that a larger buffer that contains them can be freed.
     pub fn detached(self) -> Self {
         Self { data: Bytes::copy_from_slice(&self.data), ..self }
     }
 
-    /// Counts the block's memory for the cache until the block is dropped.
+    /// Attaches a charge that counts the block's memory against the cache limit until the block is dropped.
     pub fn with_charge(self, charge: MemoryCharge) -> Self {
         Self { _charge: Some(charge), ..self }
     }
 
     pub fn mark_read(&self) {
-        // Concurrent readers share this value, so needless writes are avoided.
+        // Write only if needed, because concurrent readers share this cache line.
         if self.read_marks.load(Ordering::Relaxed) != EvictionReason::ALL {
             self.read_marks.store(EvictionReason::ALL, Ordering::Relaxed);
         }
     }
 
-    /// Whether the block was read since the last call for this `reason`.
+    /// Returns whether the block was read since the last call with this `reason`, and clears that mark.
     pub fn take_read_mark(&self, reason: EvictionReason) -> bool {
         self.read_marks.fetch_and(!(reason as u8), Ordering::Relaxed) & reason as u8 != 0
     }
@@ -275,18 +278,18 @@ impl Block {
         self.changes.len()
     }
 
-    /// Length of the encoded block.
+    /// Returns the length of the encoded block, including its checksum.
     pub fn len_bytes(&self) -> usize {
         CHECKSUM_BYTES + self.data.len()
     }
 
-    /// Its part of `BLOCK_BYTES`.
+    /// Returns the block's size as counted towards `BLOCK_BYTES`.
     pub fn fill(&self) -> usize {
         let changes = (0..self.len()).map(|position| self.change(position));
         changes.map(|change| fill(change.length as usize, change.flags & EXTERNAL != 0)).sum()
     }
 
-    /// Approximate bytes of memory. The allocator has four sizes from one power of two to the next.
+    /// Estimates the block's memory use, allowing for the allocator's four size classes per power of two.
     pub fn memory(&self) -> usize {
         let step = (self.data.len().next_power_of_two() / 8).max(1);
         self.data.len().next_multiple_of(step) + self.changes.len() * size_of::<ChangePosition>() + 128
@@ -300,13 +303,14 @@ impl Block {
         self.last
     }
 
-    /// Whether the last change is at or after `at`.
+    /// Checks whether the block's last change is at or after `at`.
     pub fn covers(&self, at: FullRevision) -> bool {
         at <= self.last
     }
 
-    /// Index of the change at `at`. Revisions are spaced about evenly, so the search begins at the expected index. A
-    /// binary search in each of many blocks would wait for memory at every step.
+    /// Returns the position of the change at revision `at` in this block. Revisions are about evenly spaced, so the
+    /// search starts at an interpolated position. A plain binary search would miss the CPU cache at every step, which
+    /// adds up over many blocks.
     pub fn find(&self, at: FullRevision) -> Option<usize> {
         const NEAR: usize = 8;
         if at < self.first || at > self.last {
@@ -325,8 +329,8 @@ impl Block {
         candidates.binary_search_by(|change| change.at().cmp(&at)).ok().map(|position| from + position)
     }
 
-    /// The same for a caller that knows the index of the previous change. The next wanted change is
-    /// often the next one in the block.
+    /// Returns the position of the change at revision `at`, first trying the position after `previous`. When changes
+    /// are read in order, that position is often the right one.
     pub fn find_after(&self, previous: Option<usize>, at: FullRevision) -> Option<usize> {
         let next = previous.map(|previous| previous + 1);
         let is_next = |next: &usize| self.changes.get(*next).is_some_and(|change| change.at() == at);
@@ -339,13 +343,14 @@ impl Block {
         Change { flags: flags[0], length: u32::from_le_bytes(length.try_into().expect("four bytes")), rest }
     }
 
-    /// The pair of a change, if it is stored in the block.
+    /// Returns the key-value pair of the change at `position`, or `None` if the pair is stored outside the block.
     pub fn pair(&self, position: usize) -> Option<PairSlice<'_>> {
         let Change { flags, length, rest } = self.change(position);
         (flags & EXTERNAL == 0).then(|| PairSlice { buffer: &self.data, pair: &rest[..length as usize] })
     }
 
-    /// A change with its pair, if that is stored in the block.
+    /// Returns the change at `position` without copying it, or `None` if its key-value pair is stored outside the
+    /// block.
     pub fn inline_change(&self, position: usize) -> Option<OutlinedChange<'_>> {
         let Change { flags, length, rest } = self.change(position);
         let (at, tombstone) = (self.changes[position].at(), flags & TOMBSTONE != 0);
@@ -358,7 +363,7 @@ impl Block {
         })
     }
 
-    /// Indexes of the changes at and after `at`.
+    /// Returns the positions of the changes at or after revision `at`.
     pub fn positions_from(&self, at: FullRevision) -> std::ops::Range<usize> {
         self.changes.partition_point(|change| change.at() < at)..self.changes.len()
     }

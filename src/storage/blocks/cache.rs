@@ -1,7 +1,7 @@
-//! The cache of decoded blocks. A cached block is part of its index entry, so a single lookup finds its location and
-//! its contents. This module decides which blocks are cached. A block is admitted when it is missing for the second
-//! time within a short period. A scan of much of the store therefore does not evict blocks in regular use. Nor does it
-//! pay for blocks that are read once. Blocks are evicted when the cache is full, or after some time without a read.
+//! The cache of decoded blocks. A cached block is stored in its block index entry, so one lookup finds both its
+//! location and its contents. This module decides which blocks are cached. A block is admitted on its second miss
+//! within a short period, so a large scan neither evicts frequently used blocks nor pays for caching blocks that are
+//! read once. Blocks are evicted when the cache is full, or when they have not been read for some time.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::{Bound, Deref};
@@ -16,30 +16,30 @@ use super::index::BlockIndex;
 use super::rows::BlockLocation;
 use crate::base::ids::FullRevision;
 
-/// Index entries to examine while the index is locked.
+/// Maximum number of index entries that an eviction examines while holding the index lock.
 const MAX_EXAMINED: usize = 512;
-/// Blocks to evict per call of `BlockCache::evict_unread`: about 8 MiB.
+/// Maximum number of blocks evicted per call of `BlockCache::evict_unread`: about 8 MiB.
 const MAX_EVICTED: usize = 512;
 
-/// A block in the index: its first revision and its location.
+/// Identifies a block by its first revision and its location.
 pub(super) type IndexedBlock = (FullRevision, BlockLocation);
 
-/// A block in the index: its location, and its contents while it is cached.
+/// An entry of the block index: the block's location, and its contents while it is cached.
 pub struct IndexEntry {
     pub(super) location: BlockLocation,
-    /// Last revision of a block in a file, which never changes. It is 0 until the block is first cached. Two fields
-    /// need less memory than one `FullRevision`. There are many blocks, and a page reads the entries of hundreds.
+    /// With `last_sub`, the last revision of a block in a file, which never changes. It is 0 until the block is first
+    /// cached. Two separate fields take less memory than a `FullRevision`, which matters because there are many entries
+    /// and one page of a range read touches hundreds.
     last_main: AtomicI64,
     last_sub: AtomicU32,
     cached: ArcSwapOption<Block>,
 }
 
-/// A reference to a block that is being read.
-/// A thread can have up to `MAX_UNCOUNTED_REFS` references to cached blocks without reference counts.
-/// This saves an access to the block, which is rarely in the processor's cache.
+/// A reference to a block that is being read. A thread can hold up to `MAX_UNCOUNTED_REFS` references to cached blocks
+/// without updating reference counts. That saves an access to the block's memory, which is rarely in the CPU cache.
 pub(super) struct BlockRef(Guard<Option<Arc<Block>>>);
 
-/// The number of `arc_swap` guards that a thread can have before they use reference counts.
+/// The number of `arc_swap` guards that a thread can hold before further guards fall back to reference counting.
 pub(super) const MAX_UNCOUNTED_REFS: usize = 8;
 
 impl From<Block> for BlockRef {
@@ -56,7 +56,7 @@ impl Deref for BlockRef {
     }
 }
 
-/// Bytes that count for the cache until this is dropped.
+/// A guard that counts `bytes` against the cache's memory limit until it is dropped.
 pub(super) struct MemoryCharge {
     bytes: u64,
     total: Arc<AtomicU64>,
@@ -78,11 +78,12 @@ impl IndexEntry {
         }
     }
 
-    /// The cached block and its last revision, unless `at` is after that. The reader must call `mark_read`.
+    /// Returns the cached block and its last revision, or `None` if the block is not cached or ends before `at`. The
+    /// caller must call `mark_read` on the block.
     pub(super) fn cached_block(&self, at: FullRevision) -> Option<(BlockRef, FullRevision)> {
         let block = self.cached.load();
-        // The last revision is read from here if possible. Access to many blocks, one after the other, would wait for
-        // memory each time. A block in a row may grow, so its own revision counts.
+        // Prefer the last revision stored in this entry, because reading it from each of many blocks would miss the CPU
+        // cache every time. A block in a database row may still grow, so its last revision must come from the block.
         let last = match self.last_main.load(Ordering::Acquire) {
             0 => block.as_ref()?.last(),
             main => FullRevision::new(main, self.last_sub.load(Ordering::Relaxed)),
@@ -109,14 +110,14 @@ impl IndexEntry {
     }
 }
 
-/// Size and admission of the cache. The blocks themselves are in the index.
+/// The cache's size accounting and admission policy. The cached blocks themselves are stored in the block index.
 pub(super) struct BlockCache {
     bytes: u64,
     charged: Arc<AtomicU64>,
     admission: AdmissionFilter,
-    /// First block to examine at the next eviction for space.
+    /// First revision of the block at which the next eviction for space resumes.
     space_cursor: Mutex<FullRevision>,
-    /// First block to examine at the next eviction of old blocks.
+    /// First revision of the block at which the next eviction of idle blocks resumes.
     age_cursor: Mutex<FullRevision>,
 }
 
@@ -133,12 +134,14 @@ impl BlockCache {
         }
     }
 
-    /// Whether to cache a missing block. It must have been missing a short time ago, too.
+    /// Records a cache miss for a block, and returns whether to cache it. A block is admitted only if it also missed
+    /// recently.
     pub fn admits(&self, first: FullRevision) -> bool {
         self.admission.check_and_record(first)
     }
 
-    /// Caches a block that was read from this location, unless the index has a different one by now.
+    /// Caches a block that was read from `location`, unless the index shows that it has moved since. Returns a
+    /// reference to the block in either case.
     pub fn insert(
         &self,
         index: &RwLock<BlockIndex>,
@@ -159,9 +162,9 @@ impl BlockCache {
         self.charged.load(Ordering::Relaxed) > self.bytes
     }
 
-    /// Evicts blocks that were not read since the previous round through the index, until the cache is
-    /// below its limit. A full round may be necessary to find one. Each call therefore examines a
-    /// limited number, and the next call continues.
+    /// Evicts blocks that have not been read since the previous pass over the index, until the cache is within its
+    /// limit. Finding such a block can take a full pass, so each call examines a limited number of entries, and the
+    /// next call resumes there.
     fn evict_for_space(&self, index: &RwLock<BlockIndex>) {
         // If the lock is held, another thread is already evicting blocks.
         if self.exceeds_limit()
@@ -172,13 +175,13 @@ impl BlockCache {
         }
     }
 
-    /// Evicts some of the blocks that were not read since the previous round. Returns `true` while there
-    /// may be more. Each call evicts only a few. Their memory returns to the threads that allocated it,
-    /// and clients may wait for those.
+    /// Evicts some of the blocks that have not been read since the previous pass over the index. Returns `true` if the
+    /// pass is unfinished. Each call evicts only a few blocks, because their memory is returned to the threads that
+    /// allocated it, and clients may be waiting for those threads.
     pub fn evict_unread(&self, index: &RwLock<BlockIndex>) -> bool {
         let mut next = self.age_cursor.lock();
         if *next == FullRevision::default() {
-            // Requests from before this round do not show regular use.
+            // A new pass starts. Misses from before it are too old to indicate frequent use.
             self.admission.clear();
         }
         let mut remaining = MAX_EVICTED;
@@ -195,9 +198,9 @@ impl BlockCache {
     }
 }
 
-/// Evicts blocks without a recent read, beginning with `from`. For each block, `proceed` learns whether it was evicted,
-/// and decides whether to continue. Returns the next block to examine, or `None` at the end of the index. The number of
-/// blocks per call is limited.
+/// Evicts blocks that have not been read recently, starting at `from` and examining at most `MAX_EXAMINED`. After each
+/// block, `should_continue` receives whether it was evicted. Returns the next block to examine, or `None` at the end of
+/// the index.
 fn evict_some(
     index: &RwLock<BlockIndex>,
     from: FullRevision,
@@ -214,8 +217,8 @@ fn evict_some(
     blocks.next().map(|(first, _)| *first)
 }
 
-/// Remembers recent requests for blocks, as bits of a table that is cleared from time to time. Two blocks rarely have
-/// the same bit. Requests of different readers count together.
+/// Remembers recent cache misses in a bitmap that is cleared periodically. Each block hashes to one bit, and collisions
+/// are rare. All readers share the filter.
 struct AdmissionFilter {
     bits: Box<[AtomicU64]>,
     seen: AtomicUsize,
@@ -223,7 +226,7 @@ struct AdmissionFilter {
 }
 
 impl AdmissionFilter {
-    /// The table has 64 bits for each block to remember.
+    /// Creates a filter that remembers `capacity` misses, with 64 bits for each to keep collisions rare.
     fn new(capacity: usize) -> Self {
         let bits = (0..=capacity).map(|_| AtomicU64::new(0)).collect();
         Self { bits, seen: AtomicUsize::new(0), capacity }
@@ -257,7 +260,7 @@ mod tests {
         RwLock::new(index)
     }
 
-    /// Caches a block with one pair.
+    /// Caches a block that holds one change at revision `main`.
     fn cache_block(cache: &BlockCache, index: &RwLock<BlockIndex>, main: i64) {
         let at = FullRevision::new(main, 0);
         let entry = BlockEntry { at, tombstone: false, pair: Pair::Inline(vec![7; 100].into()) };
@@ -279,7 +282,8 @@ mod tests {
             .collect()
     }
 
-    /// A page of a full store reads hundreds of index entries, and few of them are in the processor's cache.
+    /// One page of a range read on a large store touches hundreds of index entries, and few of them are in the CPU
+    /// cache.
     #[test]
     fn index_entries_are_small() {
         assert_eq!(size_of::<IndexEntry>(), 48);
@@ -299,7 +303,7 @@ mod tests {
         assert_eq!(cache.charged.load(Ordering::Relaxed), 0);
     }
 
-    /// An eviction for space must not make blocks look old: they may have been read a moment ago.
+    /// An eviction for space must not make blocks look idle, because they may have just been read.
     #[test]
     fn eviction_for_space_does_not_make_blocks_old() {
         let (cache, index) = (BlockCache::new(1), index_of(1..3));
@@ -317,12 +321,12 @@ mod tests {
         for main in 1..3000 {
             cache_block(&cache, &index, main);
             assert!(main == 1 || read(&index, 2));
-            // The cache may exceed its limit until a round is complete.
+            // The cache may exceed its limit until an eviction pass is complete.
             assert!(cache.charged.load(Ordering::Relaxed) < 72 << 10);
         }
         let cached = cached(&index);
         assert!(cached.len() > 5 && cached.contains(&2) && cached.contains(&2999), "{cached:?}");
-        // A new index entry has no cached block, and the replaced block does not count.
+        // Replacing an index entry drops its cached block and releases that block's memory charge.
         let before = cache.charged.load(Ordering::Relaxed);
         index.write().insert(FullRevision::new(2, 0), IndexEntry::new(BlockLocation::Row));
         assert_eq!(cache.charged.load(Ordering::Relaxed), before - before / cached.len() as u64);
@@ -336,11 +340,11 @@ mod tests {
         assert!(admission.check_and_record(first));
         let mut missing: Vec<_> =
             (2000..100_000).step_by(50).map(|main| FullRevision::new(main, 0)).collect();
-        // A scan of much of the store.
+        // Simulate a scan of much of the store.
         let admitted = missing.iter().filter(|first| admission.check_and_record(**first)).count();
         assert!(admitted < 40, "{admitted} of 1960 admitted, but only one in 64 may share its bit");
         assert!(!admission.check_and_record(first), "the last request was long ago");
-        // Blocks in regular use that fit into the cache.
+        // Simulate frequently read blocks that fit into the cache.
         missing.truncate(60);
         let mut passes = 0;
         while !missing.is_empty() {

@@ -1,4 +1,4 @@
-//! One slice of a compaction: it drops changes and repacks the remaining ones.
+//! Runs one *slice* (a bounded step) of a compaction: drops changes from blocks and repacks the remaining changes.
 
 use std::ops::Bound;
 
@@ -11,20 +11,21 @@ use super::rows::BlockLocation;
 use crate::base::ids::FullRevision;
 use crate::base::yielding;
 
-/// A compaction merges smaller blocks with their neighbours.
+/// A compaction merges blocks below this size with adjacent blocks that it repacks.
 const SMALL_BLOCK_BYTES: usize = BLOCK_BYTES / 2;
 
-/// The effects of a slice of a compaction.
+/// The result of one compaction slice, which the caller must write.
 pub struct CompactedSlice {
     pub changes: BlockChanges,
-    /// Bytes of the dropped changes.
+    /// Logical size of the dropped changes, to be subtracted from `Sizes::in_use`.
     pub dropped_bytes: u64,
-    /// Where the next slice begins. `None` at the end.
+    /// The revision at which the next slice starts, or `None` if this slice was the last.
     pub next: Option<FullRevision>,
 }
 
 impl Blocks {
-    /// See `Store::remove`. Examines about `max_bytes` bytes at most. The caller writes the changed blocks.
+    /// Computes one compaction slice for `Store::remove`, examining up to about `max_bytes`. The caller writes the
+    /// changed blocks.
     ///
     /// # Errors
     /// `Damaged` and I/O errors.
@@ -45,7 +46,7 @@ impl Blocks {
             }
             if slice.examined >= removal.limit || slice.examined_bytes >= max_bytes {
                 next = Some(found.0.max(range.start));
-                // The disk reads the next slice while this one is written.
+                // Prefetch the next slice's blocks while this slice is being written.
                 let blocks = std::iter::successors(Some(found), |(first, _)| {
                     Some(self.next_to_compact(Bound::Excluded(*first), removal)?.0)
                 });
@@ -72,7 +73,8 @@ impl Blocks {
         Ok(CompactedSlice { changes: slice.changes, dropped_bytes: slice.dropped_bytes, next })
     }
 
-    /// The first block from `from` on that may have changes to remove. Also tells whether no block was skipped.
+    /// Returns the first block at or after `from` that may contain changes to remove, and `true` if no block was
+    /// skipped to reach it.
     fn next_to_compact(
         &self,
         from: Bound<FullRevision>,
@@ -86,13 +88,13 @@ impl Blocks {
     }
 }
 
-/// A slice of a compaction. Blocks that lose changes, are small, or must move are repacked together with
-/// their neighbours.
+/// The state of a compaction slice in progress. Adjacent blocks that lose changes, are small, or must move from a row
+/// to a file are repacked together.
 #[derive(Default)]
 struct Slice {
     effort: Effort,
     changes: BlockChanges,
-    /// Remaining changes of the blocks that were removed since the last unmodified block.
+    /// The surviving changes of all blocks removed since the last unmodified block. They are repacked together.
     run: Vec<BlockEntry>,
     examined: usize,
     examined_blocks: usize,
@@ -101,7 +103,8 @@ struct Slice {
 }
 
 impl Slice {
-    /// Examines a block with its `changes`.
+    /// Examines a block, and either leaves it unchanged or removes it and queues its surviving changes for repacking.
+    /// `changes` are the block's changes with their large pairs loaded.
     fn add_block(
         &mut self,
         (block, location): (&Block, BlockLocation),

@@ -1,6 +1,7 @@
-//! Empties a file from its end: the last extents in use are copied, and then the file is shortened. So each step frees
-//! what it has taken, and a small reserve suffices to empty a file of any size on a full disk. No change is dropped
-//! here, so readers of old revisions are not affected. `store/cleaner.rs` decides which file is emptied, and when.
+//! Empties a block or summary file for the cleaner, working backwards from the end: each step copies the last live
+//! extents to the newest file, and then truncates the old file. Because a step frees as much space as it uses, a small
+//! reserve is enough to empty a file of any size on a full disk. No change is dropped, so readers of old revisions are
+//! unaffected. `store/cleaner.rs` decides which file to empty, and when.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -15,21 +16,22 @@ use super::rows::BlockLocation;
 use crate::base::ids::FullRevision;
 use crate::base::yielding;
 
-/// Exchanging the row of a block costs about as much as copying this many bytes.
+/// Updating a block's database row costs about as much as copying this many bytes.
 const ROW_COST_BYTES: u64 = 1 << 10;
-/// The most that one step cuts off. With the mount option `discard`, freeing 64 MiB blocks the disk for 30 ms.
+/// Maximum bytes truncated in one step. With the mount option `discard`, freeing 64 MiB stalls the disk for 30 ms.
 const MAX_TRUNCATE_BYTES: u64 = 16 << 20;
 
-/// A file that is being emptied.
+/// A block or summary file that the cleaner is emptying.
 pub struct Emptying {
     pub file: u32,
-    /// The extents that were in use at the beginning, in order, each with a revision of its block.
+    /// The extents that were in use when emptying started, sorted by offset. Each has a revision by which its block can
+    /// be found.
     live_extents: Vec<(Extent, FullRevision)>,
 }
 
 impl FileUsage {
-    /// The bytes that emptying this file frees for each byte of work. Holes count only a little, because a
-    /// compressing file system makes dead bytes look like holes.
+    /// Returns the bytes that emptying this file frees per byte of copying work. Holes free no space, but still count a
+    /// little, because a compressing file system makes dead bytes look like holes.
     pub fn gain(&self) -> f64 {
         (self.freeable_bytes() as f64 + self.dead_bytes() as f64 / 100.0)
             / (self.used_bytes + self.extents * ROW_COST_BYTES + 1) as f64
@@ -37,17 +39,17 @@ impl FileUsage {
 }
 
 impl Blocks {
-    /// Makes sure that nothing more is written to a file.
+    /// Ensures that nothing more is appended to a file.
     pub fn seal(&self, file: u32) -> Result<(), Error> {
         self.files.seal(file)
     }
 
-    /// All batches must be durable. After `Full`, the call can be repeated.
+    /// Seals a file and collects its live extents. All batches must be durable. The call can be retried after `Full`.
     pub fn start_emptying(&self, file: u32) -> Result<Emptying, Error> {
         self.files.seal(file)?;
         let (mut live_extents, count) = (self.files.pairs_in(file), self.usage()[&file].extents);
         if count > 0 {
-            // Readers share the lock of the index, and only this thread writes.
+            // Holding the read lock for the whole walk blocks nobody, because only this thread takes the write lock.
             for (first, indexed) in self.index.read().iter_from(Bound::Unbounded) {
                 live_extents.extend(
                     indexed
@@ -63,7 +65,8 @@ impl Blocks {
         Ok(Emptying { file, live_extents })
     }
 
-    /// Reads and verifies the last extents in use, about `bytes` of them. The caller writes the changed blocks.
+    /// Reads and verifies about `bytes` of the file's last live extents, and returns them as blocks for the caller to
+    /// write.
     ///
     /// # Errors
     /// `Damaged` and I/O errors.
@@ -80,7 +83,7 @@ impl Blocks {
             }
             step
         });
-        // The disk reads the next step while the store writes its batches.
+        // Prefetch the next step's extents while the store writes its batches.
         self.read_ahead(next_step.iter().rev().map(|(extent, _)| BlockLocation::File(*extent, None)));
         let start = step.last().map_or(0, |(extent, _)| extent.start);
         let must_move = |extent: Extent| extent.file == emptying.file && extent.start >= start;
@@ -90,7 +93,8 @@ impl Blocks {
         let mut changes = BlockChanges::default();
         for (first, location) in blocks {
             match location {
-                // Only the outline moves. It is copied unchecked, because a start reads the block if it is damaged.
+                // Only the summary moves. It is copied without verification, because startup falls back to the block if
+                // the summary is corrupt.
                 BlockLocation::File(block, Some(summary)) if must_move(summary) => {
                     changes.summaries.push((first, block, summaries.remove(&summary)));
                 }
@@ -100,7 +104,8 @@ impl Blocks {
         Ok(changes)
     }
 
-    /// Frees the dead end of the file, or a part of it. Returns `false` if there is none. All batches must be durable.
+    /// Truncates some or all of the dead bytes at the end of the file. Returns `false` if there are none. All batches
+    /// must be durable, or a crash could restore rows that reference the truncated data.
     pub fn truncate_dead_tail(&self, emptying: &mut Emptying) -> Result<bool, Error> {
         while emptying.live_extents.pop_if(|last| self.block_using(*last).is_none()).is_some() {}
         let used_end = emptying.live_extents.last().map_or(0, |(extent, _)| extent.end());
@@ -111,13 +116,14 @@ impl Blocks {
         Ok(used_end < end)
     }
 
-    /// The block of a survivor, unless the extent is dead by now.
+    /// Returns the block that references `extent`, or `None` if the extent has become dead.
     fn block_using(&self, (extent, at): (Extent, FullRevision)) -> Option<IndexedBlock> {
         let found = self.find_block(at)?;
         (found.1.extents().any(|used| used == extent) || self.files.has_pair(extent)).then_some(found)
     }
 
-    /// Copies a block, and those of its large pairs that must move. Each of these becomes a block.
+    /// Adds a copy of a block to `changes`. Each of its large pairs that must move is loaded and becomes a separate
+    /// block.
     fn copy_block(
         &self,
         found: IndexedBlock,
@@ -133,8 +139,8 @@ impl Blocks {
                 self.load_change(entry.clone())?.ok_or_else(|| self.missing_block_error(entry.at))?;
             *entry = BlockEntry::from_change(&change, None);
         }
-        // A block in a file stays readable until the index names its copy. One in a row is overwritten, so it counts as
-        // removed, which locks readers out during the write.
+        // A block in a file stays readable until the index points to its copy. A block in a row is overwritten, so it
+        // is listed as removed, which locks readers out during the write.
         changes.removed.extend((found.1 == BlockLocation::Row).then_some(found.0));
         changes.added.extend(NewBlock::pack(&entries));
         Ok(())

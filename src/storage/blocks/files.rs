@@ -1,12 +1,12 @@
-//! Files of full blocks, and of their outlines. Data is only appended, never overwritten. It is found by its extent
-//! alone. Outlines have their own files, where they are adjacent, so that a start reads little else. This module owns
-//! the files, and counts the bytes that are in use in each. Database rows record which extents those are.
+//! The files that hold closed blocks and their *summaries* (blocks without values). Data is only appended, and is
+//! addressed by its extent alone. Summaries have separate files, so that startup reads little else. This module owns
+//! the files and counts the bytes in use in each. Database rows record which extents are in use.
 //!
-//! Only `shorten` frees space. A shortened file is never written again, and its number is not used again. So if the
-//! database falls back to older rows, the data that they name is either intact or plainly missing.
+//! Only `truncate` frees space. A truncated file is never written again, and its number is never reused. If the
+//! database falls back to older rows, the data that they reference is therefore either intact or detectably missing.
 //!
-//! A full block never changes, so it needs a location and no tree. As a database row, it would share a page with up to
-//! 16 others. Each access would then read or write the whole page.
+//! A closed block never changes, so it only needs a location, not a tree. As a database row, it would share a page with
+//! up to 16 others, and each access would read or write the whole page.
 
 mod damage;
 
@@ -31,34 +31,34 @@ use crate::base::descriptors;
 use crate::base::ids::FullRevision;
 use crate::base::system;
 
-/// A block file is full when it has one part in `PARTS` of the store, within these sizes. The cleaner then has files
-/// of different ages to choose from. An outline file has one part in `PARTS` of that size.
+/// Bounds for the size at which a block file is full, which is 1/`FILE_SIZE_DIVISOR` of the store. The cleaner can then
+/// choose among files of different ages. Summary files are smaller by the same factor.
 const MIN_FILE_BYTES: u64 = 16 << 20;
 const FILE_BYTES: u64 = 256 << 20;
 const FILE_SIZE_DIVISOR: u64 = 16;
-/// `read_many` reads over gaps of this size, and up to `MAX_JOINED_BYTES` with one call.
+/// `read_many` merges reads across gaps of up to this size, into reads of about `MAX_JOINED_BYTES`.
 const MAX_GAP_BYTES: u64 = 4 << 10;
 const MAX_JOINED_BYTES: u32 = 256 << 10;
-/// Bytes to read at once. They limit the memory that a damaged length can allocate.
+/// Maximum bytes per read call, so that a corrupt length cannot cause a huge allocation.
 const READ_BYTES: usize = 4 << 20;
-/// Outlines are passed to the device in portions of this size. Otherwise the system would collect tens of MiB and write
-/// them at once. Every sync of the log would then wait.
+/// Writeback of summaries starts whenever this many bytes have accumulated. Left alone, the OS would collect tens of
+/// MiB and write them at once, stalling every WAL fsync.
 const SUMMARY_WRITEBACK_BYTES: u64 = 256 << 10;
 
-/// File numbers for one kind of content.
+/// The range of file numbers for one kind of file: block files or summary files.
 type FileNumbers = Range<u32>;
 
 const BLOCKS: FileNumbers = 1..1 << 31;
 const SUMMARIES: FileNumbers = BLOCKS.end..u32::MAX;
-/// Prefix of the names of outline files.
+/// Name prefix of summary files, which is part of the on-disk format.
 const SUMMARY_FILE_PREFIX: &str = "outlines-";
 
-/// The range that contains a file number.
+/// Returns the range, `BLOCKS` or `SUMMARIES`, that contains a file number.
 fn range_containing(number: u32) -> FileNumbers {
     if BLOCKS.contains(&number) { BLOCKS } else { SUMMARIES }
 }
 
-/// Location of a block, an outline or a large pair: number of the file, offset and length in bytes.
+/// The location of a block, summary or large key-value pair: file number, offset and length in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Extent {
     pub file: u32,
@@ -71,7 +71,7 @@ impl Extent {
         u64::from(self.start) + u64::from(self.length)
     }
 
-    /// Joins both extents if `next` begins where this one ends.
+    /// Returns one extent covering `self` and `next`, if `next` starts exactly where `self` ends.
     pub fn followed_by(self, next: Self) -> Option<Self> {
         let is_next = next.file == self.file && u64::from(next.start) == self.end();
         let length = self.length.checked_add(next.length).filter(|_| is_next)?;
@@ -79,40 +79,40 @@ impl Extent {
     }
 }
 
-/// The files. One thread writes, any thread may read.
+/// The block and summary files of a store. One thread writes, and any thread may read.
 pub(super) struct BlockFiles {
     directory: PathBuf,
-    /// `FILE_BYTES`, or less in tests.
+    /// Upper limit for the size at which a file is full: `FILE_BYTES`, or less in tests.
     pub(super) file_bytes: u64,
     /// This many of the newest block files stay open. All other files are opened for each use.
     max_open: usize,
-    /// An earlier process has found damage, so outlines prove nothing about their values.
+    /// Whether an earlier process found corruption. If so, startup verifies all values instead of trusting summaries.
     pub(super) has_corruption_marker: bool,
     open: RwLock<BTreeMap<u32, Arc<File>>>,
     ledger: Mutex<Ledger>,
 }
 
-/// Space in all files. New data goes to the last file of each kind.
+/// Space accounting for all files. New data goes to the last file of each kind.
 #[derive(Default)]
 struct Ledger {
     files: BTreeMap<u32, FileUsage>,
-    /// Block files that were written since the last sync.
+    /// Block files that were written since the last fsync.
     unsynced: Vec<u32>,
-    /// The large pairs in use, with their revisions. Their blocks may be in any file, or in rows.
+    /// The extents of the large key-value pairs in use, with their revisions. Their blocks may be in any file or row.
     pairs: BTreeMap<Extent, FullRevision>,
 }
 
-/// The space in one file.
+/// The space usage of one block or summary file.
 #[derive(Clone, Copy, Default)]
 pub struct FileUsage {
     /// Length of the written data.
     pub end: u64,
-    /// The extents in use: their bytes and their number.
+    /// Total size of the extents in use. `extents` is their number.
     pub used_bytes: u64,
     pub extents: u64,
-    /// Bytes on the disk. Earlier releases have left holes in their files.
+    /// Allocated disk space. It can be less than `end`, because earlier releases punched holes into their files.
     pub on_disk: u64,
-    /// Offset up to which the system was told to write the data to the device.
+    /// Offset up to which writeback to the device has been requested.
     writeback_end: u64,
 }
 
@@ -121,7 +121,7 @@ impl FileUsage {
         self.end - self.used_bytes
     }
 
-    /// The dead bytes without the holes that earlier releases have left, which take no space.
+    /// Returns the dead (unreferenced) bytes that occupy disk space, which excludes holes left by earlier releases.
     pub fn freeable_bytes(&self) -> u64 {
         self.end.min(self.on_disk).saturating_sub(self.used_bytes)
     }
@@ -131,7 +131,7 @@ impl FileUsage {
         self.extents += 1;
     }
 
-    /// Tells the system to write new data to the device, without waiting.
+    /// Starts writeback of newly written data to the device, without waiting for it.
     fn start_writeback(&mut self, file: &File) {
         // A length of 0 would mean the rest of the file.
         let Some(bytes) = NonZeroU64::new(self.end - self.writeback_end) else { return };
@@ -147,7 +147,7 @@ impl FileUsage {
 }
 
 impl BlockFiles {
-    /// Opens the files in a directory, which may be missing.
+    /// Opens the block and summary files in `directory`. A missing directory counts as empty.
     ///
     /// # Errors
     /// I/O errors.
@@ -169,10 +169,10 @@ impl BlockFiles {
         Ok(files)
     }
 
-    /// Notes which extents are in use at a start.
+    /// Records at startup which extents are in use. All other bytes count as dead.
     ///
     /// # Errors
-    /// `Damaged` if one of them is missing or overlaps another.
+    /// `Damaged` if an extent is missing or overlaps another.
     pub fn mark_in_use(&self, mut blocks: Vec<Extent>) -> Result<(), Error> {
         blocks.sort_unstable();
         let mut ledger = self.ledger.lock();
@@ -199,13 +199,13 @@ impl BlockFiles {
     /// Appends blocks and returns their extents. They are durable after `sync`.
     ///
     /// # Errors
-    /// `Full`: nothing of the blocks is kept. I/O errors.
+    /// `Full`, in which case none of the blocks is kept; I/O errors.
     pub fn write(&self, blocks: &[&[u8]]) -> Result<Vec<Extent>, Error> {
         self.append(BLOCKS, blocks)
     }
 
-    /// Appends outlines and returns their extents. The system makes them durable at some later time. Until then, a
-    /// power cut may leave anything in their place.
+    /// Appends block summaries and returns their extents. Summaries are not fsynced, so until the OS has written them,
+    /// a power failure may leave arbitrary bytes in these extents.
     ///
     /// # Errors
     /// See `write`.
@@ -254,7 +254,7 @@ impl BlockFiles {
         Ok(extents)
     }
 
-    /// Tells the system to write new blocks to the device, without waiting. A later `sync` then has less to do.
+    /// Starts writeback of new blocks to the device without waiting, so that a later `sync` has less to do.
     pub fn start_block_writeback(&self) {
         let mut ledger = self.ledger.lock();
         if let Some((number, usage)) = ledger.files.range_mut(BLOCKS).next_back()
@@ -264,7 +264,7 @@ impl BlockFiles {
         }
     }
 
-    /// Makes all written blocks durable.
+    /// Fsyncs the block files that have been written to.
     ///
     /// # Errors
     /// I/O errors.
@@ -277,7 +277,7 @@ impl BlockFiles {
         Ok(())
     }
 
-    /// Reads a block, an outline or a large pair.
+    /// Reads the bytes of a block, summary or large key-value pair, without verifying them.
     ///
     /// # Errors
     /// `Damaged` if the file is missing, too short or unreadable. Other I/O errors.
@@ -294,12 +294,12 @@ impl BlockFiles {
                 Err(source) => count_failed_read(&self.path(block.file), source.into(), &mut failures)?,
             }
         }
-        // A vector may have more capacity than requested.
+        // The vector's capacity may exceed the request, so the read may have gone past the extent.
         bytes.truncate(length);
         Ok(bytes)
     }
 
-    /// Reads outlines with few calls. Unreadable ones are left out.
+    /// Reads block summaries, merging nearby extents to save system calls. Unreadable ones are omitted.
     pub fn read_many(&self, mut extents: Vec<Extent>) -> BTreeMap<Extent, Vec<u8>> {
         let ledger = self.ledger.lock();
         extents
@@ -326,7 +326,7 @@ impl BlockFiles {
         found.into_iter().collect()
     }
 
-    /// Counts extents as dead. Nothing on the disk may refer to them.
+    /// Marks extents as dead, so that the cleaner may reclaim them. Nothing on disk may still reference them.
     pub fn free(&self, extents: &[Extent]) {
         let mut ledger = self.ledger.lock();
         for extent in extents {
@@ -337,7 +337,7 @@ impl BlockFiles {
         }
     }
 
-    /// Makes sure that nothing more is written to a file.
+    /// Ensures that nothing more is appended to a file, by starting a new file if it is the last of its kind.
     pub fn seal(&self, number: u32) -> Result<(), Error> {
         let mut ledger = self.ledger.lock();
         if ledger.files.range(number + 1..range_containing(number).end).next().is_none() {
@@ -346,7 +346,7 @@ impl BlockFiles {
         Ok(())
     }
 
-    /// Cuts off the dead end of a sealed file. An empty file is removed.
+    /// Truncates a sealed file to `end`, or removes it if `end` is 0. Only dead bytes may follow `end`.
     pub fn truncate(&self, number: u32, end: u64) -> Result<(), Error> {
         let (mut ledger, path) = (self.ledger.lock(), self.path(number));
         let usage = ledger.files.get_mut(&number).expect("the ledger has every file");
@@ -364,7 +364,7 @@ impl BlockFiles {
         Ok(())
     }
 
-    /// Notes whose large pair an extent is.
+    /// Records that an extent holds the large key-value pair of revision `at`.
     pub fn record_pair(&self, pair: Extent, at: FullRevision) {
         self.ledger.lock().pairs.insert(pair, at);
     }
@@ -378,12 +378,12 @@ impl BlockFiles {
         self.ledger.lock().pairs.range(start..end).map(|(pair, at)| (*pair, *at)).collect()
     }
 
-    /// The space in each file, by its number.
+    /// Returns the space usage of each file, by file number.
     pub fn usage(&self) -> BTreeMap<u32, FileUsage> {
         self.ledger.lock().files.clone()
     }
 
-    /// Bytes of the files on the disk.
+    /// Returns the disk space used by all block and summary files.
     pub fn size_on_disk(&self) -> u64 {
         self.ledger.lock().files.values().map(|usage| usage.on_disk).sum()
     }
@@ -433,7 +433,7 @@ impl BlockFiles {
     }
 }
 
-/// Writes adjacent blocks, many with each system call.
+/// Writes `blocks` contiguously at `offset`, using vectored writes to save system calls.
 fn write_all(file: &File, mut offset: u64, blocks: &[&[u8]]) -> io::Result<()> {
     let mut slices: Vec<_> = blocks.iter().map(|block| IoSlice::new(block)).collect();
     let mut rest = &mut slices[..];
@@ -458,7 +458,7 @@ pub(super) fn file_name(number: u32) -> String {
     }
 }
 
-/// The number of a file with this name.
+/// Parses a file name into its file number. This is the inverse of `file_name`.
 fn number_of(name: &str) -> Option<u32> {
     let (numbers, digits) = match name.strip_prefix(SUMMARY_FILE_PREFIX) {
         Some(digits) => (SUMMARIES, digits),
@@ -468,7 +468,7 @@ fn number_of(name: &str) -> Option<u32> {
     numbers.contains(&number).then_some(number)
 }
 
-/// Block files and outline files with their numbers.
+/// Lists the block and summary files in `directory`, with their file numbers.
 fn files_in(directory: &Path) -> io::Result<Vec<(u32, PathBuf)>> {
     let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),

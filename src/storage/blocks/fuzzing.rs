@@ -1,4 +1,4 @@
-//! The formats of blocks without a store around them, for `tests/fuzz`.
+//! Exposes the block encoders and decoders to `tests/fuzz`, without needing a store.
 
 use bytes::Buf;
 
@@ -12,7 +12,8 @@ use crate::base::ids::{FullRevision, Revision};
 
 const EXTENT: Extent = Extent { file: 1, start: 4096, length: 100 };
 
-/// These changes as a block, and as an outline without its extent. Then a block with large pairs, and a location.
+/// Encodes `changes` in four forms: a block, a block summary without its leading extent, a block whose key-value pairs
+/// are all external, and a row that holds a block's location.
 pub fn encode(changes: &[StoredChange]) -> [Vec<u8>; 4] {
     let entries =
         |extent| changes.iter().map(|change| BlockEntry::from_change(change, extent)).collect::<Vec<_>>();
@@ -25,7 +26,8 @@ pub fn encode(changes: &[StoredChange]) -> [Vec<u8>; 4] {
     ]
 }
 
-/// Decodes one of these forms, and encodes it again. `visit` gets the changes as if they were those of an outline.
+/// Decodes one of the forms that `encode` produces, and returns it re-encoded. `visit` receives the inline changes,
+/// decoded as in a block summary.
 ///
 /// # Errors
 /// `Damaged`.
@@ -33,7 +35,7 @@ pub fn decode_and_encode(row: &[u8], visit: &mut VisitChange<'_>) -> Result<Vec<
     if let BlockLocation::File(block, summary) = rows::decode_location(row)? {
         return Ok(rows::encode_location(block, summary));
     }
-    // A store knows the first revision from the key of the row.
+    // A store takes the first revision from the row's key. There is no key here, so take it from the first change.
     let mut first = row.get(CHECKSUM_BYTES + 4..).and_then(|changes| changes.get(..12)).unwrap_or(&[0; 12]);
     let first = FullRevision { main: Revision(first.get_i64_le()), sub: first.get_u32_le() };
     let block = Block::decode(first, row)?;

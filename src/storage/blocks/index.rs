@@ -1,27 +1,27 @@
-//! All blocks by their first revision, in pages of sorted arrays.
+//! The block index: a map from each block's first revision to its entry, stored as pages of sorted arrays.
 //!
-//! A store of large values has a block for each of them, so this can be its largest structure in memory. A `BTreeMap`
-//! takes almost twice as much, because insertions in order leave its nodes half empty.
+//! A store with large values has one block per value, so this index can be its largest in-memory structure. A
+//! `BTreeMap` would take almost twice the memory, because ascending insertions leave its nodes half empty.
 
 use std::ops::Bound;
 
 use super::cache::IndexEntry;
 use crate::base::ids::FullRevision;
 
-/// The most blocks in a page.
+/// Maximum number of blocks in an index page.
 const PAGE_BLOCKS: usize = 128;
-/// A page is allocated with room for this many more blocks. With twice as much room, it is allocated anew.
+/// A page is allocated with this much spare capacity, in blocks. It is reallocated once the spare capacity doubles.
 const SPARE_BLOCKS: usize = 8;
 
 #[derive(Default)]
 pub struct BlockIndex {
-    /// The first revision of each page, for the search.
+    /// The first revision of each page, used to find a page by binary search.
     starts: Vec<FullRevision>,
-    /// None is empty.
+    /// The pages in revision order. No page is empty.
     pages: Vec<Page>,
 }
 
-/// Revisions are apart from their entries, so that a search reads little memory.
+/// One page of the block index. Revisions and entries are in separate arrays, so that a search touches little memory.
 #[derive(Default)]
 struct Page {
     first_revisions: Vec<FullRevision>,
@@ -33,7 +33,7 @@ impl Page {
         self.first_revisions.len()
     }
 
-    /// Makes the capacity suit this number of blocks.
+    /// Reallocates the page if its capacity is too small or too large for `blocks` entries.
     fn resize_for(&mut self, blocks: usize) {
         if !(blocks..blocks + 2 * SPARE_BLOCKS).contains(&self.first_revisions.capacity()) {
             // The allocator would ignore `shrink_to` until half of the memory is unused.
@@ -61,7 +61,7 @@ impl Page {
 }
 
 impl BlockIndex {
-    /// The page that `at` belongs to, and its slot there, as by `binary_search`.
+    /// Returns the number of the page that `at` belongs to, and the `binary_search` result within that page.
     fn search(&self, at: FullRevision) -> (usize, Result<usize, usize>) {
         let number = self.starts.partition_point(|start| *start <= at).saturating_sub(1);
         (number, self.pages.get(number).map_or(Err(0), |page| page.first_revisions.binary_search(&at)))
@@ -72,7 +72,7 @@ impl BlockIndex {
         slot.ok().map(|slot| &self.pages[number].entries[slot])
     }
 
-    /// The block that may hold `at`.
+    /// Returns the last block that starts at or before `at`, which is the only one that can hold that revision.
     pub(super) fn at_or_before(&self, at: FullRevision) -> Option<(&FullRevision, &IndexEntry)> {
         let (number, slot) = self.search(at);
         let slot = slot.map_or_else(|next| next.checked_sub(1), Some)?;
@@ -83,7 +83,7 @@ impl BlockIndex {
         self.pages.last().and_then(|page| page.first_revisions.last().zip(page.entries.last()))
     }
 
-    /// The blocks from `start` on, in order.
+    /// Iterates over the blocks from `start` on, in revision order.
     pub(super) fn iter_from(
         &self,
         start: Bound<FullRevision>,
@@ -109,7 +109,7 @@ impl BlockIndex {
             (number, Err(slot)) => (number, slot),
         };
         if self.pages.is_empty() || (number + 1, slot) == (self.pages.len(), PAGE_BLOCKS) {
-            // New blocks come in order, so the last page stays full.
+            // New blocks arrive in ascending order, so start a new page instead of splitting the full last page.
             (number, slot) = (self.pages.len(), 0);
             self.starts.push(first);
             self.pages.push(Page::default());
@@ -141,7 +141,7 @@ impl BlockIndex {
         self.join_if_small(number.saturating_sub(1));
     }
 
-    /// Joins a page with the next one, if the result is not about to be split again.
+    /// Merges page `number` with the next page, if the result is small enough not to be split again soon.
     fn join_if_small(&mut self, number: usize) {
         let Some([left, right]) = self.pages.get(number..number + 2) else { return };
         let blocks = left.len() + right.len();

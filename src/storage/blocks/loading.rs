@@ -1,6 +1,6 @@
-//! Reads of changes by revision. The index leads to the block, and the block has the pair or its extent. A block may be
-//! replaced after the index lookup. This is not an error: the index is then asked again. Owns nothing. It modifies only
-//! the cache, and leaves a mark when it finds damage.
+//! Reads changes by revision. The block index locates the block, which holds either the key-value pair or its extent.
+//! The writer thread may replace a block after the index lookup; the reader then repeats the lookup. This module owns
+//! no state. It only modifies the cache, and records corruption that it finds.
 
 use std::ops::Bound;
 
@@ -14,12 +14,13 @@ use super::files::Extent;
 use super::rows::{self, BlockLocation};
 use crate::base::ids::FullRevision;
 
-/// Limit for adjacent blocks that are read at once.
+/// Maximum total size of adjacent blocks that are read with one system call.
 const MAX_ADJACENT_BYTES: u32 = 256 << 10;
-/// A long read asks for one block in this many whether it is only on the disk, because the question has a cost.
+/// While reading many blocks, check only one block in this many for being absent from the page cache, because the check
+/// costs a system call.
 const PROBE_INTERVAL: usize = 16;
 
-/// Adjacent blocks in a file that were read at once.
+/// The bytes of several adjacent blocks in a file, fetched with one read.
 #[derive(Default)]
 struct AdjacentBlocks {
     extent: Extent,
@@ -27,7 +28,7 @@ struct AdjacentBlocks {
 }
 
 impl AdjacentBlocks {
-    /// The bytes of `block`, if it is one of them.
+    /// Returns the bytes of `block`, if it lies within the range that was read.
     fn slice(&self, block: Extent) -> Option<Bytes> {
         let start = block.start.checked_sub(self.extent.start)? as usize;
         let end = start + block.length as usize;
@@ -36,12 +37,12 @@ impl AdjacentBlocks {
 }
 
 impl Blocks {
-    /// The block that may hold `at`.
+    /// Looks up the block that may hold revision `at`.
     pub(super) fn find_block(&self, at: FullRevision) -> Option<IndexedBlock> {
         self.index.read().at_or_before(at).map(|(first, indexed)| (*first, indexed.location))
     }
 
-    /// The same, with the cached block if there is one.
+    /// Looks up the block that may hold revision `at`. Also returns its contents if it is cached and reaches `at`.
     pub(super) fn find_cached(&self, at: FullRevision) -> Option<(IndexedBlock, Option<BlockRef>)> {
         let index = self.index.read();
         let (first, indexed) = index.at_or_before(at)?;
@@ -50,8 +51,8 @@ impl Blocks {
         Some(((*first, indexed.location), cached))
     }
 
-    /// Reads a block that is not cached, to get the change at `at`. Returns `None` if the block is gone.
-    /// `fills_cache`: see `Store::visit_ascending`.
+    /// Loads an uncached block in order to read the change at `at`. Returns `None` if the block no longer exists. A
+    /// block in a file may be cached only if `fills_cache` is set.
     pub(super) fn read_uncached(
         &self,
         found: IndexedBlock,
@@ -61,14 +62,14 @@ impl Blocks {
         let Some(block) = self.load(found, |block| block.find(at).is_some())? else {
             return Ok(None);
         };
-        // Blocks in rows are always cached, because they are the newest. While the database is reopened, they can only
-        // be read from the cache.
+        // Always cache blocks stored in rows. They are the newest, and while the database is being reopened, they can
+        // only be read from the cache.
         let is_cached = found.1 == BlockLocation::Row || fills_cache && self.cache.admits(found.0);
         Ok(Some(if is_cached { self.cache.insert(&self.index, found, block) } else { block.into() }))
     }
 
-    /// The same for the first revision in `wanted`, which is sorted. Adjacent blocks that hold other wanted changes are
-    /// read at the same time.
+    /// Loads the uncached block that may hold `wanted[0]`. Adjacent blocks that hold other revisions of the sorted
+    /// `wanted` are fetched with the same read, and kept in `adjacent` for later calls.
     fn read_with_adjacent(
         &self,
         found: IndexedBlock,
@@ -96,12 +97,12 @@ impl Blocks {
                 }));
             }
         }
-        // The block has no wanted neighbours, is in a row, or was replaced meanwhile.
+        // Read the block alone: no adjacent block is wanted, or the block is in a row, or it was replaced concurrently.
         self.read_uncached(found, at, fills_cache)
     }
 
-    /// Extent of a block and of the adjacent blocks that should be read with it. Each of these may hold a change in
-    /// `wanted`, which is sorted.
+    /// Extends a block's `extent` over the following blocks that should be read with it. Each of them must be adjacent
+    /// in the file, uncached, and a possible holder of a revision in the sorted `wanted`.
     pub(super) fn adjacent_extent(
         &self,
         first: FullRevision,
@@ -127,7 +128,8 @@ impl Blocks {
         combined
     }
 
-    /// Loads a block. Returns `None` if it is gone. `is_wanted`: see `BlockRows::read`.
+    /// Loads a block, bypassing the cache. Returns `None` if it no longer exists. `is_wanted` selects which block in a
+    /// row is trusted after a failed database write; see `BlockRows::read`.
     pub(super) fn load(
         &self,
         (first, location): IndexedBlock,
@@ -146,15 +148,15 @@ impl Blocks {
                 };
                 match locate_damage(&self.directory, rows::decode_location(&row))? {
                     BlockLocation::Row => locate_damage(&self.directory, Block::decode_owned(first, row)),
-                    // The block has just moved to a file, and the index is not updated yet. If it has moved again
-                    // since, this read fails.
+                    // The block has just moved from its row to a file, and the index is not updated yet. If it has
+                    // moved again since, this read fails and the block counts as gone.
                     BlockLocation::File(extent, _) => return Ok(self.load_from_file(first, extent).ok()),
                 }
             }
         };
         match loaded {
             Ok(block) => Ok(Some(block)),
-            // The block was replaced, and its space was freed.
+            // Not corruption: the block was replaced concurrently, and its space was freed.
             Err(_) if self.index.read().get(first).is_none_or(|indexed| indexed.location != location) => {
                 Ok(None)
             }
@@ -165,7 +167,7 @@ impl Blocks {
         }
     }
 
-    /// The location of a block according to its row, unless there is none.
+    /// Returns a block's location according to its database row, or `None` if it has no row.
     pub(super) fn location_in_rows(&self, first: FullRevision) -> Result<Option<BlockLocation>, Error> {
         let row = self.rows.read(&rows::key(first), &|_| true)?;
         row.map(|row| locate_damage(&self.directory, rows::decode_location(&row))).transpose()
@@ -175,19 +177,20 @@ impl Blocks {
         locate_damage(&self.directory, Block::decode_owned(first, self.files.read(extent)?))
     }
 
-    /// A change with its pair. Returns `None` if it was removed meanwhile.
+    /// Returns the change for `entry`, loading its key-value pair if that is external. Returns `None` if the change was
+    /// removed concurrently.
     pub(super) fn load_change(&self, entry: BlockEntry) -> Result<Option<StoredChange>, Error> {
         let (at, extent) = (entry.at, entry.extent());
         let fault = match self.resolve_pair(entry) {
             Ok(change) => return Ok(Some(change)),
             Err(fault) => fault,
         };
-        // The read of a large pair has failed. The cleaner may have moved it, or a compaction removed it, since its
-        // block was loaded. It is damage only if the present block still names the same extent.
+        // Reading a large pair failed. Since its block was loaded, the cleaner may have moved the pair, or a compaction
+        // may have removed it. The failure is corruption only if the current block still references the same extent.
         let current = loop {
             let found = self.find_block(at);
             let block = found.map(|found| self.load(found, |_| true)).transpose()?.flatten();
-            // The block may have moved once more.
+            // Retry if the block moved again while it was being loaded.
             if self.find_block(at) == found {
                 break block.and_then(|block| Some(block.entry(block.find(at)?)));
             }
@@ -203,7 +206,8 @@ impl Blocks {
         }
     }
 
-    /// A change with its pair, which must not be removed meanwhile.
+    /// Returns the change for `entry`, loading its key-value pair if that is external. Fails if the pair is moved or
+    /// removed concurrently.
     pub(super) fn resolve_pair(&self, entry: BlockEntry) -> Result<StoredChange, Error> {
         let BlockEntry { at, tombstone, pair } = entry;
         let pair = match pair {
@@ -216,7 +220,7 @@ impl Blocks {
         Ok(StoredChange { at, tombstone, pair })
     }
 
-    /// See `Store::visit_ascending`. Each block is looked up once for all wanted changes in it.
+    /// Implements `Store::visit_ascending`, looking up each block only once for all wanted changes in it.
     pub fn visit_ascending(
         &self,
         wanted: &[FullRevision],
@@ -241,7 +245,8 @@ impl Blocks {
                 let block =
                     found.map(|found| self.read_with_adjacent(found, rest, fills_cache, &mut adjacent));
                 let Some(block) = block.transpose()?.flatten() else {
-                    // The change does not exist, or its block was replaced meanwhile.
+                    // The change does not exist, or its block was replaced concurrently. A single read handles both
+                    // cases.
                     visit_change(visit, self.read(*first)?);
                     rest = &rest[1..];
                     continue;
@@ -257,9 +262,9 @@ impl Blocks {
         Ok(())
     }
 
-    /// Finds cached blocks for the first revisions in `wanted`, which is sorted. Each block comes with its own part of
-    /// them. Returns the rest. These blocks are rarely in the processor's cache. With several at a time, the processor
-    /// waits for their memory in parallel.
+    /// Looks up cached blocks for a prefix of the sorted `wanted`, and adds each to `blocks` with the revisions that it
+    /// covers. Returns the remaining revisions. Blocks are rarely in the CPU cache, and looking up several at once lets
+    /// their memory accesses overlap.
     fn find_all_cached<'a>(
         &self,
         wanted: &'a [FullRevision],
@@ -280,7 +285,7 @@ impl Blocks {
         rest
     }
 
-    /// Visits the wanted changes of one block. `wanted` is sorted.
+    /// Visits the changes in `wanted`, which is sorted and is expected to lie within `block`.
     fn visit_in_block(
         &self,
         block: &Block,
@@ -293,7 +298,7 @@ impl Blocks {
             match before.map(|position| (position, block.pair(position))) {
                 Some((_, Some(pair))) => visit(Some(pair)),
                 Some((position, None)) => visit_change(visit, self.load_change(block.entry(position))?),
-                // The change does not exist, or its block was replaced meanwhile.
+                // The change does not exist, or its block was replaced concurrently. A single read handles both cases.
                 None => visit_change(visit, self.read(*at)?),
             }
         }

@@ -1,5 +1,5 @@
-//! Reads the blocks at a start: the outline if a block has one, otherwise the block itself. The remaining data is
-//! verified later, by a scan while the store is in use. Owns nothing.
+//! Reads all blocks at startup to build the block index. If a block has a summary (a copy without values), only the
+//! summary is read. The values are verified later, by a scan while the store is in use. This module owns no state.
 
 use super::super::checksum::CHECKSUM_BYTES;
 use super::super::{Error, OutlinedChange, VisitChange, locate_damage};
@@ -9,18 +9,18 @@ use super::cache::{IndexEntry, IndexedBlock};
 use super::rows::{self, BlockLocation};
 use super::{BlockIndex, Blocks, summary};
 
-/// A start reads this many bytes of large pairs despite their outlines. That takes milliseconds, and a small store with
-/// damage in them is then refused or replaced before it serves.
+/// Startup reads this many bytes of large key-value pairs in full, even if they have summaries. That takes
+/// milliseconds, and lets a small store with corrupt pairs be rejected or replaced before it serves.
 const VERIFIED_PAIR_BYTES: u64 = 4 << 20;
-/// Outlines that have moved are not in the order of their rows. So a start collects rows until they and their outlines
-/// take this much memory, and then reads those outlines together.
+/// Startup collects rows until they and their block summaries need this much memory, and then reads those summaries
+/// together. It does so because summaries that the cleaner has moved are no longer in row order.
 const GROUP_BYTES: usize = 4 << 20;
-/// The memory for each row of a group, besides its data.
+/// Estimated memory overhead of each row collected at startup, in addition to its data.
 const GROUP_ROW_BYTES: usize = 200;
 
 impl Blocks {
-    /// Calls `visit` for every change, in order. Missing files and extents are found now. Damage is found only in the
-    /// data that is read.
+    /// Builds the block index, and calls `visit` for every change in revision order. Detects all missing files and
+    /// extents, but detects corruption only in the data that it reads.
     pub(super) fn read_index(&self, visit: &mut VisitChange<'_>) -> Result<BlockIndex, Error> {
         let (mut index, mut extents) = (BlockIndex::default(), Vec::new());
         let mut budget = if self.files.has_corruption_marker { u64::MAX } else { VERIFIED_PAIR_BYTES };
@@ -29,7 +29,8 @@ impl Blocks {
                 BlockLocation::Row => Block::decode_owned(first, bytes),
                 BlockLocation::File(block, summary) => {
                     extents.push(*block);
-                    // A power cut may have left anything in the place of an outline.
+                    // Summaries are not fsynced, so after a power failure this one may be garbage. Read the block in
+                    // that case.
                     match summary.and_then(|_| summary::decode(first, *block, bytes).ok()) {
                         Some(found) => {
                             if self.files.has_corruption_marker {
@@ -63,7 +64,8 @@ impl Blocks {
         Ok(index)
     }
 
-    /// Visits all blocks in order, each with the bytes of its row or its outline. A missing outline has no bytes.
+    /// Visits all blocks in revision order. `visit` receives the block's bytes if it is stored in its row, and its
+    /// summary otherwise. The bytes are empty if the summary is missing.
     fn visit_rows(
         &self,
         visit: &mut dyn FnMut(IndexedBlock, Vec<u8>) -> Result<(), Error>,
@@ -98,7 +100,8 @@ impl Blocks {
         visit_group(&mut group)
     }
 
-    /// Reads the whole pair while `budget` has bytes left.
+    /// Visits a change whose key-value pair is stored outside its block. Reads the whole pair until `budget` is used
+    /// up, and afterwards only its summary, if it has one.
     fn visit_large_pair(
         &self,
         entry: BlockEntry,
@@ -119,12 +122,14 @@ impl Blocks {
         Ok(())
     }
 
-    /// Removes the mark of damage that has made this start read all values. For a start that was accepted.
+    /// Removes the corruption marker that made this startup read all values. Call it only after the startup checks have
+    /// passed.
     pub fn clear_corruption_marker(&self) {
         self.files.clear_corruption_marker();
     }
 
-    /// The newest block, unless it is full.
+    /// Loads the newest block so that more changes can be added to it. Returns an empty block if the newest one is
+    /// full.
     ///
     /// # Errors
     /// `Damaged` and I/O errors.

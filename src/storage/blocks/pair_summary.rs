@@ -1,12 +1,13 @@
-//! Outlines of large pairs: the pair without its value, which spares a start from reading the pair. Nothing relies on
-//! them. Each is a row of its own, because earlier releases ignore unknown rows, but not other forms of a block.
+//! Summaries of large key-value pairs. A summary is the pair without its value, and saves startup from reading the
+//! pair. Summaries are optional. Each is a separate database row, because earlier releases ignore unknown rows but
+//! would reject a changed block format.
 //!
 //! ```text
 //! key     `o` | extent of the pair (file, start, length: u32)
 //! value   checksum | revision (main i64, sub u32) | pair without its value
 //! ```
-//! The numbers are big endian. An earlier release leaves the row when it removes the pair, and may reuse the extent. The
-//! revision reveals that.
+//! The numbers are big endian. An earlier release leaves the row behind when it removes the pair, and may reuse the
+//! extent. The stored revision detects such a stale row.
 
 use bytes::{Buf, Bytes};
 
@@ -18,10 +19,10 @@ use super::files::Extent;
 use crate::base::ids::FullRevision;
 use crate::wire::without_value;
 
-/// A pair with a very long key gets no outline, because rows must be small.
+/// Maximum size of a pair's summary. A pair with a very long key gets none, because database rows must be small.
 const MAX_BYTES: usize = 2 << 10;
 
-/// Adds the outlines of the large pairs among `changes`. `pairs` is the result of `write_pairs`.
+/// Adds a summary row for each large key-value pair in `changes`. `pairs` is the result of `write_pairs`.
 pub fn add_pair_summaries(changes: &[StoredChange], pairs: &[Extent], batch: &mut RowBatch) {
     let large = changes.iter().filter(|change| change.pair.len() > MAX_PAIR_BYTES);
     for (extent, StoredChange { at, pair, .. }) in pairs.iter().zip(large) {
@@ -38,14 +39,14 @@ pub(super) fn remove(pairs: &[Extent], batch: &mut RowBatch) {
 }
 
 impl Blocks {
-    /// The large pair of this revision without its value, if it has an outline.
+    /// Reads the summary (the pair without its value) of the large key-value pair at revision `at`, if it has one.
     pub(super) fn read_pair_summary(&self, at: FullRevision, pair: Extent) -> Result<Option<Bytes>, Error> {
         let Some(row) = self.rows.read(&key(pair), &|_| true)? else { return Ok(None) };
         locate_damage(&self.directory, decode(at, row))
     }
 }
 
-/// The pair in a row, unless the row is of another revision.
+/// Verifies and decodes a summary row. Returns `None` if the row belongs to a revision other than `at`.
 pub(super) fn decode(at: FullRevision, row: Bytes) -> Result<Option<Bytes>, Error> {
     let name = || format!("the outline of the key-value pair at revision {}.{}", at.main, at.sub);
     let mut value = checksum::check_owned(row, name)?;

@@ -1,5 +1,5 @@
-//! Asks the system for blocks before they are needed. A disk serves many reads at once several times faster than one
-//! after the other, which matters when the store is larger than the memory.
+//! Prefetches blocks into the page cache. A disk serves concurrent reads several times faster than serial ones, which
+//! matters when the store is larger than memory.
 
 use std::num::NonZeroU64;
 
@@ -9,25 +9,25 @@ use super::rows::BlockLocation;
 use crate::base::ids::FullRevision;
 use crate::base::system;
 
-/// The system ignores the end of a longer request on many disks.
+/// Maximum size of a merged read-ahead request. On many disks, the OS ignores the excess of a longer request.
 const MAX_REQUEST_BYTES: u32 = 128 << 10;
 
 impl Blocks {
-    /// Whether a read of this block would wait for the disk.
+    /// Checks whether reading the block at `location` would have to wait for the disk.
     pub(super) fn is_outside_page_cache(&self, location: BlockLocation) -> bool {
         let BlockLocation::File(extent, _) = location else { return false };
         let middle = u64::from(extent.start) + u64::from(extent.length / 2);
         self.files.file(extent.file).is_ok_and(|file| system::is_uncached(&file, middle))
     }
 
-    /// Begins to read the blocks of these sorted changes, without waiting.
+    /// Starts prefetching the blocks that hold the sorted revisions in `wanted`, without waiting.
     pub(super) fn read_ahead_for(&self, wanted: &[FullRevision]) {
         let mut locations: Vec<_> = wanted.iter().filter_map(|at| Some(self.find_block(*at)?.1)).collect();
         locations.dedup();
         self.read_ahead(locations.into_iter());
     }
 
-    /// Begins to read these blocks, without waiting.
+    /// Starts prefetching the blocks at `locations`, without waiting.
     pub(super) fn read_ahead(&self, locations: impl Iterator<Item = BlockLocation>) {
         let mut joined: Option<Extent> = None;
         for location in locations {

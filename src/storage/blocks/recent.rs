@@ -1,6 +1,6 @@
-//! The last blocks that were read for the previous pairs of watchers. Keys are often changed again in the order of
-//! their last change, so the next few reads need the same block, and later ones do not. In the cache, such blocks would
-//! take all its memory for minutes.
+//! A small cache of the blocks most recently read for watchers' `prev_kv`. Keys are often updated in the order of their
+//! previous update, so the next few reads need the same block, and later reads do not. In the main cache, such blocks
+//! would take up all its memory for minutes.
 
 use std::collections::VecDeque;
 
@@ -13,13 +13,14 @@ use super::cache::IndexedBlock;
 use super::rows::BlockLocation;
 use crate::base::ids::FullRevision;
 
-/// Each kind of object in Kubernetes has its own delay between changes, and needs one of them.
+/// Number of recent blocks kept. Each kind of Kubernetes object is updated at its own interval, and so needs its own
+/// block.
 const MAX_BLOCKS: usize = 32;
-/// The cleaner may have moved a large pair into a block.
+/// Larger blocks are not kept. They occur when the cleaner has moved a large key-value pair into a block.
 const MAX_BLOCK_BYTES: usize = 64 << 10;
 
-/// The most recently used block is first. Only blocks in files are kept, because they never change. The lock is held
-/// for one search.
+/// The blocks last used by `read_once`, most recent first. Only blocks in files are kept, because they never change.
+/// The lock is held for one search.
 #[derive(Default)]
 pub(super) struct RecentBlocks(Mutex<VecDeque<(IndexedBlock, Block)>>);
 
@@ -41,7 +42,8 @@ impl RecentBlocks {
 }
 
 impl Blocks {
-    /// See `Store::read_once`. All but the usual case is left to `read`.
+    /// Implements `Store::read_once`. Uses the list of recent blocks if the change is in an uncached block in a file,
+    /// and falls back to `read` in all other cases.
     pub fn read_once(&self, at: FullRevision) -> Result<Option<StoredChange>, Error> {
         let Some((found @ (_, BlockLocation::File(..)), None)) = self.find_cached(at) else {
             return self.read(at);

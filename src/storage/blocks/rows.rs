@@ -7,21 +7,21 @@ use super::super::checksum::{self, CHECKSUM_BYTES};
 use super::files::Extent;
 use crate::base::ids::{FullRevision, Revision};
 
-/// The first byte of the keys.
+/// The first byte of every block row's key.
 pub(super) const PREFIX: &[u8] = b"b";
 const EXTENT_BYTES: usize = 12;
 
-/// Location of a block.
+/// Where a block is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BlockLocation {
-    /// In its row.
+    /// The block is stored in its database row.
     Row,
-    /// In a file. The second extent is that of its outline, if it has one.
+    /// The block is stored in a block file. The second extent is that of its summary, if it has one.
     File(Extent, Option<Extent>),
 }
 
 impl BlockLocation {
-    /// The extents of the block and of its outline.
+    /// Returns the block's extent followed by its summary's extent, as far as they exist.
     pub fn extents(self) -> impl Iterator<Item = Extent> {
         let both = if let Self::File(block, summary) = self { [Some(block), summary] } else { [None; 2] };
         both.into_iter().flatten()
@@ -36,8 +36,8 @@ pub(super) fn key(first: FullRevision) -> Vec<u8> {
     key
 }
 
-/// The row of a block in a file: its extent and that of its outline. It begins like a block without
-/// changes, which never exists.
+/// Encodes the row of a block that is stored in a file: the extents of the block and of its summary. The row starts
+/// with a change count of 0, which distinguishes it from a row that holds a block.
 pub(super) fn encode_location(block: Extent, summary: Option<Extent>) -> Vec<u8> {
     let mut value = Vec::with_capacity(4 + 2 * EXTENT_BYTES);
     value.put_u32_le(0);
@@ -49,10 +49,10 @@ pub(super) fn encode_location(block: Extent, summary: Option<Extent>) -> Vec<u8>
     checksum::seal(&value)
 }
 
-/// The location of a block, read from its row.
+/// Decodes a block's location from its database row.
 ///
 /// # Errors
-/// `Damaged` if the row was modified. A row that holds the block itself is not verified here.
+/// `Damaged` if the row is corrupt. A row that holds the block itself is not verified here.
 pub(super) fn decode_location(row: &[u8]) -> Result<BlockLocation, Error> {
     let is_in_file = row.get(CHECKSUM_BYTES..).is_some_and(|value| value.starts_with(&[0; 4]));
     if !is_in_file {
@@ -70,7 +70,7 @@ pub(super) fn decode_location(row: &[u8]) -> Result<BlockLocation, Error> {
     Ok(BlockLocation::File(extent(), has_summary.then(extent)))
 }
 
-/// The first revision of a block, read from its key.
+/// Decodes a block's first revision from its row key.
 ///
 /// # Errors
 /// `Damaged` if the key has a wrong length.

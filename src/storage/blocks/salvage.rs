@@ -1,5 +1,5 @@
-//! Reads the changes of a damaged store. An outline replaces a damaged block. If rows are lost, the block files
-//! are searched for data with a right checksum.
+//! Reads the changes of a corrupt store for `decklog rescue`. If a block is corrupt, its summary (which lacks the
+//! values) is used instead. If database rows are lost, the block files are searched for data with a valid checksum.
 
 mod repair;
 
@@ -23,18 +23,21 @@ use crate::wire::KeyValue;
 
 pub(crate) use repair::LoggedValues;
 
-/// A large pair does not tell its place within its revision. Without its block, it gets a number from here on.
+/// First sub revision assigned to large key-value pairs that are found without their block. Such a pair contains only
+/// its main revision.
 const FIRST_UNKNOWN_SUB: u32 = 1 << 30;
-/// The numbers of fields in a pair.
+/// The first and last protobuf field numbers of `mvccpb.KeyValue`.
 const KEY_FIELD: u32 = 1;
 const LAST_FIELD: u32 = 6;
 
-/// The remains of a change.
+/// What could be recovered of a change.
 pub(crate) enum SalvagedChange {
     Intact(StoredChange),
-    /// The pair has all fields but the value. A deletion has none anyway.
+    /// The value is lost, but all other fields of the key-value pair are intact. A tombstone is complete, because it
+    /// has no value.
     WithoutValue(StoredChange),
-    /// Any number of changes, from this revision to the next known change. Even their keys are lost.
+    /// An unknown number of changes, from this revision to the next known change, are lost entirely, including their
+    /// keys.
     Unknown(FullRevision),
 }
 
@@ -44,18 +47,19 @@ enum Source<'a> {
     FoundPair(Extent),
 }
 
-/// The changes of a store, block by block.
+/// Reads the changes of a corrupt store, block by block.
 pub(crate) struct SalvagedBlocks<'a> {
     store: &'a SalvagedRows,
     logged: &'a LoggedValues,
-    /// With their first revisions. The oldest is the last.
+    /// The blocks and large pairs still to be read, with their first revisions. Sorted newest first, so `pop` returns
+    /// the oldest.
     sources: Vec<(FullRevision, Source<'a>)>,
-    /// One line for each damaged place that was read.
+    /// One message for each corruption found so far.
     pub damage: Vec<String>,
 }
 
 impl<'a> SalvagedBlocks<'a> {
-    /// The blocks that the rows name.
+    /// Creates a reader for the blocks that the salvaged database rows hold or reference.
     pub fn new(store: &'a SalvagedRows, logged: &'a LoggedValues) -> Self {
         let block_rows = store.rows.iter().rev().filter(|(key, _)| key.starts_with(rows::PREFIX));
         let sources =
@@ -63,7 +67,8 @@ impl<'a> SalvagedBlocks<'a> {
         Self { store, logged, sources: sources.collect(), damage: Vec::new() }
     }
 
-    /// Adds all that the files have. Changes may then repeat, and some may be from before a compaction.
+    /// Adds every intact block and large pair found in the block files. Changes may then be duplicated, and may include
+    /// ones that a compaction had removed.
     pub fn search_files(&mut self) {
         for file in list_names(&self.store.files).iter().filter_map(|name| name.parse().ok()) {
             let path = self.store.files.join(file_name(file));
@@ -75,7 +80,7 @@ impl<'a> SalvagedBlocks<'a> {
         self.sources.sort_by_key(|(first, _)| std::cmp::Reverse(*first));
     }
 
-    /// The changes of the next block, in order.
+    /// Returns the changes of the next block in revision order, or `None` after the last block.
     pub fn next_block(&mut self) -> Option<Vec<SalvagedChange>> {
         let (first, source) = self.sources.pop()?;
         let (block, summary) = match source {
@@ -143,7 +148,7 @@ impl<'a> SalvagedBlocks<'a> {
         })
     }
 
-    /// Reads and decodes an extent. If that fails, it tries `repair`.
+    /// Reads and decodes an extent. If decoding fails, tries to `repair` the bytes using values from the WAL.
     fn read_repaired<T>(
         &mut self,
         extent: Extent,
@@ -187,7 +192,7 @@ impl<'a> SalvagedBlocks<'a> {
     }
 }
 
-/// The first revision and the length of the block with which these bytes begin.
+/// Returns the first revision and length of the block at the start of `bytes`, if an intact one is there.
 fn leading_block(bytes: &Bytes) -> Option<(FullRevision, usize)> {
     let mut rest = bytes.get(CHECKSUM_BYTES..)?;
     let (mut first, mut last) = (None, FullRevision::default());
@@ -199,7 +204,8 @@ fn leading_block(bytes: &Bytes) -> Option<(FullRevision, usize)> {
     Block::decode_owned(first, bytes.slice(..length)).ok().map(|_| (first, length))
 }
 
-/// The revision and the length of the large pair with which these bytes begin. Only its checksum tells where it ends.
+/// Returns the revision and length of the large key-value pair at the start of `bytes`, if an intact one is there. The
+/// length is not stored, so the checksum is tried at the end of each field.
 fn leading_pair(bytes: &Bytes) -> Option<(i64, usize)> {
     let mut rest = bytes.get(CHECKSUM_BYTES..)?;
     for expected in KEY_FIELD..=LAST_FIELD {

@@ -1,5 +1,5 @@
-//! Verifies blocks and large pairs as the device has them. Only the writing thread may do that, because no block must
-//! move meanwhile. Owns nothing.
+//! Verifies blocks and large key-value pairs on the device, bypassing the page cache. Only the writer thread may scrub,
+//! because no block may move during the check. This module owns no state.
 
 use std::time::Instant;
 
@@ -12,7 +12,8 @@ use super::rows::BlockLocation;
 use crate::base::ids::{FullRevision, Revision};
 
 impl Blocks {
-    /// Any thread may call this.
+    /// If `fault` is corruption, creates the corruption marker and schedules a retry of the read in `check_reads`. Any
+    /// thread may call this method.
     #[cold]
     pub(super) fn record_failed_read(&self, at: FullRevision, fault: &Error) {
         if matches!(fault, Error::Damaged { .. }) {
@@ -21,7 +22,8 @@ impl Blocks {
         }
     }
 
-    /// See `Store::check_reads`.
+    /// Retries a read that failed with corruption at least `SECOND_READ_DELAY` ago, and returns `Damaged` if it still
+    /// does.
     pub fn check_reads(&self) -> Result<(), Error> {
         let due = self.failed_read.lock().take_if(|(_, since)| since.elapsed() >= SECOND_READ_DELAY);
         let Some((at, _)) = due else { return Ok(()) };
@@ -33,7 +35,7 @@ impl Blocks {
         Ok(())
     }
 
-    /// See `Store::scrub`.
+    /// Verifies about `max_bytes` of changes on the device, starting at `from`. See `Store::scrub`.
     pub fn scrub(&self, from: FullRevision, max_bytes: u64) -> Result<Option<FullRevision>, Error> {
         let mut bytes = 0;
         for (first, location) in self.blocks_between(from, FullRevision::start_of(Revision(i64::MAX))) {
@@ -67,7 +69,8 @@ impl Blocks {
         let read = self.files.read_from_device(extent);
         let checked = read.and_then(|read| locate_damage(&self.directory, check(read)));
         if let Err(damage @ Error::Damaged { .. }) = &checked {
-            // The process ends. The next start must find the damage, so that it replaces the store.
+            // The process is about to exit. Make sure that the next startup finds the corruption too, so that it
+            // replaces the store.
             self.files.drop_cache(extent.file);
             self.files.mark_if_corrupt(damage);
         }

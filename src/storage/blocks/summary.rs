@@ -1,11 +1,13 @@
-//! Outlines of blocks: the same changes, but pairs without their values. A start needs no more, and an outline is a
-//! small part of its block. Nothing relies on outlines: if one is missing or damaged, the block itself is read.
+//! Block summaries. A summary has the same changes as its block, but without the values. That is all that startup
+//! needs, and it is much smaller than the block. Summaries are optional: if one is missing or corrupt, the block itself
+//! is read.
 //!
 //! ```text
-//! outline   extent of the block (file, start, length: u32) | a block as in block.rs, with these pairs:
+//! summary   extent of the block (file, start, length: u32) | a block as in block.rs, with these pairs:
 //! pair      length u32 | pair without its value
 //! ```
-//! All numbers are little endian. The length is that of the whole pair. Large pairs have their own extents here, too.
+//! All numbers are little endian. `length` is the size of the complete pair, including its value. Large pairs are
+//! represented by their extents, as in the block.
 
 use bytes::{Buf, BufMut, Bytes};
 
@@ -16,14 +18,15 @@ use crate::base::ids::FullRevision;
 use crate::wire::without_value;
 
 const EXTENT_BYTES: usize = 12;
-/// An outline may have at most one byte in `SHARE` of its block's length. A longer one would cost more
-/// than a start gains.
+/// A summary may be at most its block's length divided by this number. A longer summary would cost more than it saves
+/// at startup.
 const MAX_SIZE_DIVISOR: usize = 2;
-/// Room for a change with a long key of Kubernetes. A batch holds all its outlines at once.
+/// Estimated summary bytes per change with a long Kubernetes key. Buffers are sized by it to avoid waste, because a
+/// batch holds all its summaries in memory.
 const TYPICAL_CHANGE_BYTES: usize = 256;
 
-/// The outline of a block that has `block_bytes` bytes, or `None` if it would be too long. The caller
-/// must still call `set_block` for it.
+/// Encodes the summary of a block of `block_bytes`, or returns `None` if the summary would be too long. The caller must
+/// fill in the block's extent with `set_block`.
 pub(super) fn encode(entries: &[BlockEntry], block_bytes: usize) -> Option<Vec<u8>> {
     let mut out =
         Vec::with_capacity((entries.len() * TYPICAL_CHANGE_BYTES).min(block_bytes / MAX_SIZE_DIVISOR));
@@ -35,8 +38,8 @@ pub(super) fn encode(entries: &[BlockEntry], block_bytes: usize) -> Option<Vec<u
     (out.len() <= block_bytes / MAX_SIZE_DIVISOR).then_some(out)
 }
 
-/// Records which block the outline belongs to. After a crash, file space may be reused, and a row may
-/// then lead to a different outline.
+/// Writes the block's extent into its summary, so that `decode` can detect a summary of another block. After a crash,
+/// file space may be reused, and a row may then point to a different summary.
 pub(super) fn set_block(summary: &mut [u8], block: Extent) {
     let numbers = [block.file, block.start, block.length];
     for (field, number) in summary.chunks_exact_mut(4).zip(numbers) {
@@ -44,10 +47,10 @@ pub(super) fn set_block(summary: &mut [u8], block: Extent) {
     }
 }
 
-/// Decodes the outline of a block.
+/// Verifies and decodes the summary of the block at extent `block`.
 ///
 /// # Errors
-/// `Damaged` unless it was written for this block.
+/// `Damaged` if the summary is corrupt or belongs to another block.
 pub(super) fn decode(first: FullRevision, block: Extent, summary: Vec<u8>) -> Result<Block, Error> {
     let mut summary = Bytes::from(summary);
     let matches_block = summary.len() > EXTENT_BYTES
@@ -59,8 +62,7 @@ pub(super) fn decode(first: FullRevision, block: Extent, summary: Vec<u8>) -> Re
     Block::decode_owned(first, summary)
 }
 
-/// A change of an outline, after it was decoded like a change of a block. This separates the pair from
-/// the length before it.
+/// Finishes decoding a change from a summary: moves the length prefix of its key-value pair into `pair_bytes`.
 pub(super) fn split_length(packed: OutlinedChange<'_>) -> OutlinedChange<'_> {
     let (length, pair) = packed.pair.split_at_checked(4).unwrap_or_default();
     let pair_bytes = length.iter().rfold(0, |bytes, byte| bytes << 8 | usize::from(*byte));

@@ -1,4 +1,4 @@
-//! Blocks whose rows are in memory. Also functions that the tests of the store use.
+//! Tests `Blocks` with in-memory rows. Also provides helpers for the store's tests.
 
 mod decoders;
 
@@ -14,7 +14,7 @@ use super::*;
 use crate::storage::row_batch::RowBatch;
 use crate::storage::{PairSlice, checksum};
 
-/// Rows that are written at once and never fail.
+/// In-memory database rows. Writes take effect immediately and never fail.
 #[derive(Default)]
 struct MemoryRows(Mutex<BTreeMap<Vec<u8>, Vec<u8>>>);
 
@@ -41,7 +41,7 @@ impl BlockRows for MemoryRows {
     }
 }
 
-/// Blocks in a directory, and their rows.
+/// A `Blocks` in a temporary directory, with in-memory rows.
 struct Fixture {
     directory: tempfile::TempDir,
     rows: Arc<MemoryRows>,
@@ -66,7 +66,7 @@ impl Fixture {
         Self::open(self.directory, self.rows)
     }
 
-    /// Writes changes like a store batch.
+    /// Writes and publishes `changes` in the same steps as a store batch.
     fn write(&mut self, changes: &[StoredChange]) {
         let pairs = self.blocks.write_pairs(changes).expect("written");
         let added = self.open.add(changes, &pairs);
@@ -97,7 +97,7 @@ pub fn change(main: i64, sub: u32, length: usize, tombstone: bool) -> StoredChan
     StoredChange { at: FullRevision::new(main, sub), tombstone, pair: vec![byte; length].into() }
 }
 
-/// All blocks of the index, with first revision and location.
+/// Loads every block in the index, with its first revision and location.
 fn all_blocks(blocks: &Blocks) -> Vec<(FullRevision, BlockLocation, Block)> {
     let index = blocks.index.read();
     let load = |(first, indexed): (&FullRevision, &cache::IndexEntry)| {
@@ -108,7 +108,7 @@ fn all_blocks(blocks: &Blocks) -> Vec<(FullRevision, BlockLocation, Block)> {
     index.iter_from(Bound::Unbounded).map(load).collect()
 }
 
-/// Checks that the files have no data without a reference to it.
+/// Asserts that the bytes counted as in use equal the bytes that blocks reference, so no extent has leaked.
 pub fn assert_no_unreferenced_data(blocks: &Blocks) {
     let referenced = all_blocks(blocks).into_iter().flat_map(|(_, location, block)| {
         let in_files = match location {
@@ -121,7 +121,7 @@ pub fn assert_no_unreferenced_data(blocks: &Blocks) {
     assert_eq!(blocks.usage().values().map(|usage| usage.used_bytes).sum::<u64>(), referenced);
 }
 
-/// Checks that changes are the same when they are read together or one by one. Some of the revisions do not exist.
+/// Asserts that `visit_ascending` and `read` return the same changes, including for revisions that do not exist.
 pub fn assert_batch_reads_equal_single_reads(blocks: &Blocks, last: i64, step: usize) {
     let all = (0..=last + 1).flat_map(|main| (0..4).map(move |sub| FullRevision::new(main, sub)));
     let wanted: Vec<_> = all.step_by(step).collect();
@@ -135,7 +135,7 @@ pub fn assert_batch_reads_equal_single_reads(blocks: &Blocks, last: i64, step: u
     }
 }
 
-/// Begins a new file after this many bytes.
+/// Makes `blocks` start a new file once the current one reaches `bytes`.
 pub fn limit_file_size(blocks: &mut Blocks, bytes: u64) {
     blocks.files.file_bytes = bytes;
 }
@@ -144,7 +144,7 @@ pub fn are_any_cached(blocks: &Blocks) -> bool {
     blocks.index.read().iter_from(Bound::Unbounded).any(|(_, indexed)| indexed.is_cached())
 }
 
-/// Key and value of a random row with a correct checksum. Its content may be invalid.
+/// Returns the key and value of a random block row. Its checksum is valid, but its contents may not be.
 pub fn random_row(random: &mut SmallRng) -> (Vec<u8>, Vec<u8>) {
     let numbers = [0, 1, 2, 3, 500, i64::MAX - 1, i64::MAX, -1, i64::MIN];
     let subs = [0, 1, u32::MAX];
@@ -184,7 +184,7 @@ fn reread_blocks_are_cached_only_with_fills_cache() {
     let in_files =
         |indexed: &cache::IndexEntry| indexed.location != BlockLocation::Row && indexed.is_cached();
     for fills_cache in [false, true] {
-        // The second range is a block that is read alone.
+        // The second range lies in a single block, which is read without its neighbours.
         for wanted in [&wanted[..], &wanted[50..51]].repeat(3) {
             let mut visit = |found: Option<PairSlice<'_>>| assert!(found.is_some());
             fixture.blocks.visit_ascending(wanted, fills_cache, &mut visit).expect("read");
@@ -211,7 +211,7 @@ fn adjacent_wanted_blocks_are_read_at_once() {
     let third = blocks[2].0;
     assert_eq!(together(&[first, third]), 1, "the second is not wanted");
     assert_eq!(together(&[first, blocks[1].2.last(), third]), 3);
-    // Cached blocks are not read again. The second block is cached because it was missing twice.
+    // Two misses get the second block cached. A cached block is not read again, so it ends the combined read.
     (0..2).for_each(|_| assert!(fixture.blocks.read(blocks[1].0).expect("read").is_some()));
     assert_eq!(together(&wanted), 1);
     assert_batch_reads_equal_single_reads(&fixture.blocks, 1000, 1);

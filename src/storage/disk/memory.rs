@@ -13,15 +13,15 @@ use super::{Disk, Error};
 
 const SECTOR_BYTES: usize = 512;
 
-/// An injected fault.
+/// A fault that a test can inject into a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// An I/O error. The call has no effect. As on real systems, a failed sync marks its unwritten sectors as
-    /// written.
+    /// The call fails with an I/O error and has no effect. As on real systems, a failed sync marks the dirty sectors as
+    /// clean without writing them.
     Io,
-    /// No space on the disk. The call has no effect.
+    /// The call fails because the disk is full, and has no effect.
     Full,
-    /// The machine stops before this call. This call and all later ones fail.
+    /// The machine halts before the call, so that call and all later ones fail.
     Stop,
 }
 
@@ -31,7 +31,7 @@ struct Contents {
     current: Vec<u8>,
     /// Sectors written since the last sync.
     dirty: BTreeSet<usize>,
-    /// Sectors that a failed sync left unwritten but marked as written. Later syncs skip them until they are written
+    /// Sectors that a failed sync marked as clean without writing them. Later syncs skip them until they are written
     /// again.
     lost: BTreeSet<usize>,
 }
@@ -45,12 +45,12 @@ impl Contents {
     }
 }
 
-/// The file that a crash restores under a durable name.
+/// What a durable directory entry refers to, if a crash undoes the renames since the last directory sync.
 #[derive(Clone)]
 enum Durable {
-    /// The file that has this name now, if one exists.
+    /// The file that currently has the given name, if it still exists.
     Current(String),
-    /// The contents that a rename replaced.
+    /// The contents of a file that a rename has since overwritten.
     Replaced(Contents),
 }
 
@@ -62,11 +62,11 @@ struct State {
     calls: u64,
     fail_at: Option<(u64, Fault)>,
     stopped: bool,
-    /// The name of the call that met the last fault, and its file.
+    /// The operation and file name of the call that failed with the last injected fault.
     failed_call: Option<(&'static str, String)>,
-    /// The next sync stays in progress until `end_sync`.
+    /// Whether the next sync stays in progress until `end_sync` is called.
     next_sync_is_delayed: bool,
-    /// The files and names from before the sync in progress.
+    /// While a sync is in progress, the files and durable names as they were before it.
     before_sync: Option<(BTreeMap<String, Contents>, BTreeMap<String, Durable>)>,
 }
 
@@ -91,34 +91,34 @@ impl State {
     }
 }
 
-/// Clones are cheap and share one disk.
+/// An in-memory `Disk` with fault injection. Clones are cheap and share the same files.
 #[derive(Clone, Default)]
 pub struct MemoryDisk(Arc<Mutex<State>>);
 
 impl MemoryDisk {
-    /// Injects a fault into a later call. `call` counts from 0, beginning with the next one.
+    /// Injects a fault into a future call: the next one if `call` is 0, the one after it if `call` is 1, and so on.
     pub fn fail_at(&self, call: u64, fault: Fault) {
         let mut state = self.0.lock();
         state.fail_at = Some((state.calls + call, fault));
     }
 
-    /// The name of the call that met a fault since the last crash, and its file.
+    /// Returns the operation and file name of the call that hit an injected fault since the last crash.
     pub fn failed_call(&self) -> Option<(&'static str, String)> {
         self.0.lock().failed_call.clone()
     }
 
-    /// The number of calls so far that can fail.
+    /// Returns how many calls that support fault injection have been made.
     pub fn calls(&self) -> u64 {
         self.0.lock().calls
     }
 
-    /// Selects whether the next sync stays in progress until `end_sync`. A crash before that undoes this sync and all
-    /// later calls. The caller must not continue before `end_sync`.
+    /// Sets whether the next sync stays in progress until `end_sync`. A crash before then undoes that sync and all
+    /// later calls. The code under test must not continue before `end_sync`.
     pub fn delay_next_sync(&self, is_delayed: bool) {
         self.0.lock().next_sync_is_delayed = is_delayed;
     }
 
-    /// Whether a sync is in progress.
+    /// Checks whether a delayed sync is in progress.
     pub fn is_syncing(&self) -> bool {
         self.0.lock().before_sync.is_some()
     }
@@ -128,8 +128,8 @@ impl MemoryDisk {
         self.0.lock().before_sync = None;
     }
 
-    /// Simulates a power cut. The seed decides for each unsynced sector whether it is written. It also decides
-    /// whether file names are current, or as of the last directory sync.
+    /// Simulates a power failure. `seed` determines which unsynced sectors reach the disk, and whether file names
+    /// revert to the last directory sync.
     pub fn crash(&self, seed: u64) {
         let mut random = SmallRng::seed_from_u64(seed);
         let mut state = self.0.lock();
@@ -159,20 +159,20 @@ impl MemoryDisk {
         state.failed_call = None;
     }
 
-    /// Simulates a restart of the process alone. The running machine still shows unsynced writes.
+    /// Simulates a process restart without a reboot, so unsynced writes remain visible.
     pub fn restart(&self) {
         let mut state = self.0.lock();
         (state.stopped, state.fail_at, state.failed_call) = (false, None, None);
     }
 
-    /// An independent copy of the disk.
+    /// Returns an independent copy of the disk.
     pub fn copy(&self) -> Self {
         let state = self.0.lock();
         let copy = State { files: state.files.clone(), durable: state.durable.clone(), ..State::default() };
         Self(Arc::new(Mutex::new(copy)))
     }
 
-    /// Flips one bit, also in the synced contents.
+    /// Flips one bit of a file, in both its current and its synced contents.
     pub fn flip(&self, name: &str, byte: usize, bit: u8) {
         let mut state = self.0.lock();
         let contents = state.files.get_mut(name).expect("the file exists");
@@ -180,7 +180,7 @@ impl MemoryDisk {
         contents.synced[byte] ^= 1 << bit;
     }
 
-    /// Replaces the contents of a file or creates it, without the log's knowledge.
+    /// Durably replaces or creates a file, as if someone had changed it behind the WAL's back.
     pub fn replace(&self, name: &str, contents: Vec<u8>) {
         let mut state = self.0.lock();
         let contents = Contents { synced: contents.clone(), current: contents, ..Contents::default() };
@@ -188,7 +188,7 @@ impl MemoryDisk {
         state.make_names_durable();
     }
 
-    /// Counts a call and returns its injected fault, if any.
+    /// Counts a call, and fails if a fault is injected into it. Otherwise returns the locked state.
     fn call(&self, operation: &'static str, name: &str) -> Result<parking_lot::MutexGuard<'_, State>, Error> {
         let mut state = self.0.lock();
         let path = format!("memory/{name}");
@@ -237,7 +237,7 @@ impl Disk for MemoryDisk {
         Ok(())
     }
 
-    /// Always `None`: no other thread may change the order of calls, which the seed determines.
+    /// Always returns `None`, because a background thread would make the order of calls nondeterministic.
     fn begin_create(&self, _name: &str, _bytes: u64) -> Option<JoinHandle<Result<(), Error>>> {
         None
     }
@@ -272,7 +272,7 @@ impl Disk for MemoryDisk {
         let contents = state.files.get_mut(name).ok_or_else(|| missing(name))?;
         let dirty = std::mem::take(&mut contents.dirty);
         match result {
-            // `dirty` contains no forgotten sectors.
+            // Sectors lost by an earlier failed sync are not in `dirty`, so they stay unwritten.
             Ok(()) => dirty.into_iter().for_each(|sector| contents.make_durable(sector)),
             Err(_) if stopped => contents.dirty = dirty,
             Err(_) => contents.lost.extend(dirty),
@@ -296,8 +296,8 @@ impl Disk for MemoryDisk {
         Ok(())
     }
 
-    /// Removed files stay removed, even after a crash that restores old names. The log removes no file that it still
-    /// needs.
+    /// Removes a file permanently, even if a crash later restores old names. This simplification is safe because the
+    /// WAL never removes a file that it still needs.
     fn remove(&self, name: &str) -> Result<(), Error> {
         self.call("remove", name)?.files.remove(name).map(drop).ok_or_else(|| missing(name))
     }
@@ -323,7 +323,8 @@ mod tests {
         disk
     }
 
-    /// Each file name, with the original name that `disk_with` wrote into the file.
+    /// Crashes a copy of `disk`, and returns "name: contents" for each file. `disk_with` wrote each file's original
+    /// name as its contents.
     fn files_after_crash(disk: &MemoryDisk, seed: u64) -> Vec<String> {
         let disk = disk.copy();
         disk.crash(seed);

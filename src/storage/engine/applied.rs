@@ -1,21 +1,21 @@
-//! The row of the applied entry. Each batch updates it, so that it names the state in the database. Without this row, a
-//! database is incomplete.
+//! The database row that records the last applied raft entry, like etcd's consistent index. Every batch updates it, so
+//! it identifies the state that the database holds. A database without this row is incomplete.
 
 use bytes::{Buf, BufMut};
 
 use super::super::{Error, checksum};
 use crate::base::ids::{LogIndex, LogPosition, Term};
 
-/// Value of the row.
+/// The last applied raft entry, and the store's logical size after it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AppliedRow {
     pub position: LogPosition,
-    /// See `Sizes::in_use`.
+    /// The store's logical size; see `Sizes::in_use`.
     pub in_use: u64,
 }
 
 impl AppliedRow {
-    /// Key of the row.
+    /// The database key of the applied entry's row.
     pub const KEY: &[u8] = b"a";
 
     pub fn encode(self) -> Vec<u8> {
@@ -26,8 +26,10 @@ impl AppliedRow {
         checksum::seal(&value)
     }
 
+    /// Verifies and decodes the applied entry's row.
+    ///
     /// # Errors
-    /// `Damaged` if the row was modified, or has impossible numbers.
+    /// `Damaged` if the row is corrupt, or its index or term is out of range.
     pub fn decode(row: &[u8]) -> Result<Self, Error> {
         const DESCRIPTION: &str = "the row of the applied entry";
         let damaged =

@@ -1,9 +1,9 @@
-//! Batches for sled, and what happens if one fails halfway.
+//! Builds sled batches, and completes a batch that fails halfway.
 //!
-//! A batch of sled is atomic only if it succeeds. With a limited cache, sled reads pages meanwhile, also for its own
-//! garbage collection; `resident` avoids that where it can. If such a read fails, sled keeps the rows so far as single
-//! writes, and accepts further calls. No start accepts a database with half a batch. So the batch must be completed
-//! before the next flush, or that flush must never happen.
+//! A sled batch is atomic only if it succeeds. With a limited cache, sled reads pages during a batch, including for its
+//! own garbage collection; `resident` avoids that where possible. If such a read fails, sled keeps the rows written so
+//! far as individual writes, and accepts further calls. Startup rejects a database that contains half a batch. The
+//! batch must therefore be completed before the next flush, or that flush must never happen.
 
 use std::path::Path;
 
@@ -12,7 +12,7 @@ use super::super::row_batch::RowBatch;
 use super::database::{LiveDatabase, retry_failed_read};
 use super::row_checksum::{self, RowChecksum};
 
-/// A batch for sled, with the sum and the rows whose key satisfies `holds`.
+/// Builds a sled batch from the row checksum and those `rows` whose key `includes_key` accepts.
 pub(super) fn build(
     rows: &RowBatch,
     checksum: RowChecksum,
@@ -29,11 +29,11 @@ pub(super) fn build(
     batch
 }
 
-/// Writes all rows of a failed batch again. These are single writes, because a second batch would begin by passing the
-/// first half to the disk.
+/// Rewrites all rows of a batch that failed halfway. It uses individual writes, because a second batch would start by
+/// writing the incomplete first one to disk.
 ///
 /// # Errors
-/// `Io`, whatever the cause: the database is abandoned, and the process must end.
+/// `Io`, whatever the cause. The database is then abandoned, and the process must exit.
 pub(super) fn complete(
     live: &LiveDatabase,
     directory: &Path,
@@ -52,7 +52,8 @@ pub(super) fn complete(
         retry_failed_read(db, || db.insert(row_checksum::KEY, checksum.encode())).map(drop)
     });
     completed.map_err(|error| {
-        // After a failed write, sled flushes nothing anyway, and readers may be stuck in it.
+        // Abandon the database so that the partial batch is never flushed. After a failed write, sled flushes nothing
+        // anyway, and abandoning could block on readers that are stuck in sled.
         if !live.has_failed() {
             live.abandon();
         }

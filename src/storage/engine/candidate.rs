@@ -1,8 +1,10 @@
-//! A candidate is the copy of the live database that a start opens. It lies beside the original, under a later number.
-//! If the start is accepted, `CURRENT` names the candidate, as after a defragmentation. Otherwise it is removed.
+//! Manages the *candidate*: the copy of the live database that startup opens, so that a rejected startup modifies
+//! nothing. It is stored next to the original, with a higher number. If the startup checks pass, `CURRENT` is switched
+//! to the candidate, as after a defragmentation. Otherwise the candidate is removed.
 //!
-//! A candidate has the empty file `MARK` until just before `CURRENT` names it, so the next start can remove one that a
-//! kill has left. Other databases stay until a start is accepted, because `CURRENT` itself may be an outdated copy.
+//! A candidate contains the empty file `CANDIDATE_MARKER` until just before `CURRENT` points to it, so the next startup
+//! can remove a candidate left by a killed process. Unmarked databases stay until a startup passes its checks, because
+//! `CURRENT` itself may be an outdated copy.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -18,22 +20,22 @@ use super::manifest::{database_path, number_of, write_manifest};
 use super::resident;
 use super::scratch::{copy_main_file, copy_small_files};
 
-/// The extension keeps this file out of further copies.
+/// The empty file that identifies a database as a candidate. Its extension excludes it from further copies.
 const CANDIDATE_MARKER: &str = "candidate.generating";
-/// The space that a candidate leaves free, for the recovery of sled and a segment of the log.
+/// Disk space that must remain free after creating a candidate, for sled's recovery and one WAL segment.
 const SPARE_BYTES: u64 = 32 << 20;
 
-/// Dropping it removes the files, unless it was made live.
+/// The copy of the live database that startup opens. Dropping it removes its files, unless it was made live.
 pub(super) struct Candidate {
     directory: PathBuf,
     pub number: u64,
 }
 
 impl Candidate {
-    /// Copies the database `live`, and opens the copy. Its rows are not verified yet.
+    /// Copies the database numbered `live`, and opens the copy. Its rows are not verified yet.
     ///
     /// # Errors
-    /// `Full` if there is no room for it. `Damaged` and I/O errors.
+    /// `Full` if there is not enough space for the copy. `Damaged` and I/O errors.
     pub fn open(directory: &Path, live: u64, cache_bytes: u64) -> Result<(Self, Database), Error> {
         let others = list_names(directory).into_iter().filter_map(|name| number_of(name.as_ref()));
         others
@@ -57,6 +59,8 @@ impl Candidate {
         Ok((candidate, opened))
     }
 
+    /// Removes the candidate's marker file, and points `CURRENT` to the candidate.
+    ///
     /// # Errors
     /// See `write_manifest`.
     pub fn make_live(&self) -> Result<(), Error> {
@@ -76,7 +80,8 @@ impl Drop for Candidate {
     }
 }
 
-/// Reports damage of a candidate as damage of its original. The candidate is gone when the operator reads the message.
+/// Rewrites a `Damaged` error about a candidate (the copy opened at startup) to refer to `original`. The candidate no
+/// longer exists when the operator reads the message.
 pub(super) fn attribute_to_original(original: &Path, error: Error) -> Error {
     match error {
         Error::Damaged { detail, .. } => Error::Damaged { place: original.display().to_string(), detail },
@@ -84,7 +89,8 @@ pub(super) fn attribute_to_original(original: &Path, error: Error) -> Error {
     }
 }
 
-/// Creates the folder and its mark, with the flags of `Database::create_unsynced`. Returns the empty large file.
+/// Creates the candidate's directory and marker, with the same file attributes as `Database::create_unsynced`. Returns
+/// sled's empty main file, `db`.
 fn create_files(path: &Path) -> io::Result<fs::File> {
     make_directory(path)?;
     private_file().open(path.join(CANDIDATE_MARKER))?;

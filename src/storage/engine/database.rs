@@ -1,6 +1,6 @@
-//! An open sled database, with the error handling that sled lacks. A panic on damaged files becomes an
-//! error, and the last sync may fail. After a failed write, threads that wait for sled are woken, and
-//! readers wait until the database is reopened.
+//! Wraps an open sled database with the error handling that sled lacks. A panic on corrupt files becomes an error, and
+//! a failure of the final fsync is tolerated. After a failed write, threads blocked in sled are woken, and readers wait
+//! until the database is reopened.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,32 +19,33 @@ use super::row_checksum::{CHECKSUM_MARKER, RowChecksum};
 use super::scratch::{CHUNK_BYTES, ScratchCopy};
 use crate::base::system;
 
-/// Size of a segment of sled's file. A page above a quarter of this goes to a file in `blobs/`, which sled never syncs,
-/// and which is durable only through `write_through`. Such pages are rare: it takes a huge role, or huge keys.
+/// Size of a segment of sled's file. A page larger than a quarter segment goes to a file in `blobs/`, which sled never
+/// fsyncs, so only `enable_sync_writes` makes it durable. Such pages are rare: they require a huge role or huge keys.
 pub(super) const SEGMENT_BYTES: u64 = 4 << 20;
-/// A scratch copy is mostly read in order, and shares the memory with the database itself.
+/// sled's cache size for a scratch (temporary) copy. It is small because the copy is mostly read sequentially, and
+/// competes for memory with the real database.
 const COPY_CACHE_BYTES: u64 = 1 << 20;
-/// Time between two checks for a failed write.
+/// Interval between checks for a failed write.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// The longest wait of a reader for a database to be reopened.
+/// Maximum time that a reader waits for the database to be reopened.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// The longest wait for sled's threads to unlock the file of a closed database.
+/// Maximum time to wait for sled's threads to release the file lock of a closed database.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// An open database. When it is dropped, sled syncs it once more, and panics if that fails. The panic is only logged.
-/// Important data was flushed before, and the next flush finds a failing disk.
+/// An open sled database. On drop, sled fsyncs it once more and panics if that fails. The panic is only logged, because
+/// important data has already been flushed, and the next flush will detect a failing disk.
 pub(super) struct Database {
     db: Option<sled::Db>,
     path: PathBuf,
     cache_bytes: u64,
     monitor: Arc<WriteMonitor>,
     monitor_thread: Option<JoinHandle<()>>,
-    /// The files that sled has open instead of those in `path`.
+    /// The temporary copy that sled has opened instead of the files in `path`, if there is one.
     _scratch: Option<ScratchCopy>,
 }
 
-/// State shared with the thread that watches writes. After a failed write, sled does not wake all
-/// threads that wait for it.
+/// State shared with the monitor thread, which wakes threads blocked in sled after a failed write. sled itself does not
+/// wake all of them.
 #[derive(Default)]
 struct WriteMonitor {
     state: Mutex<MonitorState>,
@@ -82,14 +83,14 @@ impl Database {
     pub fn open(path: &Path, cache_bytes: u64) -> Result<Self, Error> {
         make_directory(path).map_err(|source| io_error(path, source))?;
         enable_sync_writes(path);
-        // The flag must be set before sled cleans up its file at the start. A copied file does not have it.
+        // Make the file synchronous before sled cleans it up while opening. A copied file lacks this attribute.
         let file = path.join("db");
         if file.exists() {
             enable_sync_writes(&file);
         }
         let opened = Self::open_engine(path, None, cache_bytes)?;
         enable_sync_writes(&file);
-        // The settings file `conf` is not synced by sled, nor are the names of the files and of the directory.
+        // sled fsyncs neither its settings file `conf` nor the directory entries of its files and of the database.
         let synced = fs::File::open(path.join("conf")).and_then(|file| file.sync_all());
         let synced =
             synced.and_then(|()| fsync_dir(path)).and_then(|()| fsync_dir(path.parent().unwrap_or(path)));
@@ -97,9 +98,9 @@ impl Database {
         Ok(opened)
     }
 
-    /// Creates an empty database on which nothing relies before `make_durable`. After a power cut it is removed.
-    /// Its writes therefore do not wait for the device, and do not delay others. Only the other files of
-    /// sled stay synchronous.
+    /// Creates an empty database that nothing relies on before `make_durable`, and that is removed after a power
+    /// failure. Its main file is therefore not synchronous, so its writes neither wait for the device nor delay other
+    /// writes. sled's other files stay synchronous.
     pub fn create_unsynced(path: &Path, cache_bytes: u64) -> Result<Self, Error> {
         make_directory(path).map_err(|source| io_error(path, source))?;
         enable_sync_writes(path);
@@ -109,7 +110,7 @@ impl Database {
         Ok(opened)
     }
 
-    /// Opens the files as they are, without a change of their flags.
+    /// Opens sled on the files in `path`, or on `scratch` if given, without changing their `chattr` attributes.
     pub fn open_engine(path: &Path, scratch: Option<ScratchCopy>, cache_bytes: u64) -> Result<Self, Error> {
         let files = scratch.as_ref().map_or(path, |copy| copy.directory.as_path());
         let config = sled::Config::new()
@@ -119,7 +120,7 @@ impl Database {
             .segment_size(usize::try_from(SEGMENT_BYTES).expect("a segment is below 4 GiB"))
             .flush_every_ms(None);
         let db = catch_open_panic(path, || config.open())?.map_err(|error| sled_error(path, error))?;
-        // sled has no setting for the mode. It creates all its files at this point, in a private directory.
+        // sled has no setting for file permissions. It has created all its files by this point, in a private directory.
         make_private(files, &|_| true);
         let monitor = Arc::new(WriteMonitor::default());
         let monitor_thread = std::thread::Builder::new().name("store-watch".to_owned()).spawn({
@@ -137,7 +138,7 @@ impl Database {
         })
     }
 
-    /// Runs a call that may write. After a failed write, every call returns the error of that write.
+    /// Runs a sled call that may write. After a failed write, every call returns the error of that write.
     pub fn write<T>(&self, call: impl FnOnce(&sled::Db) -> sled::Result<T>) -> Result<T, Error> {
         let db = self.db();
         self.monitor.set(|state| state.is_writing = true);
@@ -149,7 +150,8 @@ impl Database {
         }
     }
 
-    /// See `RowSum::verified`. When sled reads a page, it may also write it.
+    /// Reads all rows and verifies their checksum; see `RowChecksum::verified`. This runs as a write, because sled may
+    /// write a page when it reads it.
     pub fn verified_checksum(&self) -> Result<RowChecksum, Error> {
         self.write(|db| Ok(RowChecksum::verified(db, &self.path, |_, _| ())))?
     }
@@ -172,8 +174,10 @@ impl Drop for Database {
     }
 }
 
+/// Checks that `path` contains a database.
+///
 /// # Errors
-/// `Damaged` unless there is a database in `path`.
+/// `Damaged` if sled's main file is missing or empty.
 pub(super) fn check_present(path: &Path) -> Result<(), Error> {
     let exists = fs::metadata(path.join("db")).is_ok_and(|found| found.len() > 0);
     if !exists {
@@ -184,14 +188,15 @@ pub(super) fn check_present(path: &Path) -> Result<(), Error> {
     Ok(())
 }
 
-/// Opens an existing database in its place, and verifies its rows.
+/// Opens an existing database in place (not a copy), and verifies its rows.
 pub(super) fn open_existing(path: &Path, cache_bytes: u64) -> Result<(Database, RowChecksum), Error> {
     check_present(path)?;
     remove_unfinished(path).map_err(|source| io_error(path, source))?;
-    // Recovery frees the space of replaced pages. The pages that replace them may be written, but not yet durable.
+    // Fsync first: sled's recovery frees the space of replaced pages, but their replacements may not be durable yet.
     let file = path.join("db");
     fs::File::open(&file).and_then(|file| file.sync_all()).map_err(|source| io_error(&file, source))?;
-    // sled erases all that follows a failed read. These reads are repeated if they fail, and fill the page cache for it.
+    // If a read fails during recovery, sled erases everything after it. Reading the file first, with retries, puts it
+    // into the page cache.
     let source = SourceFile::open(&file, ReadFrom::Cache)?;
     (0..source.length()?).step_by(CHUNK_BYTES).try_for_each(|at| source.read(at, CHUNK_BYTES).map(drop))?;
     let database = resident::open(cache_bytes, |bytes| Database::open(path, bytes))?;
@@ -205,7 +210,8 @@ pub(super) fn open_copy(path: &Path, copy: ScratchCopy) -> Result<(Database, Row
     database.verified_checksum().map(|checksum| (database, checksum))
 }
 
-/// Of the errors with a scratch copy, only `Damaged` says something about the database. The others become `None`.
+/// Filters the result of checking a scratch (temporary) copy. Only `Damaged` says something about the real database, so
+/// other errors are logged and become `None`.
 pub(super) fn ignore_unless_corrupt<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
     match result {
         Ok(done) => Ok(Some(done)),
@@ -217,7 +223,7 @@ pub(super) fn ignore_unless_corrupt<T>(result: Result<T, Error>) -> Result<Optio
     }
 }
 
-/// Repeats `open` while the threads of a closed database hold its lock.
+/// Retries `open`, for up to `CLOSE_TIMEOUT`, while the threads of a closed database still hold its file lock.
 pub(super) fn retry_while_locked<T>(mut open: impl FnMut() -> Result<T, Error>) -> Result<T, Error> {
     let deadline = Instant::now() + CLOSE_TIMEOUT;
     loop {
@@ -234,8 +240,8 @@ pub(super) fn is_unfinished(file: &Path) -> bool {
     file.extension().is_some_and(|extension| extension == "generating") && !file.ends_with(CHECKSUM_MARKER)
 }
 
-/// Removes unfinished snapshots of sled's page table. At the next start, sled would take one for complete and then
-/// report damage. Without a snapshot, it reads more of its log instead.
+/// Removes unfinished snapshots of sled's page table. When opening, sled would treat one as complete and then report
+/// corruption. Without a snapshot, sled reads more of its own log instead.
 fn remove_unfinished(database: &Path) -> std::io::Result<()> {
     for entry in fs::read_dir(database)? {
         let path = entry?.path();
@@ -246,7 +252,7 @@ fn remove_unfinished(database: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Makes a new database durable: its flushed data and the names of its files. From then on, its writes are synchronous.
+/// Makes a new database durable by fsyncing its files and directories, and makes its future writes synchronous.
 ///
 /// # Errors
 /// `Full` and I/O errors.
@@ -262,10 +268,10 @@ pub(super) fn make_durable(path: &Path) -> Result<(), Error> {
     make_durable().map_err(|source| io_error(path, source))
 }
 
-/// A database that can be reopened. After a failed write, readers wait for that.
+/// A database that can be reopened after a failed write. Readers wait for the reopening.
 pub(super) struct LiveDatabase {
     slot: RwLock<Option<Database>>,
-    /// Notified after a reopening. The mutex is there only because a condition variable needs one.
+    /// Notified after the database is reopened. The mutex exists only because the condition variable needs one.
     opened: (Mutex<()>, Condvar),
     pub number: u64,
 }
@@ -275,8 +281,8 @@ impl LiveDatabase {
         Self { slot: RwLock::new(Some(db)), opened: Default::default(), number }
     }
 
-    /// Runs a call that only reads. After a failed write, only results that satisfy `is_found` are trusted. Otherwise
-    /// the call waits until the database is reopened.
+    /// Runs a read-only sled call. After a failed write, only a result that satisfies `is_trusted` is returned at once.
+    /// For any other result, it waits up to `READ_TIMEOUT` for the database to be reopened, and retries.
     pub fn read<T>(
         &self,
         directory: &Path,
@@ -309,7 +315,7 @@ impl LiveDatabase {
         }
     }
 
-    /// Runs a call that reads many rows, without a second attempt.
+    /// Runs a sled call that reads many rows. Does not retry it, or wait for the database to be reopened.
     pub fn read_without_retry<T>(
         &self,
         directory: &Path,
@@ -321,11 +327,11 @@ impl LiveDatabase {
         }
     }
 
-    /// Runs a call that may write.
+    /// Runs a sled call that may write.
     ///
     /// # Errors
-    /// `Full`, also if the database could not be reopened. I/O errors. After an error, nothing can be
-    /// written before `reopen`.
+    /// `Full`, including when the database could not be reopened. I/O errors. After an error, nothing can be written
+    /// until `reopen` succeeds.
     pub fn write<T>(
         &self,
         directory: &Path,
@@ -337,18 +343,18 @@ impl LiveDatabase {
         }
     }
 
-    /// The size of sled's cache, unless the database is closed.
+    /// Returns the size of sled's cache, or `None` if the database is closed.
     pub fn cache_bytes(&self) -> Option<u64> {
         self.slot.read().as_ref().map(|database| database.cache_bytes)
     }
 
-    /// Whether a write has failed, so that the database accepts no more writes.
+    /// Checks whether the database rejects writes, because a write has failed or it is closed.
     pub fn has_failed(&self) -> bool {
         self.slot.read().as_ref().is_none_or(|database| write_failure(database.db()).is_some())
     }
 
-    /// Closes the failed database and opens it again with `open`. Then it calls `on_open`, before any reader can use
-    /// the database, and returns the result.
+    /// Closes the failed database and reopens it with `open`. Calls `on_open` before any reader can use the database,
+    /// and returns its result.
     ///
     /// # Errors
     /// The errors of `open`. Readers then wait for the next attempt.
@@ -368,18 +374,20 @@ impl LiveDatabase {
         Ok(outcome)
     }
 
-    /// Gives the database up without closing it, because that would flush it. It stays locked until the process ends.
+    /// Leaks the database instead of closing it, because closing would flush it. Its file stays locked until the
+    /// process exits.
     pub fn abandon(&self) {
         std::mem::forget(self.slot.write().take());
     }
 
-    /// Whether `reopen` is running.
+    /// Checks whether `reopen` is running.
     #[cfg(test)]
     pub fn is_opening(&self) -> bool {
         self.slot.try_read().is_none()
     }
 
-    /// Locks the slot when no reader uses it. Readers that wait for a write that sled will never finish are woken.
+    /// Write-locks `slot` once no reader uses the database. Meanwhile, it wakes readers that are blocked on a write
+    /// that sled will never finish.
     fn lock_slot(&self) -> RwLockWriteGuard<'_, Option<Database>> {
         loop {
             if let Some(slot) = self.slot.try_write_for(CHECK_INTERVAL) {
@@ -392,7 +400,7 @@ impl LiveDatabase {
     }
 }
 
-/// Repeats a call while the device fails a read for it, for up to `SECOND_READ_DELAY`.
+/// Retries a sled call for up to `SECOND_READ_DELAY` while it fails with a read error from the device.
 pub(super) fn retry_failed_read<T>(db: &sled::Db, call: impl Fn() -> sled::Result<T>) -> sled::Result<T> {
     let mut first_failure = None;
     loop {
@@ -410,13 +418,13 @@ pub(super) fn retry_failed_read<T>(db: &sled::Db, call: impl Fn() -> sled::Resul
     }
 }
 
-/// The error of the write that failed, if any.
+/// Returns the error of the failed write that has made sled unusable, if there was one.
 fn write_failure(db: &sled::Db) -> Option<sled::Error> {
     db.context.global_error().err()
 }
 
-/// Wakes the threads that wait for a failed write. The refusal of another write makes sled wake them. Must only be
-/// called after a failure.
+/// Wakes threads that are blocked in sled on a failed write, by attempting another write: sled wakes them when it
+/// rejects it. Must only be called after a write has failed.
 fn wake_waiters(db: &sled::Db, path: &Path) {
     match catch_panic(path, || db.open_tree("refused")) {
         Ok(Err(error)) => tracing::debug!(%error, "a write to the store has failed"),
@@ -425,13 +433,13 @@ fn wake_waiters(db: &sled::Db, path: &Path) {
     }
 }
 
-/// Makes all writes to a file, or all changes of names in a directory, wait for the device. New files in
-/// the directory inherit this.
+/// Makes a file or directory synchronous (`chattr +S`): writes to the file, or changes to the directory's entries, wait
+/// for the device. New files in the directory inherit the attribute.
 ///
-/// Parts of its file are reused by sled as soon as it has passed their replacements to the system. When it
-/// opens, it names a new page table and at once clears what only the previous one needed. Without
-/// synchronous files, a power cut can lose the replacements and keep what overwrote the old data. It can
-/// also keep the end of a batch without its beginning.
+/// sled reuses parts of its file as soon as it has passed their replacements to the OS. When opening, it switches to a
+/// new page table and immediately clears the data that only the old one needed. Without synchronous files, a power
+/// failure could lose the replacements but keep the writes that overwrote the old data. It could also keep the end of a
+/// batch without its start.
 pub(super) fn enable_sync_writes(path: &Path) {
     if let Err(error) = system::set_synchronous(path, true) {
         tracing::warn!(%error, path = %path.display(), "this file system does not support synchronous files \
@@ -439,7 +447,7 @@ pub(super) fn enable_sync_writes(path: &Path) {
     }
 }
 
-/// The opposite of `write_through`: writes to a file do not wait for the device.
+/// Clears a file's synchronous attribute (`chattr -S`), so that writes do not wait for the device.
 pub(super) fn disable_sync_writes(path: &Path) {
     if let Err(error) = system::set_synchronous(path, false) {
         tracing::debug!(%error, path = %path.display(), "writes to this file may be synchronous");
@@ -448,7 +456,7 @@ pub(super) fn disable_sync_writes(path: &Path) {
 
 pub(super) fn sled_error(path: &Path, error: sled::Error) -> Error {
     match error {
-        // A held lock is reported by sled only as text.
+        // sled reports a held file lock only in the error's text.
         sled::Error::Io(source) if source.to_string().contains("could not acquire lock") => {
             Error::Locked { path: path.display().to_string() }
         }

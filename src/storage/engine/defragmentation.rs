@@ -1,5 +1,5 @@
-//! Defragmentation: the rows are copied to a new database, which then replaces the live one. It is needed because the
-//! file of sled hardly shrinks by itself.
+//! Defragments the database by copying its rows to a new one, which then replaces it. This is necessary because sled's
+//! file hardly ever shrinks by itself.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,12 +12,12 @@ use super::manifest::{database_path, write_manifest};
 use super::retired::RetiredDatabase;
 use crate::base::yielding;
 
-/// Overhead of a row in a slice, in addition to its key and value.
+/// Bytes that each row counts towards a defragmentation step's limit, in addition to its key and value.
 const ROW_OVERHEAD_BYTES: u64 = 32;
 /// Rows to copy before yielding the CPU: about 0.2 ms of work.
 const ROWS_PER_YIELD: usize = 64;
 
-/// A running defragmentation. The copy already has every row below `next`.
+/// A defragmentation in progress. The new database `db` already has every row whose key is below `next`.
 pub(super) struct Defragmentation {
     pub db: Database,
     number: u64,
@@ -25,8 +25,8 @@ pub(super) struct Defragmentation {
 }
 
 impl Engine {
-    /// Runs one slice of a defragmentation. Returns `false` at the end. A slice copies about `bytes` bytes of rows to a
-    /// new database. The complete copy replaces the old database, whose space is then freed in pieces.
+    /// Runs one defragmentation step, and returns `false` when finished. A step copies about `bytes` of rows to a new
+    /// database. Once complete, the copy replaces the old database, whose space further steps free in chunks.
     ///
     /// # Errors
     /// `Full`: the caller must call `abandon_copy`. I/O errors.
@@ -36,7 +36,8 @@ impl Engine {
             let has_more = retired.free_chunk();
             if !has_more {
                 writing.retired = None;
-                // Some file systems have kept the folder for the open file.
+                // Some file systems (FUSE, NFS) could not remove the old directory while its file was open, so try
+                // again.
                 self.remove_copies(self.live.load().number)?;
             }
             return Ok(has_more);
@@ -67,13 +68,13 @@ impl Engine {
                 return Err(error);
             }
         }
-        // Readers may still use the old database: open files outlive their names.
+        // Readers that still use the old database are unaffected, because open files remain readable after removal.
         self.remove_copies(self.live.load().number)?;
         Ok(true)
     }
 
-    /// Removes the copy of a defragmentation that will not continue. It would otherwise keep its disk space, and receive
-    /// every batch, until the next defragmentation.
+    /// Removes the partial copy of an aborted defragmentation. If left, the copy would keep its disk space and receive
+    /// every batch until the next defragmentation.
     ///
     /// # Errors
     /// I/O errors.
@@ -82,7 +83,7 @@ impl Engine {
         if had_copy { self.remove_copies(self.live.load().number) } else { Ok(()) }
     }
 
-    /// Copies about `wanted` bytes of rows. Returns `true` if there may be more.
+    /// Copies about `max_bytes` of rows to the new database. Also returns whether more rows remain.
     fn copy_slice(
         &self,
         live: &LiveDatabase,
@@ -107,11 +108,11 @@ impl Engine {
             Ok(())
         })?;
         self.allocate_with_ballast(copy.number, disk_space::max_growth(bytes, 0), BallastShare::Copy)?;
-        // Each slice is flushed, because sled reuses overwritten space only after a flush. With one flush at the end,
-        // the copy was 2.6 times as large as its rows.
+        // Flush after each step, because sled reuses overwritten space only after a flush. With a single flush at the
+        // end, the copy was measured at 2.6 times the size of its rows.
         copy.db.write(|db| {
-            // Nothing relies on the copy yet, so single inserts suffice. For each batch, sled would wake
-            // its seven threads twice.
+            // Nothing relies on the copy yet, so individual inserts are enough. A batch would make sled wake its seven
+            // threads twice.
             for (index, (key, value)) in rows.iter().enumerate() {
                 if index % ROWS_PER_YIELD == 0 {
                     yielding::yield_cpu();
@@ -132,7 +133,7 @@ impl Engine {
     fn start_copy(&self, live: &LiveDatabase) -> Result<Defragmentation, Error> {
         // The copy gets the same rows, so they fit into memory only if those of the live database do.
         let (number, cache_bytes) = (live.number + 1, live.cache_bytes().unwrap_or(self.cache_bytes));
-        // Removes the remains of a failed copy.
+        // Remove any files left by a failed defragmentation.
         self.remove_copies(live.number)?;
         let path = database_path(&self.directory, number);
         let db = with_ballast(&self.ballast, BallastShare::Copy, || {

@@ -1,5 +1,5 @@
-//! Disk space. Owns the ballast: a file that reserves space for work that must continue on a full disk. It never
-//! contains data. This module also allocates the space that sled's file needs before a write.
+//! Manages disk space. This module owns the *ballast*: a file without data that reserves space, and is truncated when
+//! work must continue on a full disk. It also preallocates the space that sled's file needs before a write.
 
 use std::fs::{self, OpenOptions};
 use std::io;
@@ -16,40 +16,44 @@ use super::Engine;
 use super::database::SEGMENT_BYTES;
 use crate::base::system;
 
-/// Size of the ballast: 20 MiB for store batches, 20 MiB for compaction and cleaner, 8 MiB to open the database.
+/// Full size of the ballast (the reserve file): 20 MiB for store batches, 20 MiB for compaction and the cleaner, and 8
+/// MiB to open the database.
 const BALLAST_BYTES: u64 = 48 << 20;
-/// With less ballast than this, writes that only fill the disk further are refused.
+/// If the ballast is smaller than this and cannot grow, writes that would only fill the disk further are rejected.
 const LOW_BYTES: u64 = 36 << 20;
-/// Reserved to open the database. This completes the last segment of sled (4 MiB) and writes its page
-/// table to a new file.
+/// Ballast reserved for opening the database, when sled completes its last segment (4 MiB) and writes its page table to
+/// a new file.
 pub(super) const OPENING_BYTES: u64 = 8 << 20;
-/// Also reserved for a compaction. If waiting store batches used up this space, nothing could free it again.
+/// Space in the ballast (the reserve file) that store batches must leave for compaction. If they could use it up,
+/// nothing could free space again.
 const COMPACTION_BYTES: u64 = 20 << 20;
-/// The part of that which a compaction leaves to the cleaner: for one step, and for two more segments of sled.
+/// The part of `COMPACTION_BYTES` that a compaction leaves to the cleaner: enough for one step and two more sled
+/// segments.
 const CLEANER_BYTES: u64 = 12 << 20;
-/// With less free space, store batches and slices of a compaction must be small enough for the ballast.
+/// Below this much free space, the disk is nearly full: store batches and compaction steps must be small enough to fit
+/// into the ballast.
 pub(super) const NEARLY_FULL_BYTES: u64 = 256 << 20;
-/// Bytes by which sled's file may grow for each byte that is written. The highest measured value is 3.2
+/// Maximum growth of sled's file per byte written. The highest measured value is 3.2
 /// (`tests::the_file_of_sled_stays_in_its_allocated_space`).
 const PER_BYTE_PUT: u64 = 4;
-/// The same for each byte that is removed. The highest measured value is 1.5.
+/// Maximum growth of sled's file per byte removed. The highest measured value is 1.5.
 const PER_BYTE_REMOVED: u64 = 2;
 
-/// Work that may use the ballast.
+/// The kind of work that needs disk space, which determines how much of the ballast (the reserve file) it may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BallastShare {
     /// Store batches that were accepted before the disk was found full, and store batches that free space.
     StoreBatch,
     Compaction,
-    /// The copy of a defragmentation. If the database had to be opened, the copy could be removed. But other processes
-    /// might use its space first.
+    /// The new database of a defragmentation. It may not use the reserve for opening: removing the copy would return
+    /// that space, but other processes might take it first.
     Copy,
-    /// Opening the live database, without which nothing works.
+    /// Opening the live database. Everything else depends on it, so it may use the entire ballast.
     Opening,
 }
 
 impl BallastShare {
-    /// Bytes of the ballast that are reserved for other work.
+    /// Returns the bytes of ballast that this kind of work must leave for more important work.
     fn reserved_for_others(self) -> u64 {
         match self {
             Self::StoreBatch => OPENING_BYTES + COMPACTION_BYTES,
@@ -59,10 +63,11 @@ impl BallastShare {
     }
 }
 
-/// The file that reserves disk space.
+/// A file that reserves disk space, and is truncated to free that space on a full disk.
 pub(super) struct Ballast {
     path: PathBuf,
-    /// Whether the file is known to have the space that its length promises. A copy of it may be one large hole.
+    /// Whether the file is known to have disk space allocated for its whole length. After being copied, it may be one
+    /// large hole.
     is_allocated: AtomicBool,
 }
 
@@ -71,12 +76,12 @@ impl Ballast {
         Self { path: directory.join("ballast"), is_allocated: AtomicBool::new(false) }
     }
 
-    /// Size in bytes.
+    /// Returns the ballast file's current size in bytes.
     pub fn size(&self) -> u64 {
         fs::metadata(&self.path).map_or(0, |metadata| metadata.len())
     }
 
-    /// Restores the full size if there is enough disk space.
+    /// Grows the ballast back to its full size if there is enough disk space.
     ///
     /// # Errors
     /// `Full` if the ballast was below `LOW_BYTES` and cannot grow. I/O errors.
@@ -92,7 +97,7 @@ impl Ballast {
         }
     }
 
-    /// Releases up to `bytes` of the ballast for this work. Returns the number of released bytes.
+    /// Shrinks the ballast by up to `bytes`, as far as `share` allows. Returns the number of bytes released.
     ///
     /// # Errors
     /// I/O errors.
@@ -105,10 +110,10 @@ impl Ballast {
         Ok(released)
     }
 
-    /// Checks that enough is left to reopen the database if the next write fails.
+    /// Checks that enough ballast is left to reopen the database if the next write fails.
     ///
     /// # Errors
-    /// `Full` if it is not enough.
+    /// `Full` if too little is left.
     pub fn check(&self, share: BallastShare) -> Result<(), Error> {
         if self.size() < share.reserved_for_others().min(OPENING_BYTES) {
             return Err(Error::Full { path: self.path.display().to_string() });
@@ -116,8 +121,9 @@ impl Ballast {
         Ok(())
     }
 
-    /// Prepares a file that this process has not written. On btrfs it may be a single extent, or share its space with
-    /// a copy. So it is emptied there, if there is space to create it again.
+    /// Ensures that a ballast file that this process did not write really reserves its space. On btrfs, the file may be
+    /// a single extent or share its space with a copy, so truncating it might free nothing. There, it is emptied for
+    /// the caller to refill, if there is enough space for that.
     fn ensure_allocated(&self) -> io::Result<()> {
         let file = private_file().open(&self.path)?;
         if system::is_on_btrfs(&file) && check_available(&self.path, 2 * BALLAST_BYTES).is_ok() {
@@ -132,10 +138,10 @@ impl Ballast {
         }
         let resize = || -> io::Result<()> {
             let file = private_file().open(&self.path)?;
-            // The space is allocated before the length is set. If the process ends in between, the file still has all
-            // the space that its length promises.
+            // Allocate the space before setting the length, so that a crash in between cannot leave a file that is
+            // longer than its allocated space.
             let allocated = if bytes > size { occupy(&file, size, bytes) } else { Ok(()) };
-            // After a failure, this frees the part that could be allocated.
+            // If the allocation failed, restoring the old length frees the part that was allocated.
             file.set_len(if allocated.is_ok() { bytes } else { size })?;
             allocated
         };
@@ -144,11 +150,12 @@ impl Ballast {
 }
 
 impl Engine {
-    /// The bytes of free space and ballast that can be used up before the cleaner lacks the room to work.
+    /// Returns how much free space and ballast can be used up before the cleaner has too little space to work.
     pub fn spare_bytes(&self) -> u64 {
         let stats = rustix::fs::statvfs(&self.directory).ok().filter(|stats| stats.f_blocks > 0);
         let mut free = stats.map_or(u64::MAX, |stats| stats.f_bavail.saturating_mul(stats.f_frsize));
-        // Under a user's disk quota, the file system reports space that this process does not get.
+        // Under a per-user disk quota, the file system reports free space that this process cannot use. A failed refill
+        // reveals that.
         if free > BALLAST_BYTES && self.ballast.size() < LOW_BYTES && self.ballast.refill().is_err() {
             free = 0;
         }
@@ -156,8 +163,8 @@ impl Engine {
     }
 }
 
-/// Makes a file take disk space through `end`. It has that space before `from`. Where space cannot be allocated, it is
-/// filled with random bytes, which no file system can compress.
+/// Makes a file occupy disk space up to `end`, assuming that it already does up to `from`. If allocating has no effect,
+/// the range is filled with random bytes, which no file system can compress.
 fn occupy(file: &fs::File, from: u64, end: u64) -> io::Result<()> {
     const CHUNK_BYTES: usize = 1 << 20;
     let has_space = || file.metadata().map(|metadata| metadata.blocks() * 512 >= end);
@@ -175,7 +182,7 @@ fn occupy(file: &fs::File, from: u64, end: u64) -> io::Result<()> {
     file.sync_data()
 }
 
-/// Runs `attempt`. While the disk is too full for it, some ballast is released and `attempt` runs again.
+/// Runs `attempt`. Whenever it fails with `Full`, releases more ballast and retries, until `share` allows no more.
 pub(super) fn with_ballast<T>(
     ballast: &Ballast,
     share: BallastShare,
@@ -189,15 +196,15 @@ pub(super) fn with_ballast<T>(
     }
 }
 
-/// Bytes by which sled's file may grow when `put` bytes are written and `removed` bytes are removed. It
-/// grows by whole segments.
+/// Returns how much sled's file may grow when `put` bytes are written and `removed` bytes are removed. Includes one
+/// extra segment, because the file grows by whole segments.
 pub(super) fn max_growth(put: u64, removed: u64) -> u64 {
     let bytes = put.saturating_mul(PER_BYTE_PUT).saturating_add(removed.saturating_mul(PER_BYTE_REMOVED));
     bytes.saturating_add(SEGMENT_BYTES)
 }
 
-/// Allocates space after the end of a file. It can then grow by `bytes` even if others fill the disk. Space that was
-/// allocated before is reused. The length of the file stays the same and is returned.
+/// Allocates space past the end of a file, so that it can grow by `bytes` even if other writers fill the disk. Space
+/// that is already allocated counts. Returns the file's length, which is unchanged.
 ///
 /// # Errors
 /// `Full` and I/O errors.
@@ -211,7 +218,7 @@ pub(super) fn preallocate(path: &Path, bytes: u64) -> Result<u64, Error> {
     preallocate().map_err(|source| io_error(path, source))
 }
 
-/// Offset up to which `take` allocates space for a file of this length.
+/// Returns the offset up to which `preallocate` allocates space, for a file of `length` that must grow by `bytes`.
 pub(super) fn allocated_end(length: u64, bytes: u64) -> u64 {
     length.next_multiple_of(SEGMENT_BYTES).saturating_add(bytes)
 }

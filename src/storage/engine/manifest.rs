@@ -1,4 +1,5 @@
-//! The file `CURRENT`, which names the live database of a store. Also owns the names of the directories in a store.
+//! Reads and writes the manifest file `CURRENT`, which holds the number of the store's live database. Also defines the
+//! names of the store's subdirectories.
 
 use std::fs;
 use std::io::ErrorKind::{DirectoryNotEmpty, ResourceBusy};
@@ -12,31 +13,32 @@ use super::super::disk::{fsync_dir, io_error};
 use super::staging::generation;
 use crate::base::whole_file;
 
-/// Name of the file. It is only replaced as a whole.
+/// Name of the manifest file, which identifies the live database. It is only ever replaced atomically.
 pub(super) const CURRENT: &str = "CURRENT";
 const MAGIC: &str = "decklog store 2 ";
 
-/// The directory of a database. It is never renamed, because sled uses its path as long as the database is open.
+/// Returns the directory of database `number`. It is never renamed, because sled uses the path as long as the database
+/// is open.
 pub(super) fn database_path(directory: &Path, number: u64) -> PathBuf {
     directory.join(format!("db-{number}"))
 }
 
-/// The directory for files to which rows refer. All databases of a generation share it.
+/// Returns the directory of the block files. All databases of one generation (a database and its copies) share it.
 pub(super) fn block_files_path(directory: &Path, generation: u64) -> PathBuf {
     directory.join(format!("blocks-{generation}"))
 }
 
-/// The generation to which such a directory belongs.
+/// Parses the generation from the name of a block file directory, `blocks-G`.
 pub(super) fn generation_of_files(path: &Path) -> Option<u64> {
     path.file_name()?.to_str()?.strip_prefix("blocks-")?.parse().ok()
 }
 
-/// The number of a database, from its directory.
+/// Parses the database number from the name of its directory, `db-N`.
 pub(super) fn number_of(path: &Path) -> Option<u64> {
     path.file_name()?.to_str()?.strip_prefix("db-")?.parse().ok()
 }
 
-/// The number of the live database. Returns `None` if the directory has no database yet.
+/// Reads the number of the live database from `CURRENT`. Returns `None` if that file does not exist yet.
 pub(super) fn read_manifest(directory: &Path) -> Result<Option<u64>, Error> {
     let path = directory.join(CURRENT);
     let text = match read_with_retries(&path, || fs::read(&path)) {
@@ -52,21 +54,22 @@ pub(super) fn read_manifest(directory: &Path) -> Result<Option<u64>, Error> {
     }
 }
 
-/// The text of `CURRENT` for a database. Its checksum protects the number: a damaged one could name
-/// another existing database.
+/// Returns the contents of `CURRENT` for database `number`. They include a checksum, because a corrupt number could
+/// point to another existing database.
 pub(super) fn format_manifest(number: u64) -> String {
     format!("{MAGIC}{:08x} {number}\n", checksum::of(&[&number.to_be_bytes()]))
 }
 
-/// The number in a text that `manifest` made. Any other text gives `None`.
+/// Parses the database number from the contents of `CURRENT`. Returns `None` unless they are exactly what
+/// `format_manifest` produces.
 pub(super) fn parse_manifest(text: &[u8]) -> Option<u64> {
     let numbers = str::from_utf8(text).ok()?.strip_prefix(MAGIC)?;
     let number = numbers.trim_end().split(' ').next_back()?.parse().ok()?;
     (format_manifest(number).as_bytes() == text && number < u64::MAX).then_some(number)
 }
 
-/// Refuses a directory without `CURRENT` that holds other files than an unfinished first database. It is
-/// not a new store.
+/// Checks that a directory without `CURRENT` is really a new store. Fails if it holds anything but an unfinished first
+/// database, `lost+found`, or corrupt stores that were moved aside.
 pub(super) fn reject_foreign_files(directory: &Path) -> Result<(), Error> {
     let mut entries = fs::read_dir(directory).map_err(|source| io_error(directory, source))?;
     let unfinished = ["db-1", "CURRENT.new", LOST_AND_FOUND];
@@ -78,11 +81,11 @@ pub(super) fn reject_foreign_files(directory: &Path) -> Result<(), Error> {
     Err(Error::Damaged { place, detail: format!("it holds files, but no {CURRENT}") })
 }
 
-/// Makes a database the live one.
+/// Makes database `number` the live one, by atomically replacing `CURRENT`.
 ///
 /// # Errors
-/// `Io`: the change may have happened, but may not be durable. No database may then be written. `Full`:
-/// nothing has changed.
+/// After `Io`, the change may have happened without being durable, so no database may be written. After `Full`, nothing
+/// has changed.
 pub(super) fn write_manifest(directory: &Path, number: u64) -> Result<(), Error> {
     let path = directory.join(CURRENT);
     let written =
@@ -90,11 +93,11 @@ pub(super) fn write_manifest(directory: &Path, number: u64) -> Result<(), Error>
     written.map_err(|source| io_error(&path, source))
 }
 
-/// Removes unfinished copies and replaced databases, and files of earlier generations. A staged database has a
-/// later generation and is kept.
+/// Removes everything that the live database `number` makes obsolete: unfinished copies, replaced databases, and block
+/// files of earlier generations. A staged database has a later generation and is kept.
 pub(super) fn remove_obsolete(directory: &Path, number: u64) -> Result<(), Error> {
-    // The process that replaced `CURRENT` may have been killed before that was durable. Without this sync, a power cut
-    // could bring back the name of a removed database.
+    // The process that replaced `CURRENT` may have been killed before the change was durable. Without this fsync, a
+    // power failure could bring back a `CURRENT` that points to a removed database.
     fsync_dir(directory).map_err(|source| io_error(directory, source))?;
     for entry in fs::read_dir(directory).map_err(|source| io_error(directory, source))? {
         let path = entry.map_err(|source| io_error(directory, source))?.path();

@@ -1,8 +1,8 @@
-//! Opens the live database. sled takes a damaged record or a failed read for the end of its file, and erases the rest.
-//! So a server lets it recover a `candidate`, which replaces the original before the first write.
+//! Opens the live database. sled treats a corrupt record or a failed read as the end of its file, and erases the rest.
+//! A server therefore lets sled recover a copy (see `candidate`), which replaces the original before the first write.
 //!
-//! A full disk has no room for a candidate, but only writes can free space. The server then verifies a `scratch` copy,
-//! and sled recovers the original before the first write.
+//! A full disk has no space for a candidate, but the store must still open, because only writes can free space. The
+//! server then verifies a temporary copy (see `scratch`), and sled recovers the original before the first write.
 
 use std::fs::{File, TryLockError};
 use std::path::Path;
@@ -25,14 +25,14 @@ use super::row_checksum::{CHECKSUM_MARKER, RowChecksum};
 use super::scratch::ScratchCopy;
 use super::{AppliedRow, Engine, create_database};
 
-/// The copy that is open instead of the live database.
+/// The copy of the database that startup has opened instead of the original, until the first write.
 pub(super) enum StartupCopy {
     Candidate(Candidate),
     Scratch,
 }
 
 impl Engine {
-    /// Opens the live database of a directory in its place. A missing one is created.
+    /// Opens the live database in `directory` in place, or creates it if there is none.
     ///
     /// # Errors
     /// `Damaged`, `Locked`, `Full`, and I/O errors.
@@ -48,8 +48,9 @@ impl Engine {
         Ok(engine)
     }
 
-    /// Like `open`, but existing files stay as they are until `leave_copy`. Without a place for a copy, it is `open`.
-    /// A start reads most rows anyway, so their verification may be left to its first `scan`.
+    /// Opens a copy of the live database, so that the existing files stay unchanged until `promote_copy`. Falls back to
+    /// `open` if no copy can be made. Verification of the rows may be deferred to the first `scan`, because startup
+    /// reads most rows anyway.
     pub fn open_unchanged(directory: &Path, cache_bytes: u64) -> Result<Self, Error> {
         let Some(number) = read_manifest(directory)? else { return Self::open(directory, cache_bytes) };
         let path = database_path(directory, number);
@@ -82,9 +83,10 @@ impl Engine {
         engine.into_live(&path)
     }
 
-    /// After a failed read, a candidate has older rows, or lacks some. The start usually notices that by their sum, or by
-    /// a block file that is too short. But earlier releases kept no sum, or freed blocks by holes, which leave a file's
-    /// length as it is. For their stores, a second recovery must give the same rows.
+    /// Recovers a second copy of the database, and checks that it has the same rows as the first copy (the candidate).
+    /// After a failed read, a candidate may have stale or missing rows. Startup usually detects that through the row
+    /// checksum, or a block file that is too short. But earlier releases kept no checksum, or freed blocks by punching
+    /// holes, which leaves the file length unchanged. Their stores need this check.
     fn confirm_candidate(&self, original: &Path) -> Result<(), Error> {
         self.verify_candidate(&[], &mut |_, _| Ok(()))?;
         let copy = ScratchCopy::create(original, ReadFrom::Cache, &|| ());
@@ -97,8 +99,8 @@ impl Engine {
         }
     }
 
-    /// Verifies the rows of a candidate, and visits those with `prefix` on the way. Returns `false`, and visits nothing,
-    /// if they are verified already.
+    /// Verifies the rows of the copy that startup opened, and visits those that start with `prefix` in the same pass.
+    /// Returns `false` without visiting anything if no verification is pending.
     pub(super) fn verify_candidate(&self, prefix: &[u8], visit: &mut VisitRow<'_>) -> Result<bool, Error> {
         let Some(original) = self.unverified.lock().clone() else { return Ok(false) };
         let mut visited = Ok(());
@@ -107,7 +109,8 @@ impl Engine {
                 visited = visit(key, value);
             }
         };
-        // Wrong rows may also make `visit` fail, so their error comes first. sled may write a page when it reads it.
+        // Corrupt rows may also make `visit` fail, so a verification error takes precedence. This runs as a write,
+        // because sled may write a page when it reads it.
         let checksum = self
             .live
             .load_full()
@@ -118,10 +121,11 @@ impl Engine {
         visited.map(|()| true)
     }
 
-    /// Makes the open database the live one, if it is a copy. Must succeed before the first write.
+    /// Switches from the copy that startup opened to a writable live database. A candidate becomes the live database; a
+    /// scratch copy is replaced by opening the original. Must succeed before the first write.
     ///
     /// # Errors
-    /// `Full`: readers keep the copy, and the call can be repeated. `Damaged` and I/O errors.
+    /// `Full`, after which readers keep using the copy and the call can be retried. `Damaged` and I/O errors.
     pub fn promote_copy(&self) -> Result<(), Error> {
         self.verify_candidate(&[], &mut |_, _| Ok(()))?;
         let mut writing = self.writing.lock();
@@ -146,7 +150,8 @@ impl Engine {
         Ok(())
     }
 
-    /// `place` is the database that `CURRENT` names.
+    /// Marks the engine as live, and checks that the applied entry's row exists. `original` is the database that
+    /// `CURRENT` points to, for error messages.
     fn into_live(self, original: &Path) -> Result<Self, Error> {
         self.mark_live();
         if self.get(AppliedRow::KEY).map_err(|error| attribute_to_original(original, error))?.is_none() {
@@ -163,7 +168,8 @@ impl Engine {
     }
 }
 
-/// Whether a file in this folder may have a hole. The system counts the end of a file as one, unless the file is empty.
+/// Checks whether any file in `directory` may have a hole. `SEEK_HOLE` treats the end of a non-empty file as a hole, so
+/// only an earlier offset counts.
 fn has_holes(directory: &Path) -> bool {
     let has_hole = |name: &String| -> std::io::Result<bool> {
         let file = File::open(directory.join(name))?;
@@ -189,7 +195,7 @@ fn open_in_place(
     cache_bytes: u64,
 ) -> Result<(LiveDatabase, RowChecksum), Error> {
     let path = database_path(directory, number);
-    // If `CURRENT` is outdated, another database is the only one.
+    // Check before removing anything: if `CURRENT` is outdated, another database holds the only copy of the data.
     check_present(&path)?;
     // Unfinished databases are removed first, because the live one may need their disk space.
     remove_obsolete(directory, number)?;
@@ -198,8 +204,8 @@ fn open_in_place(
     Ok((LiveDatabase::new(database, number), checksum))
 }
 
-/// Creates the first database of a directory. `CURRENT` names it only when it is complete. If a named database is
-/// missing, it was therefore removed.
+/// Creates a store's first database. `CURRENT` is written only after the database is complete, so if `CURRENT` points
+/// to a missing database, someone has removed it.
 fn create(directory: &Path) -> Result<(LiveDatabase, RowChecksum), Error> {
     const FIRST: u64 = 1;
     reject_foreign_files(directory)?;

@@ -1,5 +1,6 @@
-//! sled panics on some damaged files. During a call of sled, a panic becomes an error. Any other panic ends the
-//! process, by the hook that `process` sets. That hook asks this module.
+//! Turns panics inside sled calls into errors, because sled panics on some corrupt files. Any other panic terminates
+//! the process, through the panic hook in `server/process.rs`. That hook calls `are_caught_here` to distinguish the two
+//! cases.
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -12,16 +13,18 @@ thread_local! {
     static CAUGHT: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Number of databases that are being opened. Meanwhile, sled also reads damaged files on its own threads.
+/// Number of databases that are being opened. While opening, sled also reads possibly corrupt files on its own threads.
 static OPENING: AtomicUsize = AtomicUsize::new(0);
 
-/// Whether a panic of this thread is caught and returned as an error.
+/// Checks whether a panic on the current thread would be returned as an error, so the panic hook must not terminate the
+/// process.
 pub fn are_caught_here() -> bool {
     let is_sled_thread = std::thread::current().name().is_some_and(|name| name.starts_with("sled-io"));
     CAUGHT.get() || (is_sled_thread && OPENING.load(Ordering::Acquire) > 0)
 }
 
-/// Opens a database. Meanwhile, a panic on a thread of the engine does not end the process.
+/// Runs `open` and turns a panic into an error. While it runs, a panic on one of sled's own threads does not terminate
+/// the process either.
 ///
 /// # Errors
 /// `Damaged` after a panic.
@@ -32,10 +35,10 @@ pub(super) fn catch_open_panic<T>(path: &Path, open: impl FnOnce() -> T) -> Resu
     opened
 }
 
-/// Runs a call of the engine.
+/// Runs a sled call and turns a panic into an error.
 ///
 /// # Errors
-/// `Damaged` after a panic: the files differ from what the engine wrote.
+/// `Damaged` after a panic, which indicates that the files differ from what sled wrote.
 pub(super) fn catch_panic<T>(path: &Path, call: impl FnOnce() -> T) -> Result<T, Error> {
     let before = CAUGHT.replace(true);
     let result = catch_unwind(AssertUnwindSafe(call));

@@ -1,6 +1,6 @@
-//! A retired database: a defragmentation has replaced it and removed its name. This module closes it after its last
-//! reader, and then frees the space of its file in pieces. All at once could keep the device busy for so long that
-//! flushes of the log wait. The contents of the file are never read.
+//! Disposes of a *retired* database: one that a defragmentation has replaced and unlinked. This module closes it after
+//! its last reader has finished, and then truncates its file in chunks. Freeing all the space at once could keep the
+//! device busy long enough to delay WAL fsyncs. The file's contents are never read.
 
 use std::fs::File;
 use std::path::Path;
@@ -11,30 +11,31 @@ use rustix::fs::{FlockOperation, flock};
 
 use super::database::LiveDatabase;
 
-/// Bytes that a device frees in about half a millisecond. With the mount option `discard`, a flush was delayed by 203
-/// ms when 600 MB were removed at once. In pieces, the delay was 11 ms at most.
+/// Minimum bytes freed per step, which takes a device about half a millisecond. With the mount option `discard`,
+/// removing 600 MB at once delayed an fsync by 203 ms. In chunks, the delay was at most 11 ms.
 const MIN_CHUNK_BYTES: u64 = 512 << 10;
-/// The caller pauses after each piece, and a client waits for the end. A larger file is therefore freed
-/// in larger pieces.
+/// Maximum number of steps to free a file, so a larger file gets larger chunks. The caller pauses after each step,
+/// while a client waits for the defragmentation to finish.
 const MAX_CHUNKS: u64 = 256;
-/// The longest wait for readers of the database, and then for sled's threads to close the file. After that, the last
-/// user frees the space.
+/// Maximum time to wait for the old database's readers, and then again for sled's threads to close its file. After a
+/// timeout, the space is freed by whoever closes the file last.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// When this is dropped, the rest of the space is freed at once.
+/// A database that a defragmentation has replaced, and whose space is being freed gradually. Dropping it frees the
+/// remaining space at once.
 pub(super) struct RetiredDatabase {
     live: Option<Arc<LiveDatabase>>,
-    /// `None` if the file could not be opened. Its space is then freed at once.
+    /// sled's main file, or `None` if it could not be opened. In that case, its space is freed all at once.
     file: Option<File>,
-    /// Bytes that are left of the file.
+    /// The file's remaining length.
     bytes: u64,
-    /// Bytes to free per call.
+    /// Bytes to free in each call of `free_chunk`.
     chunk_bytes: u64,
     deadline: Instant,
 }
 
 impl RetiredDatabase {
-    /// Must be called after the database was replaced, and before its name is removed.
+    /// Takes over a database that has been replaced. Must be called before its directory is removed.
     pub fn new(live: Arc<LiveDatabase>, database: &Path) -> Self {
         let open = || {
             let file = File::options().write(true).open(database.join("db"))?;
@@ -53,7 +54,8 @@ impl RetiredDatabase {
         retired
     }
 
-    /// Closes the database, or frees a piece of its file, once it is unused. Returns `true` if it must be called again.
+    /// Closes the database once it is unused, and then frees one chunk of its file per call. Returns `true` if it must
+    /// be called again.
     pub fn free_chunk(&mut self) -> bool {
         if !self.close() {
             return true;
@@ -71,8 +73,9 @@ impl RetiredDatabase {
             && self.bytes > 0
     }
 
-    /// Closes the database once no reader uses it. Otherwise its last reader would close it: sled then syncs the file
-    /// and frees hundreds of MiB. That would stall a reader or `apply`.
+    /// Closes the database if no reader uses it or the wait has timed out, and returns whether it is released. Waiting
+    /// keeps the last reader from closing it: sled then fsyncs the file and frees hundreds of MiB, which would stall
+    /// that reader or `apply`.
     fn close(&mut self) -> bool {
         let Some(live) = &self.live else {
             return true;

@@ -1,9 +1,11 @@
-//! The sum over all rows, which each batch updates in a row of its own. After a damaged record, sled skips the rest of
-//! that segment without a word, and continues with later ones. So the applied entry alone does not prove the other rows.
+//! The checksum over all database rows, which is stored in its own row and updated by every batch. After a corrupt
+//! record, sled silently skips the rest of that segment and continues with later ones. An intact applied entry
+//! therefore does not prove that the other rows are intact.
 //!
-//! Earlier releases write rows without updating the sum. It therefore binds only while the database has the empty file
-//! `MARK`. They all remove that file before they open the database, because its name is like that of an unfinished file
-//! of sled. Without the mark, the rows are taken as they are, and the next batch brings sum and mark back.
+//! Earlier releases write rows without updating the checksum, so it is enforced only while the database contains the
+//! empty file `CHECKSUM_MARKER`. All those releases remove that file before opening the database, because its name
+//! looks like that of an unfinished sled file. Without the marker, the rows are accepted as they are, and the next
+//! batch restores the checksum and the marker.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -14,19 +16,19 @@ use super::super::disk::{io_error, private_file};
 use super::super::row_batch::RowBatch;
 use super::database::{retry_failed_read, sled_error};
 
-/// The key of the row. It shares a page of sled with the applied entry, which each batch writes anyway.
+/// The key of the checksum's row. It shares a sled page with the applied entry, which every batch writes anyway.
 pub(super) const KEY: &[u8] = b"as";
 pub(super) const CHECKSUM_MARKER: &str = "rows-are-summed.generating";
 
-/// The wrapping sum of the hashes of all other rows.
+/// An order-independent checksum of the database: the wrapping sum of the hashes of all rows except its own.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct RowChecksum(u64);
 
 impl RowChecksum {
-    /// Reads all rows of the database in `path`, and shows each to `visit`.
+    /// Reads all rows of the database in `path`, passes each to `visit`, and returns their checksum.
     ///
     /// # Errors
-    /// `Damaged` unless they are the rows that its last batch has left. I/O errors.
+    /// `Damaged` if the checksum is enforced and differs from the one that the last batch stored. I/O errors.
     pub fn verified(db: &sled::Db, path: &Path, mut visit: impl FnMut(&[u8], &[u8])) -> Result<Self, Error> {
         let (mut sum, mut stored) = (Self::default(), None);
         for row in db.iter() {
@@ -46,10 +48,10 @@ impl RowChecksum {
         Ok(sum)
     }
 
-    /// The sum after a batch that is not written yet.
+    /// Computes the checksum that the database will have after `batch`. Must be called before the batch is written.
     pub fn after_batch(self, db: &sled::Db, batch: &RowBatch) -> sled::Result<Self> {
         let (mut sum, mut seen) = (self.0, HashSet::with_capacity(batch.rows.len()));
-        // Only the last write of a key counts.
+        // Only the last write to each key counts.
         for (key, value) in batch.rows.iter().rev().filter(|(key, _)| seen.insert(key)) {
             let before = retry_failed_read(db, || db.get(key))?;
             sum = sum.wrapping_sub(before.map_or(0, |before| hash(key, &before)));
@@ -63,13 +65,15 @@ impl RowChecksum {
     }
 }
 
-/// Makes the sum of a database binding. Its row must be right and durable. Returns whether that has succeeded.
+/// Creates the marker file that makes startup enforce the row checksum, and returns whether that succeeded. The stored
+/// checksum must be correct and durable.
 pub(super) fn create_marker(path: &Path) -> bool {
     let marked = private_file().open(path.join(CHECKSUM_MARKER));
     marked.inspect_err(|error| tracing::debug!(%error, "the next flush marks the sum of the rows")).is_ok()
 }
 
-/// A value begins with its checksum, which each read verifies.
+/// Hashes a row from its key and its value's leading checksum. The rest of the value can be skipped, because every read
+/// verifies it against that checksum.
 fn hash(key: &[u8], value: &[u8]) -> u64 {
     let value_checksum = value.first_chunk::<CHECKSUM_BYTES>().map_or(0, |bytes| u32::from_le_bytes(*bytes));
     checksum::mix_bits(u64::from(checksum::of(&[key])) << 32 | u64::from(value_checksum))

@@ -1,4 +1,5 @@
-//! Reads the rows of a damaged store. It opens copies of the databases, because sled writes when it opens one.
+//! Reads the database rows of a corrupt store for `decklog rescue`. It opens copies of the databases, because sled
+//! writes to a database when opening it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,33 +17,35 @@ use super::{AppliedRow, row_checksum};
 use crate::base::ids::LogPosition;
 
 const CACHE_BYTES: u64 = 32 << 20;
-/// The beginnings of the names that each attempt leaves out. Without its settings or its page table, sled makes new ones.
+/// For each attempt to open a database, the name prefixes of the files that are left out of the copy. sled recreates
+/// missing settings (`conf`) and page tables (`snap.`).
 const ATTEMPTS: [&[&str]; 3] = [&[], &["conf"], &["conf", "snap."]];
 
-/// Whether the rows are exactly those of their applied entry.
+/// How certain it is that the salvaged rows are exactly the state at their applied entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum RowProof {
     #[default]
     Unproven,
-    /// An earlier release has left no sum. A start would trust these rows.
+    /// The rows have no matching checksum because an earlier release wrote them, but a normal startup would trust them.
     NoChecksum,
     Checksummed,
 }
 
-/// The rows of the best database in a store. There are none if no database opens.
+/// The rows of the most usable database in a corrupt store. Empty if no database can be opened.
 #[derive(Default)]
 pub(crate) struct SalvagedRows {
     pub applied: LogPosition,
     pub proof: RowProof,
-    /// One line for each failed attempt.
+    /// One message for each error encountered while reading the databases.
     pub damage: Vec<String>,
     pub(in crate::storage) rows: RowMap,
-    /// The folder of the block files.
+    /// The directory of the block files that the rows reference.
     pub(in crate::storage) files: PathBuf,
 }
 
 impl SalvagedRows {
-    /// Prefers the live database, unless it ends before entry `needed`. The copies are made in `scratch`.
+    /// Reads the best database in `store`, working on copies in `scratch`. Prefers the live database, unless its rows
+    /// cannot be trusted or its applied index is below `min_applied`.
     ///
     /// # Errors
     /// I/O errors in `scratch`.
@@ -80,7 +83,7 @@ impl SalvagedRows {
         Ok(Self { damage, ..best })
     }
 
-    /// The rows of the small tables, without those whose checksum is wrong.
+    /// Returns the rows of the small tables, skipping those with a wrong checksum.
     pub fn tables(&self) -> Vec<TableWrite> {
         let mut found = Vec::new();
         for table in [Table::Meta, Table::Lease, Table::Alarm, Table::Member, Table::Auth] {
@@ -96,19 +99,21 @@ impl SalvagedRows {
         found
     }
 
-    /// Higher is better. The first part says that no better rows are needed.
+    /// Returns a sort key for salvage attempts; higher is better. The first element is `true` if the rows are good
+    /// enough to stop searching.
     fn rank(&self, min_applied: u64) -> (bool, u64, usize) {
         let applied = self.applied.index.0;
         (self.proof != RowProof::Unproven && applied >= min_applied, applied, self.rows.len())
     }
 
-    /// After an error, the rows so far stay. `is_as_at_start`: a start would open the same files.
+    /// Loads the rows from the database in `copy`. After an error, the rows read so far are kept. `matches_startup`
+    /// says that a normal startup would open exactly these files.
     fn load(&mut self, copy: &Path, matches_startup: bool) -> Result<(), Error> {
         let database = Database::create_unsynced(copy, CACHE_BYTES)?;
         let mut add = |row: sled::Result<(sled::IVec, sled::IVec)>| {
             row.map(|(key, value)| drop(self.rows.insert(key.to_vec(), Bytes::copy_from_slice(&value))))
         };
-        // The rows after a damaged page can be reached from the other end.
+        // If iteration stops at a corrupt page, iterate backwards to reach the rows after it.
         let read = database
             .write(|db| db.iter().try_for_each(&mut add))
             .inspect_err(|_| drop(database.write(|db| db.iter().rev().try_for_each(&mut add))));
@@ -132,7 +137,8 @@ impl SalvagedRows {
     }
 }
 
-/// Returns whether all bytes could be read.
+/// Copies a database's files, except those whose names start with a prefix in `omitted`. Appends read errors to
+/// `damage`, and returns whether there were none.
 fn copy_database(from: &Path, to: &Path, omitted: &[&str], damage: &mut Vec<String>) -> Result<bool, Error> {
     make_directory(to).map_err(|source| io_error(to, source))?;
     let before = damage.len();

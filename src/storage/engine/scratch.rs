@@ -1,9 +1,10 @@
-//! Scratch copies of a database. sled cannot open files without rewriting them, and after a damaged record it erases
-//! the later ones. So the daily verification opens such a copy, and so does a start without room for a `candidate`.
+//! Makes *scratch* copies: temporary copies of a database, used to verify it. sled cannot open files without rewriting
+//! them, and erases everything after a corrupt record. The daily verification therefore opens a scratch copy, and so
+//! does a startup that has no disk space for a `candidate`.
 //!
-//! The copy of the large file has no name, and is in memory if it fits. It then needs no disk space and no sync, and
-//! ends with the process. A private folder has a link to it, and copies of the small files. Only Linux has such
-//! links, so elsewhere the large file is in that folder, too.
+//! The copy of sled's main file is anonymous, and is in memory if it fits. It then needs no disk space or fsync, and
+//! disappears when the process exits. A private directory holds a symbolic link to it, and copies of sled's small
+//! files. Only Linux can link to an open file, so on other systems the main file is stored in that directory too.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind};
@@ -18,21 +19,22 @@ use super::database::is_unfinished;
 use super::disk_space::{NEARLY_FULL_BYTES, check_available};
 use crate::base::{memory, system};
 
-/// A copy may take one byte in this many of the memory. A larger one goes to the disk of the store.
+/// A copy is kept in memory if it is at most the memory limit divided by this number. A larger one goes to the store's
+/// disk.
 const MEMORY_DIVISOR: u64 = 8;
 pub(super) const CHUNK_BYTES: usize = 1 << 20;
 
-/// Dropping it frees the copy.
+/// A temporary copy of a database. Dropping it frees the copy's space and removes its files.
 pub(super) struct ScratchCopy {
     pub directory: PathBuf,
     file: File,
 }
 
 impl ScratchCopy {
-    /// Copies the database in `path`, which nobody may write meanwhile.
+    /// Copies the database in `path`, which must not be written during the call.
     ///
     /// # Errors
-    /// `Damaged` if it is unreadable. Other errors say nothing about the database.
+    /// `Damaged` if the database is unreadable. Other errors say nothing about the database.
     pub fn create(path: &Path, from: ReadFrom, on_progress: &dyn Fn()) -> Result<Self, Error> {
         let source = SourceFile::open(&path.join("db"), from)?;
         let length = source.length()?;
@@ -59,7 +61,7 @@ impl ScratchCopy {
 
 impl Drop for ScratchCopy {
     fn drop(&mut self) {
-        // The threads of sled may keep the file open for a while.
+        // Truncate the file to free its space, because sled's threads may keep it open for a while.
         if let Err(error) = self.file.set_len(0).and(remove_scratch_dir(&self.directory)) {
             tracing::warn!(%error, path = %self.directory.display(), "cannot remove a scratch copy");
         }
@@ -70,19 +72,20 @@ fn fits_in_memory(bytes: u64) -> bool {
     bytes <= memory::limit().map_or_else(available_memory, |limit| limit as u64) / MEMORY_DIVISOR
 }
 
-/// Creates an empty file on the file system of `path`, which then is reached only by `link`.
+/// Creates an empty file at `path`, and then makes it reachable only through `link`.
 fn file_on_disk(path: &Path, link: &Path) -> io::Result<File> {
     let file = private_file().truncate(true).open(path)?;
     if link_to(&file, link)? { fs::remove_file(path) } else { fs::rename(path, link) }?;
     Ok(file)
 }
 
-/// Returns `false` if the system has no links to open files.
+/// Creates a symbolic link to an open file. Returns `false` if the OS does not support that.
 fn link_to(file: &File, link: &Path) -> io::Result<bool> {
     system::path_of_open_file(file.as_fd()).map_or(Ok(false), |target| symlink(target, link).map(|()| true))
 }
 
-/// Also removes the folders that killed processes have left for this store.
+/// Creates a private directory for a scratch copy, in a memory file system if possible. Also removes those that killed
+/// processes have left for this store.
 fn make_scratch_dir(database: &Path) -> io::Result<PathBuf> {
     let store = database.parent().unwrap_or(database);
     let metadata = fs::metadata(store)?;

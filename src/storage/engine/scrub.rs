@@ -1,5 +1,5 @@
-//! Verifies the rows as the device has them, by opening a scratch copy. If they are damaged there, the
-//! caches may hold the last sound copy. So a defragmentation writes them again.
+//! Verifies the database rows on the device by opening a scratch (temporary) copy. If they are corrupt there, the
+//! caches may hold the last intact version, so a defragmentation rewrites them.
 
 use std::fs;
 
@@ -13,14 +13,16 @@ use super::scratch::ScratchCopy;
 const SLICE_BYTES: u64 = 1 << 20;
 
 impl Engine {
-    /// See `Store::scrub_rows`. All batches must be flushed.
+    /// Verifies the rows on the device, and rewrites them if they are corrupt; see `Store::scrub_rows`. All batches
+    /// must be flushed.
     pub fn scrub(&self, on_progress: &dyn Fn()) -> Result<bool, Error> {
         let verified = self.copy_rows(on_progress)();
         let Err(damage) = &verified else { return verified };
         tracing::error!(%damage, "rewriting the store's rows from memory; check the disk");
         let rewritten = self.rewrite(on_progress);
         if matches!(rewritten, Err(Error::Damaged { .. })) {
-            // The process ends. The next start must find the damage, so that it replaces the store.
+            // The process is about to exit. Drop the page cache so that the next startup finds the corruption too, and
+            // replaces the store.
             let files = fs::read_dir(database_path(&self.directory, self.live.load().number));
             files.into_iter().flatten().flatten().for_each(|file| drop_page_cache(&file.path()));
         }
@@ -34,7 +36,8 @@ impl Engine {
         self.copy_rows(on_progress)()
     }
 
-    /// See `Store::copy_rows`. All batches must be flushed.
+    /// Copies the database from the device, and returns a check that verifies the copy; see `Store::copy_rows`. All
+    /// batches must be flushed.
     pub fn copy_rows(&self, on_progress: &dyn Fn()) -> RowCheck {
         let writing = self.writing.lock();
         let path = database_path(&self.directory, self.live.load().number);

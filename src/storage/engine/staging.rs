@@ -1,6 +1,6 @@
-//! Staged stores. A snapshot from another member is written to a new database while the live one stays
-//! in use. When the log has recorded the snapshot, the new database replaces the live one. This module
-//! owns the numbers of staged databases.
+//! Manages *staged* databases. A snapshot from another member is written to a new, staged database while the live one
+//! stays in use. Once the WAL has recorded the snapshot, the staged database replaces the live one. This module assigns
+//! the numbers of staged databases.
 
 use std::fs;
 use std::path::Path;
@@ -13,8 +13,9 @@ use super::manifest::{
 };
 use super::{Engine, create_database};
 
-/// The number of database numbers in a generation. Databases of one generation are copies of each other, made by
-/// starts and defragmentations. A received snapshot begins the next generation, so that it is never mistaken for a copy.
+/// Database numbers are divided into *generations* of this size. The databases of one generation are copies of each
+/// other, made by startups and defragmentations. A received snapshot starts the next generation, so that it is never
+/// mistaken for a copy.
 const GENERATION_SIZE: u64 = 1 << 32;
 
 pub(super) fn generation(number: u64) -> u64 {
@@ -22,7 +23,7 @@ pub(super) fn generation(number: u64) -> u64 {
 }
 
 impl Engine {
-    /// Creates an empty staged database. An earlier one is removed.
+    /// Creates an empty staged database, after removing any earlier staged one.
     pub fn create_staged(directory: &Path, cache_bytes: u64) -> Result<Self, Error> {
         let current = live_number(directory)?;
         remove_staged(directory, current)?;
@@ -50,7 +51,7 @@ impl Engine {
         remove_staged(directory, live_number(directory)?)
     }
 
-    /// Makes this database the live one.
+    /// Makes this database the live one, and removes the one that it replaces. Does nothing if it is already live.
     pub fn activate(&self) -> Result<(), Error> {
         let number = self.live.load().number;
         if live_number(&self.directory)? == number {
@@ -79,7 +80,8 @@ fn live_number(directory: &Path) -> Result<u64, Error> {
     read_manifest(directory)?.ok_or_else(|| damaged(directory, "it has no live database".to_owned()))
 }
 
-/// Numbers of the staged databases, in ascending order. Their generation is later than that of the live one.
+/// Returns the numbers of the staged databases in ascending order. A database is staged if its generation is later than
+/// that of the live database, `current`.
 fn staged_numbers(directory: &Path, current: u64) -> Result<Vec<u64>, Error> {
     let mut numbers = Vec::new();
     for entry in fs::read_dir(directory).map_err(|source| io_error(directory, source))? {
@@ -97,7 +99,7 @@ fn remove_staged(directory: &Path, current: u64) -> Result<(), Error> {
     Ok(())
 }
 
-/// Removes a staged database with its other files, which no other database shares.
+/// Removes a staged database and its block files, which no other database shares.
 fn remove_database(directory: &Path, number: u64) -> Result<(), Error> {
     let files = block_files_path(directory, generation(number));
     if files.exists() {

@@ -1,4 +1,4 @@
-//! The decoders of the engine, and databases that are replaced. Also functions that the tests of the store use.
+//! Tests the engine's decoders and the replacement of databases. Also provides helpers for the store's tests.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use crate::base::ids::{LogIndex, LogPosition, Term};
 use crate::storage::checksum;
 use crate::storage::salvage::list_names;
 
-/// Closes the database like a reopening that found too little space.
+/// Leaves the database closed, as if reopening it had failed for lack of space.
 pub fn close(engine: &Engine) {
     let full = || Err(Error::Full { path: String::new() });
     assert!(engine.live.load().reopen(full, || ()).is_err());
@@ -60,7 +60,7 @@ proptest! {
     }
 }
 
-/// When a database is closed, sled syncs its file and frees hundreds of MiB. A reader must not wait for that.
+/// When a database is closed, sled fsyncs its file and frees hundreds of MiB. A reader must not wait for that.
 #[test]
 fn a_replaced_database_is_not_closed_by_a_reader() {
     let directory = tempfile::tempdir().expect("a directory");
@@ -95,7 +95,7 @@ fn write_rows(engine: &Engine) {
     engine.apply(&rows, BallastShare::StoreBatch, || ()).and_then(|()| engine.flush()).expect("written");
 }
 
-/// Stores on disk have this form.
+/// Existing stores contain the checksum in this encoding, so it must never change.
 #[test]
 fn the_row_checksum_format_is_stable() {
     let directory = tempfile::tempdir().expect("a directory");
@@ -127,7 +127,7 @@ fn a_stale_missing_or_resurrected_row_is_corruption() {
     }
 }
 
-/// The single write stands for the first half of a batch.
+/// The single write in this test simulates the first half of a failed batch.
 #[test]
 fn an_abandoned_database_is_never_flushed() {
     let [directory, copy] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
@@ -138,7 +138,7 @@ fn an_abandoned_database_is_never_flushed() {
     live.abandon();
     assert!(engine.flush().is_err());
     drop((engine, live));
-    // The database stays locked.
+    // The abandoned database stays locked, so open a copy of it.
     let copied = std::process::Command::new("cp")
         .arg("-R")
         .arg(directory.path())
@@ -179,7 +179,8 @@ fn only_an_accepted_startup_replaces_the_database() {
     assert!(reopen(directory).expect("the sum is right").get(b"t2").expect("read").is_some());
 }
 
-/// Which damage makes sled panic depends on the layout of its pages. So here the visitor panics, inside the same call.
+/// Which corruption makes sled panic depends on its page layout, so this test panics in the visitor instead, which runs
+/// inside the same sled call.
 #[test]
 fn a_panic_in_a_candidate_reports_the_original_path() {
     let directory = tempfile::tempdir().expect("a directory");

@@ -1,6 +1,7 @@
-//! The cleaner, which alone frees the space of block files. A compaction only turns their bytes into *dead* ones, which
-//! no row names. While there are more of these than `Goal` allows, the cleaner empties one file at a time, the emptiest
-//! first. Its steps run on the writing thread between batches, so nothing changes a block while it is copied.
+//! The *cleaner*, the only code that frees space in block files. A compaction only makes bytes *dead*, meaning that no
+//! row references them. While there are more dead bytes than the `Goal` allows, the cleaner empties one file at a time,
+//! starting with the one that has the least live data to copy per byte freed. Its steps run on the writer thread
+//! between batches, so no block changes while it is being copied.
 
 use std::collections::BTreeMap;
 
@@ -12,28 +13,29 @@ use super::commit::{StoreWriter, WriteState};
 use super::{DiskStore, slice_bytes};
 use crate::base::ids::FullRevision;
 
-/// So few dead bytes are never worth a step.
+/// The cleaner does not run unless there are more dead (unreferenced) bytes than this.
 const MIN_DEAD_BYTES: u64 = 512 << 10;
-/// The spare bytes that a store needs to refill its ballast and to accept writes again, with a segment for the log.
+/// The spare disk space that a store needs to refill its ballast and accept writes again, including one WAL segment.
 const WRITABLE_BYTES: u64 = 80 << 20;
-/// The size of a step when the disk is nearly full. It must then fit into the ballast.
+/// Bytes that a cleaner step copies on a nearly full disk, where the copy must fit into the ballast (the reserve file).
 const NEARLY_FULL_STEP_BYTES: u64 = 1 << 20;
 
-/// How far the cleaner goes. Files that need no copy are always freed.
+/// How much space the cleaner must reclaim. Entirely dead files need no copying, and are freed under every goal.
 #[derive(Clone, Copy)]
 pub(super) enum Goal {
-    /// It keeps the room that it needs itself.
+    /// Reclaim space only when the cleaner is about to run out of the free space that it needs for copying.
     WorkingSpace,
-    /// The files take at most 1.5 times the contents plus `slack` bytes, and no more bytes are dead than spare. A
-    /// compaction waits for this.
+    /// Keep the files within 1.5 times the logical size plus `slack` bytes, and the dead bytes within the spare disk
+    /// space. A compaction waits until this goal is met.
     Limit { slack: u64 },
-    /// It stays a little below that limit, so that the next compaction need not wait.
+    /// Stay slightly below the bounds of `Limit`, so that the next compaction need not wait.
     Margin,
 }
 
 impl Goal {
-    /// The goal before a slice of a compaction. Without some slack until the end, a small store would copy the rest of
-    /// the file that the compaction is just passing.
+    /// Returns the goal that must be met before the compaction slice `removal` runs. It allows slack until the
+    /// compaction's end, because a small store would otherwise copy the rest of the file that the compaction is working
+    /// through.
     pub fn for_removal(removal: &Removal<'_>) -> Self {
         if removal.effort == Effort::Minimal {
             return Self::WorkingSpace;
@@ -45,27 +47,29 @@ impl Goal {
 #[derive(Default)]
 pub(super) struct Cleaner {
     emptying: Option<Emptying>,
-    /// The first value that is not verified since the start. After damage, sled may open older rows. What seems dead
-    /// may then be the last copy of a value, so nothing is freed until all values that the rows name have been read.
+    /// The revision of the first value not yet verified since startup. After corruption, sled may recover older rows,
+    /// and apparently dead bytes may then be the last copy of a value. Nothing is therefore freed until all values that
+    /// the rows reference have been read.
     pub unverified: Option<FullRevision>,
-    /// The files that had dead bytes when the running defragmentation began.
+    /// The files that had dead bytes when the current defragmentation started.
     pub to_defragment: Option<Vec<u32>>,
 }
 
 impl DiskStore {
-    /// Runs a step if the goal needs one, and tells whether it did.
+    /// Runs one cleaner step if `goal` is not met, and returns whether it did.
     pub(super) fn clean_for(&self, writer: &mut StoreWriter, goal: Goal) -> Result<bool, Error> {
         let Some(file) = self.file_to_empty(writer, goal) else { return Ok(false) };
         self.step_emptying(writer, file).map(|()| true)
     }
 
-    /// The same for a defragmentation, which leaves no byte that was dead at its beginning.
+    /// Runs one cleaner step for a defragmentation, which reclaims every byte that was dead when it started. Returns
+    /// `false` if none is left.
     pub(super) fn clean_for_defragmentation(&self, writer: &mut StoreWriter) -> Result<bool, Error> {
         let usage = self.blocks.usage();
         let with_dead_bytes = || usage.keys().copied().filter(|file| usage[file].dead_bytes() > 0).collect();
         let files = writer.cleaner.to_defragment.get_or_insert_with(with_dead_bytes);
         files.retain(|file| usage.contains_key(file));
-        // Otherwise copies would go to a file that is emptied later.
+        // Seal all these files first, so that no live data is copied into a file that must be emptied later.
         for file in files.iter() {
             self.engine.with_ballast(BallastShare::Compaction, || self.blocks.seal(*file))?;
         }
@@ -90,13 +94,13 @@ impl DiskStore {
         let (emptiest, best) = files.iter().max_by(|left, right| left.1.gain().total_cmp(&right.1.gain()))?;
         let (spare, logical_size) = (self.engine.spare_bytes(), writer.state.applied.in_use);
         let freeable: u64 = files.values().map(FileUsage::freeable_bytes).sum();
-        // The server verifies the values at a gentle pace. Only a lack of space is a reason to hurry.
+        // The server verifies values slowly after startup. Wait for that to finish, unless disk space is short.
         if cleaner.unverified.is_some() && spare >= freeable + WRITABLE_BYTES {
             return None;
         }
         let is_due = match goal {
             Goal::WorkingSpace => spare == 0,
-            // The holes in files of earlier releases are no reason to hold up a compaction.
+            // Count only allocated bytes, because holes left by earlier releases are no reason to delay a compaction.
             Goal::Limit { slack } => {
                 freeable > spare
                     || exceeds(&files, |usage| usage.end.min(usage.on_disk), logical_size / 100 * 150 + slack)
@@ -106,7 +110,7 @@ impl DiskStore {
                     || exceeds(&files, |usage| usage.end, logical_size / 100 * 145)
             }
         };
-        // Beginning a file takes a walk through the index, so it is left only for a much emptier one.
+        // Starting on a file requires a walk over the whole block index, so switch files only for a much emptier one.
         let in_progress = cleaner.emptying.as_ref().map(|emptying| emptying.file);
         let in_progress =
             in_progress.filter(|file| files.get(file).is_some_and(|usage| usage.gain() * 2.0 > best.gain()));
@@ -122,16 +126,17 @@ impl DiskStore {
         let mut emptying = match writer.cleaner.emptying.take() {
             Some(in_progress) if in_progress.file == file => in_progress,
             _ => {
-                // The rows that a start has found may not be on the device yet.
+                // The rows found at startup may not be durable yet. Flush them before freeing data that older rows
+                // still reference.
                 self.flush_batch(writer)?;
                 self.engine.with_ballast(SHARE, || self.blocks.start_emptying(file))?
             }
         };
-        // Cutting off a dead end needs no copy, and makes room for the copies that follow.
+        // Truncate dead bytes first: that needs no copying, and frees space for the copies that follow.
         let has_truncated =
             self.engine.with_ballast(SHARE, || self.blocks.truncate_dead_tail(&mut emptying))?;
-        // After the cut, the file may have no dead bytes, and would never be chosen again. A tiny rest is copied now,
-        // so that such files do not pile up.
+        // After the truncation, the file may have no dead bytes, so it would never be chosen again. If only a tiny
+        // remainder is left, copy it immediately, so that such files do not accumulate.
         let is_tiny = self
             .blocks
             .usage()
@@ -151,7 +156,7 @@ impl DiskStore {
         Ok(())
     }
 
-    /// Verifies as many values as a step would copy.
+    /// Verifies about as many bytes of values as a cleaner step would copy, and advances `Cleaner::unverified`.
     pub(super) fn verify_for_cleaner(&self, writer: &mut StoreWriter) -> Result<(), Error> {
         for _ in 0..slice_bytes() >> 20 {
             let Some(from) = writer.cleaner.unverified else { break };
@@ -161,8 +166,9 @@ impl DiskStore {
     }
 }
 
-/// Whether the files are larger than `limit`. With long keys, blocks and outlines in use come close to it by themselves.
-/// A quarter more than these is always allowed, because the cleaner would otherwise copy much and free little.
+/// Checks whether the files' total size exceeds `limit`. With long keys, the live blocks and summaries alone come close
+/// to that limit. The files may therefore always be 25% larger than their live data, or the cleaner would copy much and
+/// free little.
 fn exceeds(files: &BTreeMap<u32, FileUsage>, size: fn(&FileUsage) -> u64, limit: u64) -> bool {
     let used: u64 = files.values().map(|usage| usage.used_bytes).sum();
     files.values().map(size).sum::<u64>() > limit.max(used + used / 4)

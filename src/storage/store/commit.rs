@@ -1,5 +1,6 @@
-//! Writes batches to the store and publishes them to readers. If a batch cannot become durable because the disk is
-//! full, it is rolled back. Owns the state of the last batch until it is flushed. At most one batch is unflushed.
+//! Writes batches to the store and publishes them to readers. A batch that cannot be made durable because the disk is
+//! full is rolled back. This module keeps the state of the last batch until it is flushed. At most one batch is
+//! unflushed.
 
 use std::sync::atomic::Ordering;
 
@@ -10,16 +11,16 @@ use super::super::row_batch::RowBatch;
 use super::DiskStore;
 use super::cleaner::Cleaner;
 
-/// State of the writing thread.
+/// The state of the store's writer thread.
 pub(super) struct StoreWriter {
     pub state: WriteState,
-    /// The batch since the last flush. After a failed write, it is unknown whether the database holds it.
+    /// The batch written since the last flush. After a failed write, it is unknown whether the database contains it.
     unflushed: Option<WrittenBatch>,
-    /// The database was reopened, and must still be checked for that batch.
+    /// Whether the database was reopened, but has not yet been checked for the `unflushed` batch.
     needs_reconciling: bool,
-    /// An earlier process may have left a staged store that the log does not need.
+    /// Whether an earlier process may have left a staged store (a received snapshot) that the WAL does not need.
     pub may_have_stale_snapshot: bool,
-    /// Nothing was written since the start.
+    /// Whether nothing has been written since the store was opened.
     is_first_write: bool,
     pub cleaner: Cleaner,
 }
@@ -37,14 +38,14 @@ impl StoreWriter {
     }
 }
 
-/// State of the store before or after a batch.
+/// The applied entry and the open block, as of just before or after a batch.
 #[derive(Clone)]
 pub(super) struct WriteState {
     pub applied: AppliedRow,
     pub open: OpenBlock,
 }
 
-/// The last batch, with everything to publish it or to undo that.
+/// The last batch, with everything needed to publish it or roll it back.
 struct WrittenBatch {
     before: WriteState,
     after: WriteState,
@@ -52,7 +53,8 @@ struct WrittenBatch {
 }
 
 impl DiskStore {
-    /// Must be called before anything is written for a batch. It flushes the previous one.
+    /// Prepares for a new batch, and flushes the previous one. Must be called before anything is written for the new
+    /// batch.
     ///
     /// # Errors
     /// `Full`: the previous batch may have been rolled back. I/O errors.
@@ -64,7 +66,7 @@ impl DiskStore {
     /// Writes `rows` together with the changed blocks and the applied entry, then publishes the batch to readers.
     ///
     /// # Errors
-    /// `Full`: the store holds all of the batch or nothing. I/O errors.
+    /// `Full`, after which the store holds either all or none of the batch. I/O errors.
     pub(super) fn commit(
         &self,
         writer: &mut StoreWriter,
@@ -73,14 +75,14 @@ impl DiskStore {
         changes: BlockChanges,
         share: BallastShare,
     ) -> Result<(), Error> {
-        // Blocks are durable before a row names them. A crash in between leaves only dead bytes.
+        // Blocks must be durable before a row references them. A crash in between then leaves only unreferenced bytes.
         let written = self.write_blocks(&changes.added, share);
         let extents = written.inspect_err(|_| self.blocks.free(&changes.pairs))?;
         let blocks = self.blocks.add_rows(changes, extents, &mut rows);
         rows.put(AppliedRow::KEY.to_vec(), after.applied.encode());
         let batch = WrittenBatch { before: writer.state.clone(), after, blocks };
-        // Readers must not find a block in the index whose row is gone. They are locked out as late as possible,
-        // because the engine may first wait for the disk.
+        // If blocks are removed, lock the index, so that readers cannot find a block whose row is gone. Lock it as late
+        // as possible, because the engine may first have to wait for the disk.
         let (mut index, lock_index) = (None, || self.blocks.lock_index());
         let written =
             self.engine.apply(&rows, share, || index = batch.blocks.removes_blocks().then(lock_index));
@@ -89,7 +91,8 @@ impl DiskStore {
         }
         drop(index);
         if self.engine.is_staged() {
-            // Nothing relies on a staged store before it is complete. After an error it is discarded.
+            // A staged store needs no rollback state: nothing relies on it until it is complete, and it is discarded
+            // after an error.
             return written.map(|()| self.blocks.free_old(&batch.blocks));
         }
         writer.unflushed = Some(batch);
@@ -106,10 +109,10 @@ impl DiskStore {
         Err(fault)
     }
 
-    /// Writes closed blocks to files. They are then durable, unless the store is staged.
+    /// Writes closed blocks to files and fsyncs them. For a staged store, it only starts their writeback.
     ///
     /// # Errors
-    /// `Full`: nothing of the blocks is kept. I/O errors.
+    /// `Full`, in which case none of the blocks is kept. I/O errors.
     fn write_blocks(&self, blocks: &[NewBlock], share: BallastShare) -> Result<Vec<Extent>, Error> {
         let extents = self.engine.with_ballast(share, || self.blocks.write_blocks(blocks))?;
         if self.engine.is_staged() {
@@ -127,15 +130,17 @@ impl DiskStore {
     pub(super) fn flush_batch(&self, writer: &mut StoreWriter) -> Result<(), Error> {
         self.blocks.sync()?;
         self.engine.flush().map_err(|fault| self.recover_from(writer, fault))?;
-        // Until this flush, a crash could bring back the old rows, which name the old extents.
+        // Free the old extents only after the flush. Before it, a crash could bring back the old rows, which reference
+        // them.
         if let Some(durable) = writer.unflushed.take() {
             self.blocks.free_old(&durable.blocks);
         }
         Ok(())
     }
 
-    /// Must be called before anything is written. A start that is refused must change nothing, and the first write
-    /// shows that it was accepted. So the cleanup after the opening happens here.
+    /// Finishes the cleanup that opening deferred, and reopens the database if a write has failed. Must be called
+    /// before anything is written. The cleanup is deferred because a rejected startup must not modify anything, and the
+    /// first write shows that the startup checks have passed.
     ///
     /// # Errors
     /// See `reopen_if_failed`.
@@ -148,7 +153,8 @@ impl DiskStore {
         self.reopen_if_failed(writer)
     }
 
-    /// Reopens the database if a write has failed on a full disk.
+    /// Reopens the database if a write has failed on a full disk. Then publishes or rolls back the unflushed batch,
+    /// depending on whether the database contains it.
     ///
     /// # Errors
     /// `Full` if there is too little space to reopen it. I/O errors.
@@ -156,8 +162,8 @@ impl DiskStore {
         if !writer.needs_reconciling && !self.engine.has_failed() {
             return Ok(());
         }
-        // The index stays locked from before readers can use the reopened database until both agree. A reader with an
-        // older index entry may not find its block. It then looks it up again.
+        // Lock the block index before readers can use the reopened database, and hold the lock until the index matches
+        // it. A reader that already has an older index entry may not find its block, and then repeats the lookup.
         let mut index = match self.engine.reopen_if_failed(|| self.blocks.lock_index())? {
             Some(index) => {
                 writer.needs_reconciling = true;
@@ -171,11 +177,12 @@ impl DiskStore {
             let detail = format!("after it was reopened, it has an unexpected applied entry: {found:?}");
             Err(Error::Damaged { place, detail })
         };
-        // The reopened database has all of the last batch or nothing. Its applied entry tells which.
+        // The reopened database contains either all or none of the last batch. Its applied entry shows which.
         match (self.engine.applied()?, &writer.unflushed) {
             (Some(applied), Some(batch)) => {
                 let was_written = match (applied == batch.before.applied, applied == batch.after.applied) {
-                    // A batch that only moves blocks, as the cleaner's do, leaves the applied entry as it was.
+                    // A batch that only moves blocks, such as the cleaner's, leaves the applied entry unchanged, so
+                    // check its rows.
                     (true, true) => self.blocks.rows_were_written(&batch.blocks)?,
                     (false, false) => return unexpected(Some(applied)),
                     (_, is_after) => is_after,
@@ -196,7 +203,8 @@ impl DiskStore {
         Ok(())
     }
 
-    /// Reopens the database if `fault` is `Full`. Returns the error for the caller.
+    /// Tries to reopen the database if `fault` is `Full`. Returns `fault`, or a more serious error that occurred while
+    /// reopening.
     fn recover_from(&self, writer: &mut StoreWriter, fault: Error) -> Error {
         if !matches!(fault, Error::Full { .. }) {
             return fault;

@@ -1,5 +1,5 @@
-//! Opens stores: the live one, and staged ones. A snapshot from another member is written to a staged store while the
-//! live one stays in use. When the log has recorded the snapshot, the staged store replaces the live one.
+//! Opens live and staged stores. A snapshot from another member is written to a *staged* store while the live one stays
+//! in use. Once the WAL has recorded the snapshot, the staged store replaces the live one.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -24,8 +24,8 @@ impl DiskStore {
         Self::from_engine(directory, engine, options, &mut |_| {})
     }
 
-    /// Creates an empty staged store in the directory of a live one. An earlier staged store is removed. Until
-    /// `activate`, the two are independent, and the live one can be in use.
+    /// Creates an empty staged store, for a snapshot, in the directory of the live store. Any earlier staged store is
+    /// removed. Until `activate`, the two stores are independent, and the live one can stay in use.
     ///
     /// # Errors
     /// `Damaged`, `Full`, and I/O errors.
@@ -34,13 +34,13 @@ impl DiskStore {
         Self::from_engine(directory, engine, options, &mut |_| {})
     }
 
-    /// Opens the store that belongs to a log. If the log begins after a received snapshot, `begins_after` is the
-    /// snapshot's entry. The process may have ended before that snapshot replaced the live store. In this case, it
-    /// replaces the store now. A staged store that the log does not need is removed. `visit` gets every change of the
-    /// opened store, in order.
+    /// Opens the store that matches the WAL, and calls `visit` for each of its changes in revision order. If the WAL
+    /// starts after a received snapshot, `begins_after` is that snapshot's last entry. If the previous process exited
+    /// before the snapshot replaced the live store, this function completes the replacement. A staged store that the
+    /// WAL does not need is removed.
     ///
     /// # Errors
-    /// `Damaged`, also if a snapshot that the log needs is missing. `Locked`, `Full`, and I/O errors.
+    /// `Damaged`, including when a snapshot that the WAL needs is missing. `Locked`, `Full`, and I/O errors.
     pub fn open_after(
         directory: &Path,
         options: &DiskStoreOptions,
@@ -53,8 +53,9 @@ impl DiskStore {
         Ok(store)
     }
 
-    /// Like `open_after`, for a caller that may still refuse the store. The files of a live store stay as they are
-    /// until the first write, or `check_space`. One of these must precede the next staged store.
+    /// Opens the store as `open_after` does, for a caller that may still reject it. The live store's files stay
+    /// unchanged until the first write or `check_space`. One of those two must happen before a new staged store is
+    /// created.
     pub(crate) fn open_unchanged(
         directory: &Path,
         options: &DiskStoreOptions,
@@ -65,7 +66,7 @@ impl DiskStore {
         Self::live_or_staged(directory, live, options, begins_after, visit)
     }
 
-    /// Removes the staged store of an earlier process, once.
+    /// Removes a staged store left by an earlier process. Only the first call has an effect.
     pub(super) fn remove_stale_snapshot(&self, writer: &mut StoreWriter) -> Result<(), Error> {
         if std::mem::take(&mut writer.may_have_stale_snapshot) {
             Engine::remove_staged(&self.directory)?;
@@ -107,7 +108,7 @@ impl DiskStore {
         Ok(received)
     }
 
-    /// Builds the store from an open engine. `visit` gets every change, in order.
+    /// Builds the store on an open engine, and calls `visit` for every change in revision order.
     fn from_engine(
         directory: &Path,
         engine: Engine,

@@ -1,4 +1,4 @@
-//! The small tables. Each of their rows is a row of the database.
+//! The store's small tables: meta, lease, alarm, member and auth. Each table row is one database row.
 //!
 //! | table | key | value, big endian |
 //! | --- | --- | --- |
@@ -10,7 +10,7 @@
 //! | | `r`, id u64 of a removed member | empty |
 //! | | `d` | the target version of a downgrade, as text |
 //! | | `m` | etcd's cluster version while the cluster is mixed, as text |
-//! | | `s` | the wanted size of the cluster: u32 |
+//! | | `s` | the desired size of the cluster: u32 |
 //! | 4 auth | `s` | authentication is on u8, revision u64 |
 //! | | `u`, name of a user | `authpb.User` |
 //! | | `r`, name of a role | `authpb.Role` |
@@ -24,7 +24,7 @@ use super::super::row_batch::RowBatch;
 use super::super::{Error, StoreBatch, Table, TableWrite, row_size};
 use super::DiskStore;
 
-/// The first byte of the keys. Rows of blocks and of the applied entry have others.
+/// The first byte of every table row's key, which distinguishes it from the rows of blocks and of the applied entry.
 const PREFIX: u8 = b't';
 
 pub(in crate::storage) fn key(table: Table, key: &[u8]) -> Vec<u8> {
@@ -49,7 +49,7 @@ pub(super) fn add_rows(writes: &[TableWrite], rows: &mut RowBatch) {
 }
 
 impl DiskStore {
-    /// See `Store::table`.
+    /// Reads and verifies all rows of a small table, in key order.
     pub(super) fn read_table(&self, table: Table) -> Result<Vec<(Bytes, Bytes)>, Error> {
         let prefix = key(table, &[]);
         let name = || format!("{}, a row of the {table:?} table", self.directory.display());
@@ -62,10 +62,10 @@ impl DiskStore {
         Ok(found)
     }
 
-    /// Bytes that the table writes of a store batch add to `Sizes::in_use`.
+    /// Returns the net bytes that a store batch's table writes add to `Sizes::in_use`.
     pub(super) fn table_growth(&self, batch: &StoreBatch) -> Result<i64, Error> {
         let mut growth = 0;
-        // Only the last write of a key counts. It is compared with the value from before the store batch.
+        // Only the last write to each key counts. Its size is compared with that of the value before the batch.
         let mut last = HashMap::new();
         for write in &batch.tables {
             last.insert((write.table, &write.key), &write.value);

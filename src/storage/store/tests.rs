@@ -1,4 +1,4 @@
-//! Compares the sled store with the one in memory, and opens damaged stores.
+//! Tests `DiskStore` by comparing it with `MemoryStore`, reading it concurrently, and opening corrupt stores.
 
 mod cleaner;
 mod compaction;
@@ -23,7 +23,7 @@ use crate::storage::{MemoryStore, PairSlice, TableWrite};
 
 const SMALL: DiskStoreOptions = DiskStoreOptions { cache_bytes: 1 << 20, engine_cache_bytes: 1 << 20 };
 
-/// Opens a store. The lock of sled is released some time after its last handle is dropped.
+/// Opens a store, retrying while it is locked. sled releases its lock some time after its last handle is dropped.
 fn try_open(directory: &Path) -> Result<DiskStore, Error> {
     let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
     loop {
@@ -53,7 +53,7 @@ fn position(index: u64) -> LogPosition {
     LogPosition { index: LogIndex(index), term: Term(3) }
 }
 
-/// A store batch of a few changes after `main`. A few of them are large.
+/// Creates a random store batch with a few changes after revision `main`, and advances `main`. Some values are large.
 fn random_batch(random: &mut SmallRng, index: u64, main: &mut i64) -> StoreBatch {
     let mut changes = Vec::new();
     for _ in 0..random.random_range(0..6) {
@@ -74,7 +74,7 @@ fn random_batch(random: &mut SmallRng, index: u64, main: &mut i64) -> StoreBatch
     StoreBatch { applied: position(index), changes, tables }
 }
 
-/// Checks that the files have no data without a reference to it.
+/// Flushes the store, and asserts that no extent in its block files has leaked.
 fn assert_no_unreferenced_data(store: &DiskStore) {
     store.flush().expect("flushed");
     blocks::assert_no_unreferenced_data(&store.blocks);
@@ -82,7 +82,7 @@ fn assert_no_unreferenced_data(store: &DiskStore) {
 
 type Rows = Vec<(Bytes, Bytes)>;
 
-/// Applied entry, bytes in use, changes, tables.
+/// A store's applied entry, bytes in use, changes, and table rows.
 type Contents = (LogPosition, u64, Vec<StoredChange>, Vec<Rows>);
 
 fn contents(store: &dyn Store) -> Contents {
@@ -225,7 +225,7 @@ fn a_defragmentation_that_fills_the_disk_at_its_end_leaves_no_copy() {
     assert_eq!(store.applied(), position(1));
 }
 
-/// When a block moves to a file, the index names its row for a moment longer than the engine.
+/// When a block moves from its row to a file, the block index briefly still points to the row.
 #[test]
 fn reads_find_blocks_that_move_to_a_file() {
     let directory = tempfile::tempdir().expect("a directory");
@@ -265,7 +265,7 @@ fn reads_find_blocks_that_move_to_a_file() {
     });
 }
 
-/// When a scan is between two blocks, one may absorb the other. The scan must still find all changes.
+/// While a scan is between two blocks, a compaction may merge them. The scan must still find all changes.
 #[test]
 fn a_scan_finds_all_changes_of_repacked_blocks() {
     const CHANGES: i64 = 60;
@@ -309,7 +309,7 @@ fn a_scan_finds_all_changes_of_repacked_blocks() {
     });
 }
 
-/// A single old block or large pair must not keep a whole file.
+/// A single old block or large key-value pair must not keep a whole file from being freed.
 #[test]
 fn a_compaction_empties_sparse_files() {
     let directory = tempfile::tempdir().expect("a directory");
@@ -352,8 +352,9 @@ fn sled_writes_no_unsynced_blobs() {
     assert_eq!(found, 0);
 }
 
-/// Otherwise sled could reuse the space of replaced rows before the rows that replace them are on the disk. A copy of
-/// the files shows what was written to them. Without a flush, such small batches would stay in memory.
+/// Each batch must reach the disk before the next is written, or sled could reuse the space of replaced rows before
+/// their replacements are durable. The test copies the files to see what has been written. Without a flush, such small
+/// batches would stay in memory.
 #[test]
 fn a_batch_is_written_before_the_next_one() {
     let directory = tempfile::tempdir().expect("a directory");
@@ -406,13 +407,14 @@ fn the_file_of_sled_stays_in_its_allocated_space() {
                 }
             }
         }
-        // Compares the length of the file with its allocated space once more.
+        // Make the engine compare the file's length with its preallocated space one last time.
         store.check_space(0).expect("there is enough space");
         assert_eq!(store.engine.excess_bytes.load(Ordering::Relaxed), 0, "seed {seed}");
     }
 }
 
-/// Cached blocks must be readable while the database is reopened, so readers must not wait for the index.
+/// Cached blocks must be readable while the database is being reopened, so the block index must not be locked during
+/// that time.
 #[test]
 fn cached_blocks_are_read_while_the_database_is_reopened() {
     let directory = tempfile::tempdir().expect("a directory");
@@ -425,7 +427,7 @@ fn cached_blocks_are_read_while_the_database_is_reopened() {
     let is_read = || store.read(at).expect("read").is_some();
     assert!(is_read());
     close(&store.engine);
-    // While the file is locked, the store keeps trying to open it.
+    // Hold the file lock, so that the store keeps retrying to reopen the database.
     let file = fs::File::open(directory.path().join("db-1/db")).expect("the file exists");
     flock(&file, FlockOperation::LockExclusive).expect("sled has unlocked it");
     std::thread::scope(|scope| {

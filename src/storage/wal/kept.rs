@@ -1,6 +1,7 @@
-//! Segments that only lagging members still need. The log renames them to `ID-FIRST.kept`, where FIRST is the lowest
-//! index that was written into the segment. The names alone tell where an entry is, so a start reads none of these
-//! files. Recovery never depends on them: after any doubt they are removed, and the member gets a snapshot.
+//! Retains truncated WAL segments that lagging members still need. Such a *kept* segment is renamed to `ID-FIRST.kept`,
+//! where FIRST is the lowest index written to it. The names alone locate an entry, so startup reads none of these
+//! files. Recovery never depends on them: in case of doubt they are removed, and the lagging member gets a snapshot
+//! instead.
 
 use std::collections::VecDeque;
 use std::io::ErrorKind;
@@ -17,17 +18,17 @@ use crate::storage::disk::Disk;
 
 /// The `first_index` of a segment without entries.
 pub(super) const NO_ENTRY: u64 = u64::MAX;
-/// Kept segments take at most half of the space that is free beyond this reserve.
+/// Retained segments may use at most half of the free disk space in excess of this reserve.
 const FREE_BYTES_RESERVE: u64 = 256 << 20;
-/// One call removes at most this many kept segments, because heartbeats wait for the calling thread.
+/// Maximum number of retained segments removed per call, because the calling thread also sends heartbeats.
 const MAX_REMOVED_AT_ONCE: usize = 4;
 
-/// The entries that should stay readable for other members after a cut.
+/// Specifies which entries should stay readable for lagging members after the WAL is truncated.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Retention {
-    /// The oldest entry that is needed.
+    /// The oldest entry that a member still needs.
     pub from: LogIndex,
-    /// The most bytes of kept segments.
+    /// Maximum total size of the retained segments.
     pub max_bytes: u64,
 }
 
@@ -51,20 +52,23 @@ impl KeptSegment {
     }
 }
 
-/// The read of some committed entries from one segment. It runs on any thread, while the log continues.
+/// A prepared read of committed entries from one WAL segment. It can run on any thread, concurrently with writes to the
+/// WAL.
 pub(crate) struct SegmentRead {
     disk: Arc<dyn Disk>,
     owner: Owner,
     id: u64,
     name: String,
     indexes: RangeInclusive<u64>,
-    /// The end of the records in a segment that is still being written.
+    /// If the segment is still being written, the offset at which its records ended when this read was prepared.
     end: Option<usize>,
 }
 
 impl SegmentRead {
+    /// Reads the segment and returns the requested entries.
+    ///
     /// # Errors
-    /// `Damaged` unless the file has all the entries. I/O errors, also if the segment was renamed in the meantime.
+    /// `Damaged` unless the file contains all the entries. I/O errors, including when the segment has been renamed.
     pub fn run(&self) -> Result<Vec<WalEntry>, Error> {
         let bytes = Bytes::from(self.disk.read(&self.name)?);
         let mut found: Vec<WalEntry> = Vec::new();
@@ -90,7 +94,7 @@ impl SegmentRead {
                 }
                 DecodedRecord::Closed { next } => next,
                 DecodedRecord::End => break true,
-                // A damaged record may have replaced some of the entries.
+                // A corrupt record may have overwritten some of the entries found so far, so they cannot be trusted.
                 _ => break false,
             };
         };
@@ -104,7 +108,8 @@ impl SegmentRead {
 }
 
 impl Wal {
-    /// Removes the segments without entries above `through` from the log. Those that `retention` asks for are kept.
+    /// Truncates the start of the WAL by removing the oldest segments that have no entry above `through`. Segments that
+    /// `retention` covers are retained for lagging members.
     ///
     /// # Errors
     /// I/O errors.
@@ -122,12 +127,12 @@ impl Wal {
         self.fail_on(trimmed)
     }
 
-    /// Bytes of the kept segments.
+    /// Returns the total size of the segments retained for lagging members.
     pub(crate) fn kept_bytes(&self) -> u64 {
         self.kept.iter().map(|segment| segment.bytes as u64).sum()
     }
 
-    /// The oldest entry that `read_of` finds. All later ones are there, too.
+    /// Returns the index of the oldest entry that `plan_read` can find. All later entries are available too.
     pub(crate) fn oldest_entry(&self) -> Option<LogIndex> {
         self.readable()
             .map(|(segment, _)| segment.first_index)
@@ -136,7 +141,8 @@ impl Wal {
             .map(LogIndex)
     }
 
-    /// The read of the segment that has entry `index`. It ends with the committed entry `through` at the latest.
+    /// Prepares a read of the segment that contains entry `index`, or returns `None` if none does. The read returns no
+    /// entry after `through`, which must be committed.
     pub(crate) fn plan_read(&self, index: LogIndex, through: LogIndex) -> Option<SegmentRead> {
         // A later segment replaces all entries from its first index on.
         let mut last = through.0;
@@ -152,8 +158,8 @@ impl Wal {
         None
     }
 
-    /// Gives up the segment of a failed read, and all older ones. Returns `false` without doing so if the segment was
-    /// renamed or removed during the read, which explains the failure.
+    /// Stops serving entries from the segment of a failed read, and from all older segments. Returns `false` and does
+    /// nothing if the segment was renamed or removed during the read, which explains the failure.
     pub(crate) fn drop_unreadable(&mut self, failed: &SegmentRead) -> bool {
         let current = self.plan_read(LogIndex(*failed.indexes.start()), LogIndex(*failed.indexes.end()));
         let is_same = current.is_some_and(|current| current.name == failed.name);
@@ -163,7 +169,8 @@ impl Wal {
         is_same
     }
 
-    /// Finds the kept segments at a start. They count only as far as their ids lead to the log without a gap.
+    /// Finds the retained segments at startup. Keeps those whose IDs run up to the WAL's first segment without a gap,
+    /// and removes the others.
     pub(super) fn find_kept(&mut self) -> Result<(), Error> {
         let mut found: Vec<_> =
             self.disk.list()?.iter().filter_map(|name| KeptSegment::parse_name(name)).collect();
@@ -180,18 +187,19 @@ impl Wal {
             }
         }
         self.kept = kept;
-        // On a full disk, the store needs this space to open.
+        // Apply the free space limit immediately, because on a full disk, the store needs this space to open.
         self.trim_kept(Some(Retention { from: LogIndex(0), max_bytes: u64::MAX }), usize::MAX)
     }
 
-    /// Frees space for the log itself. Returns whether there was any.
+    /// Removes some retained segments to free space for new WAL records. Returns whether there were any.
     pub(super) fn evict_kept(&mut self) -> Result<bool, Error> {
         let had_kept = !self.kept.is_empty();
         let trimmed = self.trim_kept(None, MAX_REMOVED_AT_ONCE);
         self.fail_on(trimmed).map(|()| had_kept)
     }
 
-    /// The segments that may be read, oldest first, and whether each is a kept one.
+    /// Returns the segments whose entries may be sent to other members, oldest first. The flag is `true` for retained
+    /// segments.
     fn readable(&self) -> impl DoubleEndedIterator<Item = (KeptSegment, bool)> {
         let kept = self.kept.iter().map(|segment| (*segment, true));
         let live = self.segments.iter().map(|segment| {
@@ -203,7 +211,8 @@ impl Wal {
     fn cut_oldest(&mut self, retention: Option<Retention>) -> Result<(), Error> {
         let segment = self.segments.pop_front().expect("the log has two segments");
         let name = segment_name(segment.id);
-        // After a crash, nothing would tell that the kept segments before this one were given up.
+        // Do not retain this segment behind retained ones that were dropped as unreadable. After a crash, nothing would
+        // show that they had been dropped.
         let follows_readable = self.kept.front().map_or(segment.id, |oldest| oldest.id) >= self.readable_from;
         let is_needed =
             retention.is_some_and(|needed| segment.last_index >= needed.from.0 || !self.kept.is_empty());
@@ -215,11 +224,11 @@ impl Wal {
             self.readable_from = self.readable_from.max(segment.id + 1);
             self.discard(&name, segment.bytes)?;
         }
-        // One segment at a time: a crash must not leave an older segment without its successor.
+        // Fsync after each segment, so that a crash cannot leave an older segment without its successor.
         self.disk.sync_directory()
     }
 
-    /// Removes up to `limit` kept segments that are not needed, or that take too much space. The oldest go first.
+    /// Removes up to `limit` retained segments that are no longer needed or take too much space, oldest first.
     fn trim_kept(&mut self, retention: Option<Retention>, limit: usize) -> Result<(), Error> {
         let mut removed = 0;
         while removed < limit
@@ -228,13 +237,13 @@ impl Wal {
         {
             self.kept.pop_front();
             match self.discard(&oldest.name(), oldest.bytes) {
-                // An operator may delete kept segments at any time.
+                // An operator may delete retained segments at any time.
                 Err(Error::Io { source, .. }) if source.kind() == ErrorKind::NotFound => {}
                 discarded => discarded?,
             }
             removed += 1;
         }
-        // A spare segment must not get its old name back.
+        // Fsync the directory, so that a crash cannot give a segment that became a spare its old name back.
         if removed > 0 { self.disk.sync_directory() } else { Ok(()) }
     }
 

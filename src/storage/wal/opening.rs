@@ -1,4 +1,4 @@
-//! Opens the log in two steps. The first only reads. The second clears up after the previous process.
+//! Opens the WAL in two steps. The first step only reads. The second, `repair`, cleans up after the previous process.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -7,14 +7,14 @@ use super::recovery::{self, LogTail};
 use super::{Disk, Error, Owner, Wal, WalContent, WalOptions, segment_name};
 use crate::base::clock::Clock;
 
-/// The size of one write of zeros.
+/// Number of zero bytes per write call when stale data is cleared.
 const ZERO_BYTES: usize = 1 << 20;
 
 impl Wal {
-    /// Opens the log in a directory. An empty directory gets an empty log of `owner`.
+    /// Opens and repairs the WAL in a directory. If the directory is empty, creates an empty WAL for `owner`.
     ///
     /// # Errors
-    /// `ForeignLog` if any segment has another owner. `Damaged` for any damage except an unfinished last write. I/O
+    /// `ForeignLog` if any segment has another owner. `Damaged` for any corruption except a torn last write. I/O
     /// errors.
     pub fn open(disk: Arc<dyn Disk>, owner: Owner, options: WalOptions) -> Result<(Self, WalContent), Error> {
         let (mut wal, content) = Self::open_unchanged(disk, owner, options)?;
@@ -22,17 +22,18 @@ impl Wal {
         Ok((wal, content))
     }
 
-    /// Like `open`, for a caller that may still refuse the log. Existing files stay as they are until `repair`.
+    /// Opens the WAL without modifying existing files until `repair`, for a caller that may still reject it.
     pub(crate) fn open_unchanged(
         disk: Arc<dyn Disk>,
         owner: Owner,
         options: WalOptions,
     ) -> Result<(Self, WalContent), Error> {
-        // An earlier process may have ended before the name of the last segment was durable.
+        // An earlier process may have exited before the last segment's directory entry was durable.
         disk.sync_directory()?;
         let recovered = recovery::recover(&*disk, owner)?;
         if recovered.content.begins_after.is_some() && recovered.content.entries.is_empty() {
-            // The caller may switch to a received store because of this mark, so the mark must survive a power cut.
+            // The caller may switch to a received snapshot because of this snapshot marker, so the marker must survive
+            // a power failure.
             disk.sync(&segment_name(recovered.last_snapshot_segment))?;
         }
         let mut wal = Self {
@@ -62,10 +63,11 @@ impl Wal {
         Ok((wal, recovered.content))
     }
 
-    /// Makes the recovered records durable, and prepares the files for further ones. The first write does that, too.
+    /// Makes the recovered records durable, and prepares the files for new records. The first write calls this
+    /// automatically.
     ///
     /// # Errors
-    /// I/O errors. After one, the log refuses all further calls.
+    /// I/O errors. After an error, the WAL rejects all further calls.
     #[cold]
     pub(crate) fn repair(&mut self) -> Result<(), Error> {
         let Some(tail) = self.pending_repair.take() else { return Ok(()) };
@@ -84,7 +86,7 @@ impl Wal {
         if self.spares.is_empty()
             && let Err(error) = self.create_reserve()
         {
-            // On a full disk, the log works without the reserve.
+            // On a full disk, continue without the spare segment that serves as a reserve.
             let Error::Full { .. } = error else { return Err(error) };
             tracing::warn!(%error, "the WAL has no spare segment");
         }

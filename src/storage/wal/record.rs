@@ -1,18 +1,19 @@
-//! Records of the log. Each has a header with its own checksum, and a payload. The first record of a segment is its
-//! head, which names the owner of the log. Decoding never fails: any bytes give a record, the end of the segment, or
-//! "no record".
+//! The WAL's record format. Each record has a header with its own checksum, and a payload. The first record of a
+//! segment is its *head*, which identifies the WAL's owner. Decoding never fails: any bytes yield a record, a marker,
+//! or the reason why there is no valid record.
 //!
 //! ```text
 //! header   length u32 | payload checksum u32 | flushed u32 | header checksum u32
 //! head     cluster u64 | member u64 | hard state (term, vote, commit: u64) | salt u64
 //! payload  hard state (term, vote, commit: u64) | count u32 | entries (index u64, term u64, kind u8, length u32, data)
 //! ```
-//! Numbers are little endian. Records begin at multiples of 8.
+//! Numbers are little endian. Records start at multiples of 8.
 //!
-//! Both checksums are CRC32C over the segment's id mixed with its salt, the record's offset, and the covered bytes.
-//! So a record of another segment or offset is never accepted. Neither are client values that look like records, nor
-//! old contents of a reused file: the salt cannot be guessed. A file has space for a million guesses of one checksum.
-//! The upper half of the salt is therefore also mixed into `flushed`, which has few valid values.
+//! Both checksums are CRC32C over the segment's ID mixed with its random *salt*, the record's offset, and the covered
+//! bytes. A record from another segment or offset is therefore never accepted. Nor are client values that look like
+//! records, or old contents of a reused file, because the salt cannot be guessed. However, a file has space for a
+//! million guesses at one checksum, so the upper half of the salt is also mixed into `flushed`, which has few valid
+//! values.
 
 use bytes::{Buf, BufMut, Bytes};
 
@@ -21,23 +22,23 @@ use super::{HardState, Owner, WalEntry};
 use crate::base::ids::{ClusterId, MemberId};
 
 pub(super) const HEADER_BYTES: usize = 16;
-/// The length field of the mark at the end of a segment. The next segment continues the log. No payload has this
-/// length.
+/// The `length` of the end marker, which means that the WAL continues in the next segment. No payload has this length.
 const END: u32 = u32::MAX;
-/// The length field of the mark of an orderly stop. No payload has this length.
+/// The `length` of the close marker, which is written at a clean shutdown, and after an end marker once the next
+/// segment exists. No payload has this length.
 const CLOSED: u32 = u32::MAX - 1;
 const ENTRY_BYTES: usize = 21;
-/// The highest valid index, term and commit index. Adding 1 never overflows.
+/// The highest valid index, term and commit index, chosen so that adding 1 never overflows.
 const MAX_NUMBER: u64 = i64::MAX as u64;
 const PREFIX_BYTES: usize = 28;
-/// Size of a segment's head, a multiple of 8.
+/// Size of a segment's head (its first record), which is a multiple of 8.
 pub(super) const HEAD_BYTES: usize = HEADER_BYTES + 48;
 
-/// The position of a record.
+/// The position of a record in the WAL. It is an input to the record's checksums.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RecordPosition {
     pub segment: u64,
-    /// The random number in the segment's head, or 0 for the head itself.
+    /// The random number stored in the segment's first record (its head), or 0 when addressing that record itself.
     pub salt: u64,
     pub offset: usize,
 }
@@ -47,16 +48,16 @@ impl RecordPosition {
         Self { segment, salt: 0, offset: 0 }
     }
 
-    /// The value that is mixed into `flushed`.
+    /// Returns the upper half of the salt, which is XORed into the header's `flushed` field.
     fn mask(self) -> u32 {
         (self.salt >> 32) as u32
     }
 }
 
-/// The result of decoding at a position.
+/// The result of decoding the bytes at a position in a WAL segment.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum DecodedRecord {
-    /// Only at the beginning of a segment.
+    /// The first record of a segment. It only occurs at offset 0.
     Head {
         owner: Owner,
         hard_state: HardState,
@@ -72,16 +73,16 @@ pub(super) enum DecodedRecord {
     Closed {
         next: usize,
     },
-    /// No record that was written here for this segment.
+    /// There is no valid header for this segment and offset.
     NoRecord,
     /// The header is valid, but the payload differs from what was written.
     BadPayload,
-    /// The file ends within this record, or has no space for a header. A complete file always has space for its
-    /// records and the mark at the end. So this file was truncated, and flushed data may be missing.
+    /// The file ends within this record, or has no space for a header. A complete file always has space for its records
+    /// and the end marker, so this file was truncated, and fsynced data may be missing.
     Truncated,
 }
 
-/// Encodes the head of a segment.
+/// Encodes a segment's head, which is its first record.
 pub(super) fn head(segment: u64, owner: Owner, hard_state: HardState, salt: u64) -> Vec<u8> {
     let position = RecordPosition::head(segment);
     let mut payload = Vec::with_capacity(HEAD_BYTES - HEADER_BYTES);
@@ -99,7 +100,7 @@ fn put_hard_state(out: &mut Vec<u8>, hard_state: HardState) {
     out.put_u64_le(hard_state.commit);
 }
 
-/// Appends a record with the hard state and entries.
+/// Encodes a record with the hard state and entries, and appends it to `out`.
 pub(super) fn encode(
     out: &mut Vec<u8>,
     position: RecordPosition,
@@ -126,7 +127,7 @@ pub(super) fn encode(
     out.resize(out.len().next_multiple_of(8), 0);
 }
 
-/// A record with any payload and a valid checksum. For tests of damage that checksums do not detect.
+/// Builds a record with an arbitrary payload and valid checksums, to test corruption that checksums do not detect.
 #[cfg(test)]
 pub(super) fn with_valid_checksum(position: RecordPosition, flushed: usize, payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(payload.len()).expect("tests use small payloads");
@@ -134,7 +135,7 @@ pub(super) fn with_valid_checksum(position: RecordPosition, flushed: usize, payl
     [&header, payload].concat()
 }
 
-/// A header without a payload, with any fields and a valid checksum.
+/// Builds a record header with arbitrary fields and a valid checksum, without a payload.
 #[cfg(test)]
 pub(super) fn header_with_valid_checksum(
     position: RecordPosition,
@@ -153,13 +154,13 @@ pub(super) fn close_marker(position: RecordPosition, flushed: usize) -> [u8; HEA
     header(position, CLOSED, 0, flushed)
 }
 
-/// Size of a record with these entries.
+/// Returns the encoded size of a record with these entries, including padding.
 pub(super) fn size(entries: &[WalEntry]) -> usize {
     let data: usize = entries.iter().map(|entry| ENTRY_BYTES + entry.data.len()).sum();
     (HEADER_BYTES + PREFIX_BYTES + data).next_multiple_of(8)
 }
 
-/// Upper bound of the bytes that an entry adds to the log.
+/// Returns an upper bound for the bytes that an entry with `data` bytes adds to the WAL.
 pub(super) fn entry_size(data: usize) -> usize {
     HEADER_BYTES + PREFIX_BYTES + ENTRY_BYTES + data + 8
 }
@@ -173,7 +174,7 @@ pub(super) fn decode(segment: &Bytes, position: RecordPosition) -> DecodedRecord
         return DecodedRecord::NoRecord;
     };
     match length {
-        // No segment ends before its head.
+        // A segment must start with its head record, so a marker at offset 0 is invalid.
         END | CLOSED if position.offset == 0 => return DecodedRecord::BadPayload,
         END => return DecodedRecord::End,
         CLOSED => return DecodedRecord::Closed { next: start },
@@ -208,7 +209,8 @@ pub(super) fn decode(segment: &Bytes, position: RecordPosition) -> DecodedRecord
     found.unwrap_or(DecodedRecord::BadPayload)
 }
 
-/// The end of the flushed part when the record at this position was written. `None` without a valid header.
+/// Returns how much of the segment had been fsynced when the record at `position` was written, or `None` if there is no
+/// valid header.
 pub(super) fn flushed_offset(segment: &[u8], position: RecordPosition) -> Option<usize> {
     read_header(segment, position).map(|header| header.flushed as usize)
 }
@@ -230,7 +232,7 @@ fn read_header(segment: &[u8], position: RecordPosition) -> Option<Header> {
         payload_checksum: bytes.get_u32_le(),
         flushed: bytes.get_u32_le() ^ position.mask(),
     };
-    // The flushed part ends before this record, at a record boundary. Random bytes rarely satisfy this.
+    // A valid `flushed` is a record boundary at or before this record. Random bytes rarely satisfy that.
     let is_possible = header.flushed as usize <= position.offset && header.flushed.is_multiple_of(8);
     (bytes.get_u32_le() == header_checksum && is_possible).then_some(header)
 }
@@ -260,7 +262,7 @@ fn decode_head(mut payload: Bytes) -> Option<(Owner, HardState, u64)> {
     let cluster = ClusterId(payload.try_get_u64_le().ok()?);
     let member = MemberId(payload.try_get_u64_le().ok()?);
     let hard_state = decode_hard_state(&mut payload)?;
-    // Logs of format 3 have no salt.
+    // WALs of data directory format 3 have no salt.
     let salt = if payload.is_empty() { 0 } else { payload.try_get_u64_le().ok()? };
     payload.is_empty().then_some((Owner { member, cluster }, hard_state, salt))
 }
@@ -287,7 +289,7 @@ fn decode_payload(mut payload: Bytes) -> Option<(HardState, Vec<WalEntry>)> {
         if length > payload.len() || index > MAX_NUMBER || term > MAX_NUMBER {
             return None;
         }
-        // Copied, because a slice would keep the whole segment in memory.
+        // Copy the data, because a slice would keep the whole segment in memory.
         let data = Bytes::copy_from_slice(&payload.split_to(length));
         entries.push(WalEntry { index, term, kind, data });
     }

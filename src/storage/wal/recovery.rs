@@ -1,5 +1,5 @@
-//! Recovery of the log. It finds all flushed records or reports their damage. An unfinished last write is dropped.
-//! It changes no file.
+//! Recovers the WAL at startup, without modifying any file. It either finds all fsynced records or reports corruption.
+//! A torn (incomplete) last write is dropped.
 
 use std::collections::VecDeque;
 
@@ -18,26 +18,27 @@ pub(super) struct RecoveredLog {
     pub next_spare: u64,
     /// The end of the last record in the last segment.
     pub offset: usize,
-    /// The id of the newest segment with a mark, or 0.
+    /// The ID of the newest segment that contains a snapshot marker, or 0.
     pub last_snapshot_segment: u64,
     pub content: WalContent,
     pub tail: LogTail,
 }
 
-/// The parts of the last segment that must be written before the log continues.
+/// The parts of the last segment that must be rewritten before new records are appended.
 #[derive(Default)]
 pub(super) struct LogTail {
-    /// The last records, which no later one confirms as flushed. After a failed flush, the system may show data that
-    /// never reached the disk, and treat it as written.
+    /// The last records, which no later record confirms as fsynced. They must be rewritten, because after a failed
+    /// fsync, the OS may return data that never reached the disk, and consider it clean.
     pub unconfirmed: Vec<u8>,
-    /// The bytes after them that must become zeros. Parts of an unfinished write could otherwise count as records later.
+    /// The number of bytes after the last valid record that must be zeroed. If left, parts of a torn write could later
+    /// be mistaken for records.
     pub stale_bytes: usize,
 }
 
 /// A record as `decklog inspect` shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum InspectedRecord {
-    /// The head of a segment.
+    /// The first record of a segment.
     Head {
         segment: String,
         owner: Owner,
@@ -49,12 +50,12 @@ pub enum InspectedRecord {
         hard_state: HardState,
         entries: Vec<WalEntry>,
     },
-    /// The end of a segment. The next segment continues the log.
+    /// The end marker of a segment. The WAL continues in the next segment.
     End {
         segment: String,
         offset: usize,
     },
-    /// The mark of an orderly stop.
+    /// The marker written at a clean shutdown.
     Closed {
         segment: String,
         offset: usize,
@@ -64,17 +65,17 @@ pub enum InspectedRecord {
         segment: String,
         offset: usize,
     },
-    /// Damage in place of a flushed record.
+    /// A record that had been fsynced is corrupt or cut off.
     Damaged {
         segment: String,
         offset: usize,
     },
 }
 
-/// Visits every record and changes nothing.
+/// Visits every record in the WAL, without modifying anything.
 ///
 /// # Errors
-/// I/O errors. Damage is passed to `visit` instead.
+/// I/O errors. Corruption is passed to `visit` instead.
 pub fn inspect(disk: &dyn Disk, visit: &mut dyn FnMut(InspectedRecord)) -> Result<(), Error> {
     for id in list(disk)?.0 {
         let segment = segment_name(id);
@@ -184,8 +185,8 @@ impl RecoveredLog {
                 DecodedRecord::End if has_successor(&bytes, position) => {
                     return damaged(offset, "the segment after it is missing");
                 }
-                // After an end mark, a crash prevented the next segment. This segment then continues in place of the
-                // mark.
+                // The WAL ends here. An end marker at this point means that a crash prevented the creation of the next
+                // segment, so new records overwrite the marker.
                 DecodedRecord::NoRecord | DecodedRecord::BadPayload | DecodedRecord::End => break,
             }
         }
@@ -207,7 +208,8 @@ impl RecoveredLog {
         self.tail = LogTail { unconfirmed: bytes[flushed..end.offset].to_vec(), stale_bytes };
     }
 
-    /// Adds entries. Returns `false` if they leave a gap, or return to an older term.
+    /// Adds a record's entries to the recovered log, replacing conflicting ones. Returns `false` if they leave a gap,
+    /// go back to an older term, or are mixed with a snapshot marker.
     fn add(&mut self, entries: Vec<WalEntry>) -> bool {
         let Some(first) = entries.first() else {
             return true;
@@ -244,7 +246,7 @@ impl RecoveredLog {
     }
 }
 
-/// The ids of all segments in order, and the spare files with their sizes.
+/// Returns the sorted IDs of all segments, and the spare files with their sizes.
 fn list(disk: &dyn Disk) -> Result<(Vec<u64>, Vec<Spare>), Error> {
     let (mut ids, mut spares) = (Vec::new(), Vec::new());
     for name in disk.list()? {
@@ -259,13 +261,15 @@ fn list(disk: &dyn Disk) -> Result<(Vec<u64>, Vec<Spare>), Error> {
     Ok((ids, spares))
 }
 
-/// The number in a file name, if the name has exactly the expected form. Adding 1 never overflows.
+/// Parses a file name of exactly 16 hexadecimal digits followed by `suffix`. Rejects numbers above `i64::MAX`, so that
+/// adding 1 never overflows.
 pub(super) fn parse_number(name: &str, suffix: &str) -> Option<u64> {
     let number = u64::from_str_radix(name.strip_suffix(suffix)?, 16).ok()?;
     (format!("{number:016x}{suffix}") == name && number <= i64::MAX as u64).then_some(number)
 }
 
-/// The length without the zeros at the end. Most of a new segment is zeros, so they are skipped by whole pages.
+/// Returns the length of `bytes` without trailing zeros. Most of a new segment is zeros, so it skips them a page at a
+/// time.
 pub(super) fn used_bytes(mut bytes: &[u8]) -> usize {
     while let Some(before) = bytes.strip_suffix(&[0_u8; PAGE_BYTES]) {
         bytes = before;
@@ -273,7 +277,8 @@ pub(super) fn used_bytes(mut bytes: &[u8]) -> usize {
     bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)
 }
 
-/// Whether a later record says that the bad position had been flushed.
+/// Checks whether a later record shows that the data at `bad` had been fsynced. If so, an invalid record there is
+/// corruption rather than a torn write.
 pub(super) fn was_flushed(bytes: &Bytes, bad: RecordPosition) -> bool {
     let offsets = (bad.offset + 8..used_bytes(bytes)).step_by(8);
     offsets
@@ -281,7 +286,7 @@ pub(super) fn was_flushed(bytes: &Bytes, bad: RecordPosition) -> bool {
         .any(|flushed| flushed > bad.offset)
 }
 
-/// Whether the next segment was created after this end mark.
+/// Checks whether the end marker at `end` is followed by the marker that confirms the creation of the next segment.
 fn has_successor(bytes: &Bytes, end: RecordPosition) -> bool {
     let next = RecordPosition { offset: end.offset + HEADER_BYTES, ..end };
     matches!(record::decode(bytes, next), DecodedRecord::Closed { .. })

@@ -1,5 +1,5 @@
-//! Reads the intact records of a damaged log. A record's checksums cover its position, so the search for the next
-//! record cannot be misled by values of clients.
+//! Reads the intact records of a corrupt WAL for `decklog rescue`. A record's checksums cover its position, so the
+//! search for the next record cannot mistake a client's value for one.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -12,23 +12,25 @@ use super::{HardState, Owner, WalEntry, segment_name};
 
 #[derive(Default)]
 pub(crate) struct SalvagedLog {
-    /// By their indexes, which may have gaps.
+    /// The recovered entries by index. There may be gaps.
     pub entries: BTreeMap<u64, WalEntry>,
-    /// The index of the snapshot after which the log begins, or 0.
+    /// The index of the snapshot after which the log starts, or 0.
     pub begins_after: u64,
-    /// One line for each damaged place.
+    /// One message for each corruption found.
     pub damage: Vec<String>,
-    /// No entry follows the last damage, so the newest entries may be lost.
+    /// Whether no entry follows the last corruption, so the newest entries may be lost.
     pub may_lack_tail: bool,
-    /// The last record is invalid. A crash during its write leaves the same bytes as damage.
+    /// Whether the last record is invalid. That can be a write torn by a crash or corruption, which look the same.
     pub has_torn_end: bool,
-    /// The commit index before the last damage, or else the newest one.
+    /// The latest commit index read. It does not advance between a corruption and the next intact entry.
     commit: u64,
 }
 
 impl SalvagedLog {
+    /// Reads all intact records of the WAL in `directory`.
+    ///
     /// # Errors
-    /// `ForeignLog` if the owner is known, and a segment has another one.
+    /// `ForeignLog` if `owner` is given, and a segment has a different one.
     pub fn read(directory: &Path, owner: Option<Owner>) -> Result<Self, Error> {
         let ids: Vec<_> =
             list_names(directory).iter().filter_map(|name| parse_number(name, ".wal")).collect();
@@ -53,7 +55,8 @@ impl SalvagedLog {
         Ok(log)
     }
 
-    /// Returns whether the segment says that another one follows.
+    /// Reads the intact records of one segment. Returns whether it has an end marker, meaning that another segment
+    /// should follow.
     fn read_segment(
         &mut self,
         (path, file): (&Path, &ReadableBytes),
@@ -78,7 +81,8 @@ impl SalvagedLog {
                 DecodedRecord::End => return Ok(true),
                 _ if position.offset == 0 => {
                     self.record_damage(path, "its first record is invalid");
-                    // The head ends with the salt. If that part is intact, the other records confirm it.
+                    // The salt is the last field of the corrupt head record. Try it anyway: if it is intact, the other
+                    // records' checksums will match.
                     let salt = bytes.get(..HEAD_BYTES).and_then(|head| head.last_chunk());
                     position.salt = salt.map_or(0, |salt| u64::from_le_bytes(*salt));
                     HEAD_BYTES
@@ -106,7 +110,8 @@ impl SalvagedLog {
     fn add(&mut self, hard_state: HardState, entries: Vec<WalEntry>) {
         if let Some(first) = entries.first() {
             self.entries.split_off(&first.index);
-            // A new leader may have replaced the uncommitted entries of earlier terms in a lost record.
+            // In a lost record, a new leader may have overwritten the uncommitted entries of earlier terms, so drop
+            // them.
             while self.may_lack_tail
                 && let Some(last) = self.entries.last_entry()
                 && last.get().index > self.commit

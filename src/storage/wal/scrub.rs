@@ -1,4 +1,5 @@
-//! Verifies segments as the device has them, while another thread writes the log. It takes no lock and changes nothing.
+//! Verifies WAL segments on the device, bypassing the page cache, while another thread writes to the WAL. It takes no
+//! lock and modifies nothing.
 
 use std::path::Path;
 
@@ -11,7 +12,8 @@ use crate::storage::Error;
 use crate::storage::device::{ReadFrom, SourceFile, drop_page_cache};
 use crate::storage::disk::{Disk, RealDisk};
 
-/// Verifies the first segment whose id is at least `from`. Returns where the next call continues, or `None` at the end.
+/// Verifies the first segment whose ID is at least `from`. Returns the `from` for the next call, or `None` after the
+/// last segment.
 ///
 /// # Errors
 /// `Damaged` and I/O errors.
@@ -21,7 +23,7 @@ pub(crate) fn scrub_segment(directory: &Path, from: u64) -> Result<Option<u64>, 
     let Some(id) = ids.clone().min() else { return Ok(None) };
     let (path, is_last) = (directory.join(segment_name(id)), ids.max() == Some(id));
     match verify(&path, id, is_last) {
-        // A segment that has lost its name may have been reused during the read.
+        // Ignore the error if the segment no longer exists, because its file may have been reused during the read.
         Err(fault) if !matches!(path.try_exists(), Ok(false)) => {
             drop_page_cache(&path);
             Err(fault)
@@ -34,7 +36,8 @@ fn verify(path: &Path, id: u64, is_last: bool) -> Result<(), Error> {
     let file = SourceFile::open(path, ReadFrom::Device)?;
     let find = || file.read_all().map(|bytes| first_damage(&bytes.into(), id, is_last));
     match find()? {
-        // A read may miss a record that is being written, and yet see a later one. A second read then has the record.
+        // A read may miss a record that is being written, yet see a later one. Report corruption only if a second read
+        // fails at the same offset.
         Some(offset) if find()? == Some(offset) => Err(Error::Damaged {
             place: format!("{} at byte {offset}", path.display()),
             detail: "a record changed after fsync".to_owned(),
@@ -43,7 +46,7 @@ fn verify(path: &Path, id: u64, is_last: bool) -> Result<(), Error> {
     }
 }
 
-/// The offset of the first record that was flushed, and is invalid.
+/// Returns the offset of the first invalid record that had already been fsynced.
 fn first_damage(bytes: &Bytes, id: u64, is_last: bool) -> Option<usize> {
     let mut position = RecordPosition::head(id);
     loop {

@@ -1,23 +1,24 @@
-//! Spare segments: files of zeros or of old records that become the next segments of the log.
+//! Manages *spare* segments: files filled with zeros or obsolete records, which become the WAL's next segments.
 
 use std::io::ErrorKind;
 
 use super::{Error, SHORTAGE_DURATION, Spare, Wal, segment_name};
 
-/// Segments that are kept for reuse. One of them is the reserve for a full disk.
+/// Maximum number of spare segments kept for reuse. One of them is the reserve for a full disk.
 pub(crate) const MAX_SPARES: usize = 3;
 
-/// Why the log gets no further segment.
+/// Why the WAL cannot create another segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Shortage {
     Full,
-    /// Any other error, for example that of a directory without the right to write.
+    /// An error other than a full disk, such as missing write permission on the directory.
     Failing,
 }
 
 impl Wal {
-    /// Why the log has refused entries. The cause counts until there are a next segment and a reserve, which is tried
-    /// once in `FULL_TIME`. Time alone proves nothing, because a follower continues in its reserve.
+    /// Returns why the WAL has rejected entries, if the cause may persist. The cause is cleared only once there are two
+    /// spares (the next segment and the reserve), and creating them is retried every `SHORTAGE_DURATION`. A period
+    /// without errors proves nothing, because a follower keeps writing to its reserve.
     pub(crate) fn shortage(&mut self) -> Option<Shortage> {
         if self.last_shortage.is_some_and(|(at, _)| self.clock.now() >= at + SHORTAGE_DURATION) {
             match (self.spares.len()..2).try_for_each(|_| self.create_reserve()) {
@@ -36,8 +37,8 @@ impl Wal {
         }
     }
 
-    /// Writes within a file. That needs new space if the file system copies on write, or shares the file with a
-    /// snapshot. On a full disk, the kept segments and then the spares give up theirs.
+    /// Overwrites part of a file. That needs new space if the file system uses copy-on-write, or shares the file with a
+    /// file system snapshot. On a full disk, it removes retained segments and then spares until the write succeeds.
     pub(super) fn overwrite(&mut self, name: &str, offset: usize, bytes: &[u8]) -> Result<(), Error> {
         loop {
             match self.disk.write(name, offset as u64, bytes) {
@@ -47,7 +48,8 @@ impl Wal {
         }
     }
 
-    /// Returns `full` if nothing is left to remove.
+    /// Frees disk space by removing some retained segments, or else one spare. Returns the error `full` if nothing is
+    /// left to remove.
     #[cold]
     fn free_space(&mut self, full: Error) -> Result<(), Error> {
         self.record_shortage(&full);
@@ -73,7 +75,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Starts to prepare the next segment when half of this one is used and at most one spare is left.
+    /// Starts creating a spare segment in the background once half of the current segment is used and at most one spare
+    /// is left.
     pub(super) fn prepare_next_segment(&mut self) {
         if self.preparing.is_some() || self.spares.len() > 1 || 2 * self.offset < self.current().bytes {
             return;
@@ -84,12 +87,12 @@ impl Wal {
         self.preparing = preparing.map(|preparing| (spare, preparing));
     }
 
-    /// Ensures `count` spare segments of at least `needed` bytes, or creates one more.
+    /// Creates one more spare segment, unless there are already `count` spares of at least `needed` bytes.
     pub(super) fn ensure_spares(&mut self, needed: usize, count: usize) -> Result<(), Error> {
         if let Some((spare, preparing)) = self.preparing.take() {
             match preparing.join() {
                 Ok(Ok(())) => self.spares.push(spare),
-                // The code below tries again and returns its error to the caller.
+                // Only log the error: the code below retries if necessary, and returns any error to the caller.
                 Ok(Err(error)) => tracing::debug!(%error, "cannot prepare the next WAL segment"),
                 Err(_panic) => tracing::error!("the thread that prepares the next segment panicked"),
             }
@@ -123,7 +126,8 @@ impl Wal {
         Ok(())
     }
 
-    /// The log relies on the space of the files that it will write. A copy may have turned their zeros into holes.
+    /// Allocates any holes in the current segment and the spares. The WAL relies on their space being allocated, but
+    /// copying the files may have turned their zeros into holes.
     pub(super) fn allocate_holes(&self) {
         let current = segment_name(self.current().id);
         let mut names = std::iter::once(&current).chain(self.spares.iter().map(|spare| &spare.name));
@@ -140,7 +144,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Creates the reserve for a full disk. It is used last, so its zeros need not be written.
+    /// Creates the spare segment that serves as the reserve for a full disk. It is used last, so its space is only
+    /// allocated, not written.
     pub(super) fn create_reserve(&mut self) -> Result<(), Error> {
         let bytes = self.options.segment_bytes;
         let name = self.spare_name();

@@ -1,5 +1,5 @@
-//! Tests of the log's guarantees. After a crash, it contains an exact prefix with all flushed records. Damage is
-//! always reported.
+//! Tests the WAL's guarantees: after a crash, it contains an exact prefix that includes all fsynced records, and
+//! corruption is always reported.
 
 mod damage;
 mod kept;
@@ -29,7 +29,7 @@ fn entry(index: u64, term: u64, length: usize) -> WalEntry {
     WalEntry { index, term, kind: 0, data }
 }
 
-/// The expected contents of a log.
+/// The expected contents of a WAL.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Model {
     hard_state: HardState,
@@ -45,7 +45,8 @@ impl Model {
         }
     }
 
-    /// Whether a log has the same contents above `cut`. It may still contain entries that the cut removed.
+    /// Checks whether `content` equals this model above index `cut`. Entries up to `cut` may or may not have been
+    /// truncated.
     fn matches(&self, content: &WalContent, cut: u64) -> bool {
         let above = |entries: &[WalEntry]| -> Vec<WalEntry> {
             entries.iter().filter(|entry| entry.index > cut).cloned().collect()
@@ -54,8 +55,8 @@ impl Model {
     }
 }
 
-/// Runs random operations. Returns the state after each append, the number of flushed states, and the index of the
-/// cut.
+/// Runs random WAL operations. Returns the initial state and the state after each append, the number of those states
+/// that are fsynced, and the last truncation index.
 fn run_random_ops(
     wal: &mut Wal,
     random: &mut SmallRng,
@@ -119,7 +120,7 @@ fn crash_at(options: WalOptions, seed: u64, stop_at: u64) {
     let found = states.iter().rposition(|state| state.matches(&content, cut));
     let found = found.unwrap_or_else(|| panic!("{run}: no prefix"));
     assert!(found + 1 >= flushed, "{run}: flushed records are lost");
-    // The log continues from there.
+    // The recovered WAL must accept further writes and survive another crash.
     let mut model = states[found].clone();
     let (states, _, later) = run_random_ops(&mut wal, &mut random, &mut model, 20);
     let cut = cut.max(later);
@@ -139,7 +140,8 @@ fn a_full_disk_refuses_and_changes_nothing() {
         disk.fail_at(call, Fault::Full);
         for index in 1..=60 {
             let entry = entry(index, 1, 100);
-            // Only the creation of a segment needs space. A full disk in any other call ends the log.
+            // Only creating a segment should need space. A full disk in any other call may make the WAL fail
+            // permanently.
             match wal.reserve(100) {
                 Ok(()) => {}
                 Err(Error::Full { .. }) => wal.reserve(100).expect("there is space again"),
@@ -168,8 +170,8 @@ fn a_failed_flush_is_final() {
     assert!(wal.reserve(1).is_err());
 }
 
-/// After a failed sync, the system can show records and file names that never reached the disk. The next start must
-/// write the records again and sync the directory, before the log continues.
+/// After a failed fsync, the OS can return records and file names that never reached the disk. The next startup must
+/// rewrite the records and fsync the directory before appending.
 #[test]
 fn records_of_a_failed_sync_are_rewritten() {
     let mut failed = 0;
@@ -218,7 +220,7 @@ fn a_flipped_bit_is_reported_or_harmless() {
             let copy = disk.copy();
             copy.flip(name, usize::try_from(byte).expect("small"), u8::try_from(byte % 8).expect("small"));
             match open(&copy) {
-                // The bit is in zeros or padding, which contain no data.
+                // The flipped bit is in unused space or padding, so the contents must be unchanged.
                 Ok((_, content)) => {
                     assert_eq!(
                         (content.hard_state, &content.entries),
@@ -237,7 +239,7 @@ fn a_flipped_bit_is_reported_or_harmless() {
     assert!(reported > 30 * 90, "only {reported} were reported");
 }
 
-/// A record always lies completely within its file. So any truncation within a record is detected.
+/// A record always lies entirely within its file, so any truncation within a record is detected.
 #[test]
 fn a_truncated_record_is_reported() {
     const NAME: &str = "0000000000000001.wal";
@@ -256,7 +258,7 @@ fn a_truncated_record_is_reported() {
         match open(&copy) {
             Ok((mut wal, content)) => {
                 assert_eq!(content.entries.len(), 5, "cut to {length} bytes");
-                // New records fit into this segment or the next one.
+                // The WAL must still accept new records, in this segment or the next.
                 wal.append(None, &[entry(6, 1, 300)]).expect("appended");
                 wal.flush().expect("flushed");
                 let (_, content) = open(&copy).expect("opened again");
@@ -278,7 +280,7 @@ fn files(disk: &MemoryDisk) -> Vec<(String, Vec<u8>)> {
     names.map(|name| (name.clone(), disk.read(&name).expect("read"))).collect()
 }
 
-/// A log with one entry per segment. An unfinished write follows the last entry, and opening the log would clear it.
+/// Creates a WAL with one entry per segment. A torn write follows the last entry, so opening the WAL would modify it.
 fn wal_owned_by(owner: Owner) -> MemoryDisk {
     let disk = MemoryDisk::default();
     let (mut wal, _) = Wal::open(Arc::new(disk.clone()), owner, SMALL).expect("a new log");
@@ -311,7 +313,7 @@ fn a_foreign_log_is_refused_and_unchanged() {
     assert_eq!(open(&wal_owned_by(OWNER)).expect("the owner is the same").1.entries.len(), 3);
 }
 
-/// Every segment names its owner, not just the first one.
+/// Every segment records its owner, not just the first one.
 #[test]
 fn any_foreign_segment_is_refused() {
     let foreign = wal_owned_by(Owner { member: MemberId(0xc), ..OWNER });
@@ -385,7 +387,7 @@ proptest! {
     }
 }
 
-/// Otherwise, writes would wait for 16 MiB of zeros when a new segment begins.
+/// If segments were not prepared in advance, writes would wait for 16 MiB of zeros whenever a new segment starts.
 #[test]
 fn the_next_segment_is_prepared_in_advance() {
     const SEGMENT_BYTES: usize = 64 << 10;
@@ -404,7 +406,7 @@ fn the_next_segment_is_prepared_in_advance() {
     assert_eq!((spares(), wal.segments.len()), (1, 2), "it was used, and no other was created");
     wal.flush().expect("flushed");
     drop(wal);
-    // An incomplete spare segment, left by a process that ended. If it stayed, no further segment would be prepared.
+    // Simulate an incomplete spare segment left by a crash. If it were kept, no further segment would be prepared.
     disk.create("00000000000000ff.spare", 4096).expect("made");
     let (_, content) = Wal::open(disk.clone(), OWNER, options).expect("opened");
     assert_eq!(content.entries.len(), 3);
@@ -416,7 +418,7 @@ fn spare_sizes(disk: &MemoryDisk) -> Vec<u64> {
     names.map(|name| disk.length(&name).expect("it exists")).collect()
 }
 
-/// Each reservation beyond the size of a segment creates a larger spare segment.
+/// Reserves more than fits into a segment. Each reservation beyond that creates a larger spare segment.
 fn reserve_many_segments(wal: &mut Wal, disk: &MemoryDisk) {
     (0..20).for_each(|_| wal.reserve(500).expect("reserved"));
     assert!(spare_sizes(disk).len() > MAX_SPARES);
@@ -433,7 +435,7 @@ fn a_release_removes_the_largest_spare_segments() {
     assert_eq!((wal.reserved_bytes(), spare_sizes(&disk)), (0, sizes[..MAX_SPARES].to_vec()));
 }
 
-/// Releases up to 0.7.0 can leave a disk full of such files.
+/// Releases up to 0.7.0 can fill the disk with excess and oversized spare segments.
 #[test]
 fn startup_removes_excess_and_oversized_spare_segments() {
     let disk = MemoryDisk::default();

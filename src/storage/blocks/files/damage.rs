@@ -1,5 +1,6 @@
-//! Damage in block files. A start reads few values, so a process that finds damage leaves a mark for the next start.
-//! Otherwise that start would succeed, and stop at the same damage instead of replacing the store.
+//! Handles corruption in block files. Startup normally reads few values, so a process that finds corruption leaves a
+//! *corruption marker*, which makes the next startup read all values. Without it, that startup would succeed, and the
+//! member would stop at the same corruption again instead of replacing its store.
 
 use std::fs;
 
@@ -7,11 +8,12 @@ use super::{BlockFiles, Error, Extent};
 use crate::storage::device::{ReadFrom, SourceFile, drop_page_cache};
 use crate::storage::disk::private_file;
 
-/// The name of the mark, an empty file.
+/// Name of the empty file that makes the next startup verify all values.
 pub(super) const CORRUPTION_MARKER: &str = "suspect";
 
 impl BlockFiles {
-    /// Like `read`, without the page cache.
+    /// Reads an extent from the device, bypassing the page cache. Falls back to a normal read if opening the file for
+    /// that fails.
     pub fn read_from_device(&self, block: Extent) -> Result<Vec<u8>, Error> {
         match SourceFile::open(&self.path(block.file), ReadFrom::Device) {
             Ok(file) => file.read(block.start.into(), block.length as usize),
@@ -22,12 +24,13 @@ impl BlockFiles {
         }
     }
 
-    /// Makes later reads of a file, also those of the next start, find what the device has.
+    /// Drops a file from the page cache, so that later reads, including those of the next startup, see what is on the
+    /// device.
     pub fn drop_cache(&self, number: u32) {
         drop_page_cache(&self.path(number));
     }
 
-    /// If `fault` is damage, makes the next start read all values.
+    /// If `fault` is `Damaged`, creates the corruption marker, which makes the next startup verify all values.
     #[cold]
     pub fn mark_if_corrupt(&self, fault: &Error) {
         if matches!(fault, Error::Damaged { .. })
@@ -37,7 +40,7 @@ impl BlockFiles {
         }
     }
 
-    /// Removes the mark of an earlier process, after all values have proved to be intact.
+    /// Removes the corruption marker left by an earlier process. All values must have been verified first.
     pub fn clear_corruption_marker(&self) {
         if self.has_corruption_marker
             && let Err(error) = fs::remove_file(self.directory.join(CORRUPTION_MARKER))

@@ -1,4 +1,4 @@
-//! Block files on a real file system.
+//! Tests block files on a real file system.
 
 use super::*;
 

@@ -1,9 +1,9 @@
-//! Repairs a value that has one wrong byte, if the log still has the put that wrote it.
+//! Repairs a value that has one corrupt byte, if the WAL still contains the put that wrote it.
 //!
-//! A log entry tells neither its revision nor whether its transaction succeeded, so a logged value is only a candidate.
-//! It is accepted if it has the same key, differs from the stored value in exactly one byte, and makes the stored
-//! checksum right again. The checksum alone would be no proof: all values of one length that end in their own CRC32C
-//! give a block the same checksum. Such values differ in more than one byte.
+//! A WAL entry records neither its revision nor whether its transaction succeeded, so a value from the WAL is only a
+//! candidate. It is accepted if it has the same key, differs from the stored value in exactly one byte, and makes the
+//! stored checksum valid again. The checksum alone is not enough: all values of equal length that end in their own
+//! CRC32C give a block the same checksum. Such values differ in more than one byte, so the one-byte rule excludes them.
 
 use std::collections::{HashMap, HashSet};
 
@@ -14,7 +14,7 @@ use super::super::block::{self, CHANGE_BYTES};
 use crate::storage::checksum::{self, CHECKSUM_BYTES};
 use crate::wire::KeyValue;
 
-/// For each key, the values that clients have asked to put.
+/// For each key, the values of all put requests found in the WAL.
 #[derive(Default)]
 pub(crate) struct LoggedValues(HashMap<Bytes, HashSet<Bytes>>);
 
@@ -23,7 +23,7 @@ impl LoggedValues {
         self.0.entry(key).or_default().insert(value);
     }
 
-    /// The original bytes of a block whose checksum is wrong.
+    /// Tries to repair a block whose checksum is wrong. Returns its original bytes on success.
     pub(super) fn repair_block(&self, sealed: &Bytes) -> Option<Bytes> {
         let mut rest = sealed.get(CHECKSUM_BYTES..)?;
         for _ in 0..rest.try_get_u32_le().ok()? {
@@ -36,15 +36,16 @@ impl LoggedValues {
         None
     }
 
-    /// The same for a large pair, which has a checksum of its own.
+    /// Tries to repair a large key-value pair, which has its own checksum. Returns its original bytes on success.
     pub(super) fn repair_pair(&self, sealed: &Bytes) -> Option<Bytes> {
         self.repair(sealed, sealed.get(CHECKSUM_BYTES..)?)
     }
 
-    /// Tries the candidates for `pair`, which is a part of `sealed`.
+    /// Replaces the value in `pair`, a subslice of `sealed`, with each candidate from the WAL until the checksum of
+    /// `sealed` is valid.
     fn repair(&self, sealed: &Bytes, pair: &[u8]) -> Option<Bytes> {
         let KeyValue { key, value, .. } = KeyValue::decode(sealed.slice_ref(pair)).ok()?;
-        // Decoding does not copy the value, so its address tells where it is.
+        // Decoding does not copy the value, so its address gives its offset in `sealed`.
         let start = value.as_ptr().addr().checked_sub(sealed.as_ptr().addr())?;
         let (before, after) = (sealed.get(..start)?, sealed.get(start + value.len()..)?);
         let candidates = self.0.get(&key)?.iter().filter(|logged| differ_in_one_byte(logged, &value));

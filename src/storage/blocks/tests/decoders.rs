@@ -1,13 +1,13 @@
-//! All decoders of blocks and their rows, with arbitrary bytes. Their input limits the memory that they allocate. A
-//! block's table of changes has at most one entry for each `CHANGE_BYTES` of the block. Reads from files
-//! allocate in proportion to the bytes that exist.
+//! Tests the decoders of blocks and their rows with arbitrary bytes. The input size bounds the memory that they
+//! allocate: a block's table of changes has at most one entry per `CHANGE_BYTES` of input, and file reads allocate in
+//! proportion to the bytes that exist.
 
 use proptest::prelude::*;
 
 use super::*;
 use crate::storage::checksum::CHECKSUM_BYTES;
 
-/// Checks the methods of a decoded block.
+/// Asserts that the accessors of a decoded block are consistent with each other.
 fn use_block(block: &Block) {
     assert_eq!(block.positions_from(FullRevision::default()), 0..block.len());
     for position in 0..block.len() {
@@ -19,12 +19,12 @@ fn use_block(block: &Block) {
     assert!(block.first() <= block.last());
 }
 
-/// The part of a block that its checksum covers.
+/// Encodes a block without its leading checksum.
 fn body(changes: &[BlockEntry]) -> Vec<u8> {
     block::encode(changes)[CHECKSUM_BYTES..].to_vec()
 }
 
-/// Every fifth change has its pair in an extent.
+/// Creates block entries with key-value pairs of the given lengths. Every fifth pair is external.
 fn changes(lengths: &[usize]) -> Vec<BlockEntry> {
     let changes = (1..).zip(lengths).map(|(main, length)| {
         let extent = Extent { file: 7, start: 1 << 20, length: u32::try_from(*length).expect("small") };
@@ -55,7 +55,8 @@ proptest! {
         }
     }
 
-    /// A modified block is refused. If its checksum is correct, it is refused or decoded exactly as its bytes say.
+    /// A modified block is rejected. If its checksum is recomputed, it is either rejected or decodes to changes that
+    /// encode to the same bytes.
     #[test]
     fn a_modified_block_is_refused_or_decoded_exactly(
         lengths in proptest::collection::vec(0usize..60, 1..6),

@@ -1,4 +1,4 @@
-//! What the cleaner frees, and what it must leave.
+//! Tests which block file space the cleaner frees, and which it must keep.
 
 use std::os::unix::fs::FileExt;
 
@@ -7,7 +7,7 @@ use super::*;
 use crate::base::ids::LeaseId;
 use crate::state::mvcc::Keyspace;
 
-/// A store with small files, and this many values.
+/// Creates a store with small block files that holds `keys` values of `bytes` each.
 fn filled_store(keys: usize, bytes: usize) -> (tempfile::TempDir, Arc<DiskStore>, Keyspace) {
     let directory = tempfile::tempdir().expect("a directory");
     let mut store = open(directory.path());
@@ -78,7 +78,8 @@ fn a_defragmentation_erases_dead_values() {
     }
 }
 
-/// Older rows name a block in which an earlier release has made a hole. Its copy is in a file that they do not name.
+/// Simulates a fallback to older rows, which reference a block where an earlier release has punched a hole. The only
+/// intact copy is in a file that no row references, and must not be freed.
 #[test]
 fn nothing_is_freed_after_startup_until_values_are_verified() {
     for has_hole in [true, false] {
@@ -156,7 +157,7 @@ fn startup_reads_moved_summaries_with_few_calls() {
         compact(&mut keyspace, &store);
     }
     while store.defragment(1 << 20).expect("defragmented") {}
-    // sled has its rows in memory afterwards, so only the outlines count.
+    // Load sled's rows into memory first, so that only reads of summaries are counted.
     store.engine.scan(b"b", &mut |_, _| Ok(())).expect("read");
     let (before, mut summarized) = (io_count("syscr"), 0);
     Blocks::open(

@@ -1,4 +1,4 @@
-//! The blocks that a compaction reads, and those that it leaves alone.
+//! Tests which blocks a compaction reads, and which it skips.
 
 use std::os::unix::fs::FileExt;
 
@@ -11,7 +11,7 @@ pub fn put(keyspace: &mut Keyspace, keys: impl Iterator<Item = usize>, bytes: us
     keys.for_each(|key| keyspace.write().put(format!("key-{key}").into(), vec![1; bytes].into(), LeaseId(0)));
 }
 
-/// Begins a compaction at the newest revision.
+/// Writes the pending changes to the store, and starts a compaction at the newest revision.
 fn start_compaction(keyspace: &mut Keyspace, store: &DiskStore) -> Compaction {
     keyspace.compact(keyspace.revision().0).expect("compacted");
     let published = keyspace.publish();
@@ -50,7 +50,7 @@ fn blocks_without_garbage_are_left_to_the_scrub() {
     assert!(matches!(result, Err(Error::Damaged { .. })), "{result:?}");
 }
 
-/// Otherwise each file would stay open for ever, because of one old block or one large pair.
+/// A single old block or large key-value pair must not keep a whole file open forever.
 #[test]
 fn sparse_files_are_emptied_without_garbage_in_them() {
     for bytes in [16_000, 100_000] {
@@ -82,7 +82,7 @@ fn recent_blocks_follow_a_compaction() {
     }
 }
 
-/// A number from the kernel's statistics of this thread's reads and writes.
+/// Reads the counter `name` from the kernel's I/O statistics for this thread.
 #[cfg(not(portable))]
 pub fn io_count(name: &str) -> u64 {
     let text = fs::read_to_string("/proc/thread-self/io").expect("the kernel counts them");
@@ -108,7 +108,8 @@ fn a_compaction_reads_only_parts_of_transactions() {
     assert!(values <= 30, "{values} values were read to drop 20");
 }
 
-/// The first pass leaves the small put of the key, so it must also leave the deletion.
+/// The first pass of a two-pass compaction leaves the deleted key's small put in the store, so it must also leave the
+/// tombstone.
 #[test]
 fn a_crash_between_two_passes_resurrects_no_key() {
     let directory = tempfile::tempdir().expect("a directory");
@@ -130,7 +131,7 @@ fn a_crash_between_two_passes_resurrects_no_key() {
     assert_eq!((counts, compaction.removed()), (vec![32, 30], 7));
 }
 
-/// Each compaction leaves small blocks between those that it does not touch.
+/// A compaction creates small blocks between those that it skips. They must be stored in files, not in database rows.
 #[test]
 fn rows_hold_no_closed_blocks() {
     let directory = tempfile::tempdir().expect("a directory");

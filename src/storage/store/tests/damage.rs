@@ -1,8 +1,8 @@
-//! Stores that are missing, foreign or damaged.
+//! Tests opening stores that are missing or corrupt, and directories that hold other data.
 
 use super::*;
 
-/// Copies a folder with its contents.
+/// Copies a directory recursively.
 pub fn copy_tree(from: &Path, to: &Path) {
     fs::create_dir_all(to).expect("made");
     for entry in fs::read_dir(from).expect("listed") {
@@ -81,7 +81,7 @@ fn damage_is_reported_or_harmless() {
         match outcome {
             Err(_) => reported += 1,
             Ok(found) => {
-                // A torn end of the file is dropped by sled. The content is then that of an earlier store batch.
+                // sled drops a torn end of its file, so the contents may be those after an earlier store batch.
                 assert!(states.contains(&found), "{number}: wrong data was read");
                 intact += 1;
             }

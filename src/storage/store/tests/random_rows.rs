@@ -1,11 +1,11 @@
-//! Stores whose rows and block files were modified.
+//! Tests stores whose database rows or block files have been modified.
 
 use super::*;
 use crate::storage::blocks::tests::random_row;
 use crate::storage::checksum;
 
-/// Writes a store, modifies its rows with `change`, and reads everything after a restart. Errors for
-/// damage must name the store.
+/// Writes a store, modifies its rows with `change`, and reads everything after a restart. Asserts that any `Damaged`
+/// error includes the store's path.
 fn with_rows(change: impl FnOnce(&DiskStore)) -> Result<Contents, Error> {
     let directory = tempfile::tempdir().expect("a directory");
     let store = open(directory.path());
@@ -31,7 +31,7 @@ fn put(store: &DiskStore, key: Vec<u8>, row: Option<Vec<u8>>) {
     store.engine.apply(&rows, BallastShare::StoreBatch, || ()).expect("applied");
 }
 
-/// Flips single bits of a block file, then shortens and removes it.
+/// Flips single bits in a block file, then truncates it, and finally removes it.
 #[test]
 fn a_damaged_block_file_is_reported() {
     let directory = tempfile::tempdir().expect("a directory");

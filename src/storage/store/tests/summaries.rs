@@ -1,4 +1,4 @@
-//! Starts that read the outlines of blocks, and starts without them.
+//! Tests startup with intact, corrupt and missing block summaries (blocks without values).
 
 use prost::Message;
 
@@ -6,7 +6,7 @@ use super::*;
 use crate::storage::OutlinedChange;
 use crate::wire::KeyValue;
 
-/// Changes with realistic pairs. Some have a large value, and some have none.
+/// Creates changes with realistic key-value pairs. Some have a large value, and some have none.
 fn pairs(mains: std::ops::Range<i64>) -> Vec<StoredChange> {
     let pair = |main: i64| {
         let length = [0, 900, 100, 2000, 1500][main as usize % 5] + 50_000 * usize::from(main % 40 == 0);
@@ -23,7 +23,7 @@ fn pairs(mains: std::ops::Range<i64>) -> Vec<StoredChange> {
     mains.map(pair).collect()
 }
 
-/// A closed store with some blocks in files.
+/// Creates and closes a store with some blocks in files. Returns its directory and all its changes.
 fn written_store() -> (tempfile::TempDir, Vec<StoredChange>) {
     let directory = tempfile::tempdir().expect("a directory");
     let store = open(directory.path());
@@ -36,13 +36,13 @@ fn written_store() -> (tempfile::TempDir, Vec<StoredChange>) {
     (directory, all)
 }
 
-/// Revision of a change, its pair without the value, and length of the whole pair.
+/// A change as seen at startup: its revision, its key-value pair without the value, and the complete pair's length.
 type Visited = (FullRevision, KeyValue, usize);
 
-/// Opens a store. Also returns all visited changes, and the number of pairs that had their value.
+/// Opens a store. Also returns all changes visited while opening, and how many of them included their value.
 fn open_and_visit(directory: &Path) -> Result<(DiskStore, Vec<Visited>, usize), Error> {
     let (mut visited, mut with_value) = (Vec::new(), 0);
-    // The lock of sled is released some time after its last handle is dropped.
+    // sled releases its lock some time after its last handle is dropped.
     drop(try_open(directory)?);
     let mut visit = |change: OutlinedChange<'_>| {
         with_value += usize::from(change.pair.len() == change.pair_bytes);
@@ -86,13 +86,13 @@ fn startup_prefers_summaries_to_blocks() {
     let (directory, all) = written_store();
     let (store, visited, with_value) = open_and_visit(directory.path()).expect("opened");
     assert_visited(&visited, &all);
-    // Pairs without a value, large pairs, and those of the last block.
+    // Only pairs with an empty value, large pairs, and the pairs of the last block are read in full.
     assert!((80..120).contains(&with_value), "{with_value}");
     assert!(contents(&store).2 == all);
     assert!(verify(&store).expect("nothing is damaged") > 0);
     assert_no_unreferenced_data(&store);
     drop(store);
-    // Damaged outlines, as after a power cut.
+    // Corrupt the summaries, as a power failure could.
     let summaries = directory.path().join("blocks-0/outlines-1");
     let length = fs::metadata(&summaries).expect("the file exists").len();
     flip(&summaries, 5000);
@@ -104,7 +104,7 @@ fn startup_prefers_summaries_to_blocks() {
     let (store, visited, half) = open_and_visit(directory.path()).expect("opened");
     assert_visited(&visited, &all);
     assert!(half > more + 50 && half < all.len(), "{half}");
-    // New outlines are now written where old blocks still expect theirs.
+    // The file was truncated, so new summaries are written at offsets that the rows of old blocks still reference.
     store
         .write(&StoreBatch { applied: position(9), changes: pairs(401..801), tables: Vec::new() })
         .expect("written");
@@ -120,8 +120,8 @@ fn startup_prefers_summaries_to_blocks() {
     assert_eq!(with_value, 800);
 }
 
-/// A start does not read values. Damage in them is found soon after it, and then by the next start. The first process
-/// may have ended because of the damage, and the next one would, too.
+/// Startup does not read values, so corrupt ones are found shortly afterwards. The next startup must then fail. The
+/// first process may have exited because of the corruption, and the next one would otherwise do the same.
 #[test]
 fn values_are_verified_after_startup() {
     let read = |store: &DiskStore| {
@@ -136,7 +136,7 @@ fn values_are_verified_after_startup() {
 fn assert_corruption_found_by(read_values: impl Fn(&DiskStore) -> Result<usize, Error>) {
     let (directory, all) = written_store();
     let blocks = directory.path().join("blocks-0/1");
-    // The place is after the large pairs.
+    // Flip a bit near the end of the file, after the large pairs, which startup does read.
     flip(&blocks, fs::metadata(&blocks).expect("the file exists").len() as usize - 9000);
     let (store, visited, _) = open_and_visit(directory.path()).expect("opened");
     assert_visited(&visited, &all);

@@ -1,5 +1,5 @@
-//! Tests with damaged logs. The reader returns a state that the log once had, or reports the damage. Invalid records
-//! with valid checksums cause no panic.
+//! Tests corrupt WALs. Recovery must return a state that the WAL once had, or report the corruption. Invalid records
+//! with valid checksums must not cause a panic.
 
 use proptest::prelude::*;
 use rand::Rng;
@@ -10,7 +10,7 @@ use crate::storage::wal;
 const FIRST: &str = "0000000000000001.wal";
 const SECOND: &str = "0000000000000002.wal";
 
-/// Damages one file or the directory at random, and describes the damage.
+/// Randomly corrupts a segment or adds stray files, and returns a description of what it did.
 fn damage(disk: &MemoryDisk, random: &mut SmallRng) -> String {
     let names = disk.list().expect("names");
     let logs: Vec<_> = names.iter().filter(|name| name.ends_with(".wal")).collect();
@@ -87,7 +87,7 @@ fn a_damaged_log_returns_only_former_states() {
                 assert!(found, "seed {seed}, {damages:?}: a state that never existed");
                 let last = content.entries.last().map_or(cut, |entry| entry.index);
                 let term = content.entries.last().map_or(1, |entry| entry.term);
-                // The log continues, also in a new segment.
+                // The recovered WAL must accept enough new entries to start another segment.
                 for index in last + 1..last + 20 {
                     wal.append(None, &[entry(index, term, 180)]).expect("appended");
                 }
@@ -100,8 +100,9 @@ fn a_damaged_log_returns_only_former_states() {
     assert!(reported > 300 && read > 100, "{reported} reported, {read} read");
 }
 
-/// A crash loses the first of two unflushed records and keeps the second. The next record ends where the second one
-/// begins. That is the beginning of a page, because a write of whole pages would hide the second record.
+/// A crash loses the first of two unsynced records and keeps the second. After the restart, a new record ends exactly
+/// where the stale second one starts, which must not reappear. That offset is a page boundary, because otherwise
+/// writing whole pages would erase the stale record.
 #[test]
 fn torn_records_never_reappear() {
     let mut torn = 0;
@@ -131,8 +132,8 @@ fn torn_records_never_reappear() {
     assert!(torn > 10, "only {torn} writes were torn");
 }
 
-/// After an end mark in the last segment, the log continues in place of the mark. But an old mark can reappear, if
-/// the disk loses the records that replaced it. That is damage.
+/// If the last segment has an end marker, new records overwrite the marker. The old marker can reappear if the disk
+/// loses that overwrite. An end marker followed by fsynced records is therefore corruption.
 #[test]
 fn an_end_marker_before_flushed_records_is_corruption() {
     let disk = MemoryDisk::default();
@@ -153,29 +154,29 @@ fn an_end_marker_before_flushed_records_is_corruption() {
     let mut last = None;
     wal::inspect(&disk, &mut |found| last = Some(found)).expect("inspected");
     assert_eq!(last, Some(wal::InspectedRecord::Damaged { segment: FIRST.to_owned(), offset }));
-    // The same with a next segment.
+    // The corruption must also be reported if a next segment exists.
     let mut second = record::head(2, OWNER, wal::HardState::default(), 7);
     second.resize(2048, 0);
     disk.replace(SECOND, second);
     let error = open(&disk).map(drop).expect_err("records are missing");
     assert!(error.to_string().contains(&format!("{FIRST} at byte {offset}")), "{error}");
     disk.remove(SECOND).expect("removed");
-    // Without these records, the file is valid: a crash can leave it before the next segment begins.
+    // Without the later records, the file is valid: a crash before the next segment is created leaves it like this.
     bytes[offset + end.len()..].fill(0);
     disk.replace(FIRST, bytes);
     assert_eq!(open(&disk).expect("opened").1.entries.len(), 1);
 }
 
-/// A value can contain bytes that look like records of a later segment. When its file is reused for that segment,
-/// they must not count as flushed records. Otherwise, a start after a crash would refuse the log.
+/// A value can contain bytes that look like records of a later segment. When its file is reused for that segment, those
+/// bytes must not count as fsynced records, or startup after a crash would reject the WAL.
 #[test]
 fn values_in_reused_files_are_not_records() {
     const SEGMENTS: u64 = 40;
     let disk = MemoryDisk::default();
     let (mut wal, _) = open(&disk).expect("a new log");
     for index in 1..=SEGMENTS {
-        // Each entry has its own segment. Every third one leaves most of the reused file unchanged. A client can
-        // predict the offsets of its bytes.
+        // Each entry gets its own segment, and every third entry is short, so it leaves most of the reused file
+        // unchanged. A client can predict the file offsets of its value's bytes.
         let start = record::HEAD_BYTES + HEADER_BYTES + 28 + 21;
         let mut data = vec![7; if index % 3 == 0 { 100 } else { 1800 }];
         for offset in (start.next_multiple_of(8)..start + data.len() - HEADER_BYTES).step_by(HEADER_BYTES) {
@@ -194,7 +195,7 @@ fn values_in_reused_files_are_not_records() {
     assert!(disk.list().expect("names").len() <= 2 + MAX_SPARES, "files were used again");
 }
 
-/// Heads of format 3 have no salt.
+/// In data directory format 3, a segment's head record has no salt.
 #[test]
 fn a_log_without_a_salt_gets_one() {
     let with_salt = record::head(1, OWNER, HardState::default(), 0);
@@ -243,7 +244,7 @@ fn length() -> impl Strategy<Value = u32> {
 proptest! {
     #![proptest_config(crate::tests::seeds::properties(256))]
 
-    /// The payloads are random, but their checksums are valid.
+    /// Decodes records with random payloads and valid checksums.
     #[test]
     fn a_payload_is_decoded_exactly_or_refused(
         hard_state in [number(), number(), number()],
@@ -275,7 +276,7 @@ proptest! {
         }
     }
 
-    /// The heads are random, but their checksums are valid.
+    /// Decodes segment head records with random contents and valid checksums.
     #[test]
     fn a_head_is_decoded_exactly_or_refused(
         numbers in proptest::collection::vec(number(), 0..8),
@@ -286,7 +287,7 @@ proptest! {
         let mut bytes = record::with_valid_checksum(RecordPosition::head(1), 0, &payload);
         bytes.resize(bytes.len().next_multiple_of(8), 0);
         match record::decode(&bytes.clone().into(), RecordPosition::head(1)) {
-            // Heads of format 3 have no salt.
+            // In data directory format 3, a segment's head record has no salt.
             record::DecodedRecord::Head { salt: 0, next, .. } if payload.len() == 40 => prop_assert_eq!(next, bytes.len()),
             record::DecodedRecord::Head { owner, hard_state, salt, next } => {
                 prop_assert_eq!(&record::head(1, owner, hard_state, salt), &bytes);
@@ -301,8 +302,8 @@ proptest! {
         }
     }
 
-    /// Invalid headers with valid checksums: misplaced end marks, lengths beyond the file, and wrong values of
-    /// `flushed`.
+    /// Opens WALs whose headers are invalid but have valid checksums: misplaced end markers, lengths beyond the file,
+    /// and wrong values of `flushed`.
     #[test]
     fn invalid_headers_cause_no_panic(
         records in proptest::collection::vec((number(), number(), 0usize..60, length(), length(), 0u8..4), 1..6),

@@ -1,4 +1,5 @@
-//! Kept segments give exactly the committed entries, also after overwritten entries, snapshots and power cuts.
+//! Tests that segments retained for lagging members return exactly the committed entries, even after overwritten
+//! entries, snapshots and power failures.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +8,7 @@ use crate::base::ids::Term;
 
 const ALL: Option<Retention> = Some(Retention { from: LogIndex(0), max_bytes: u64::MAX });
 
-/// A log with the entries 1 to 100, which are all cut.
+/// Creates a WAL with entries 1 to 100, truncating it with `retention` after each entry.
 fn kept_log(disk: &MemoryDisk, retention: Option<Retention>) -> Wal {
     let (mut wal, _) = open(disk).expect("opened");
     for index in 1..=100 {
@@ -22,7 +23,7 @@ fn kept_names(disk: &MemoryDisk) -> Vec<String> {
     disk.list().expect("listed").into_iter().filter(|name| name.ends_with(".kept")).collect()
 }
 
-/// Checks that all entries from the oldest one through `commit` are read as they were written.
+/// Asserts that all entries from the oldest readable one through `commit` are read back as they were written.
 fn check_reads(wal: &Wal, written: &BTreeMap<u64, WalEntry>, commit: u64) {
     let mut next = wal.oldest_entry().map_or(u64::MAX, |oldest| oldest.0);
     while next <= commit {
