@@ -1,7 +1,19 @@
-//! Consensus: one loop owns raft and its log. All other modules hold a [`Handle`]. Owns the order and the durability of
-//! commands. It reads four things of a command: membership changes, whether it frees space on a full disk, whether it
-//! is bound to a term, and which lease it grants or revokes. `apply` interprets everything else.
-//! `docs/internals/consensus.md` defines the words, and lists the invariants.
+//! Orders commands through raft and makes them durable. One event loop owns raft and its log, and all other modules use
+//! a [`Handle`]. `docs/internals/consensus.md` defines the terms and lists the invariants.
+//!
+//! | module | closest counterpart in etcd |
+//! | --- | --- |
+//! | `node` | `RawNode` of `go.etcd.io/raft`; here, a wrapper around the `raft` crate's port of it |
+//! | `event_loop`, `node/steps` | the `Ready` loop in `server/etcdserver/raft.go` |
+//! | `log` | raft's `MemoryStorage`, plus the writes to `server/storage/wal` |
+//! | `handle`, `read_index` | proposals and linearizable reads in `server/etcdserver/v3_server.go` |
+//! | `pending` | `pkg/wait`, which matches entries with their waiting callers |
+//! | `recovery` | `--force-new-cluster` in `server/etcdserver/bootstrap.go` |
+//! | `health`, `extensions` | none |
+//!
+//! Consensus inspects only four properties of a command: whether it changes the membership, whether it is allowed on a
+//! full disk, whether it is valid in only one term, and which lease it grants or revokes. `apply` interprets everything
+//! else.
 
 mod connections;
 mod disk_fault;
@@ -53,18 +65,19 @@ pub use recovery::{
 };
 pub(crate) use recovery::{begin_after, continue_alone, last_client_write, memberships_in_wal};
 
-/// Entries that may be committed but not yet applied. Above this number, proposals are refused, as in etcd.
+/// The maximum number of committed but unapplied entries. Above it, new proposals are refused, as in etcd.
 pub const MAX_APPLY_BACKLOG: u64 = 5000;
 
-/// The most bytes of a command, whatever `--max-request-bytes` says. Each member accepts this much from a leader, as in
-/// etcd. Its log and its snapshots can hold it, too.
+/// The maximum size of an encoded command, regardless of `--max-request-bytes`. Every member accepts this much from a
+/// leader, as in etcd, and can hold it in its WAL and its snapshots.
 pub const MAX_COMMAND_BYTES: usize = 512 << 20;
 
-/// Why a proposal or a linearizable read failed. Nothing was changed after `Rejected`, nor after the refusals before
-/// the log: `TooManyRequests`, `TooLarge`, `NoLeader`, `NotLeader`, `NoSpace`. After the others the outcome is unknown.
+/// Why a proposal or a linearizable read failed. The command had no effect after `Rejected`, or after an error that
+/// keeps it out of the raft log: `TooManyRequests`, `TooLarge`, `NoLeader`, `NotLeader` or `NoSpace`. After any other
+/// error, the outcome is unknown.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConsensusError {
-    /// Apply refused the command.
+    /// The command was rejected when it was applied, and had no effect.
     #[error(transparent)]
     Rejected(#[from] Rejection),
     /// Too many entries are committed but not applied, or the queue of proposals is full.
@@ -77,7 +90,7 @@ pub enum ConsensusError {
     NoLeader,
     #[error("leader changed")]
     LeaderChanged,
-    /// Only the leader can do this, and this member does not lead.
+    /// The operation requires the leader, and this member is not the leader.
     #[error("not leader")]
     NotLeader,
     #[error("request timed out")]
@@ -88,18 +101,18 @@ pub enum ConsensusError {
     /// The leader was lost during the request.
     #[error("request timed out, possibly due to previous leader failure")]
     TimeoutLeaderFailed,
-    /// The connection to the leader broke during the request. On the leader: the connection to a quorum.
+    /// The connection to the leader broke during the request, or, if this member leads, its connection to a quorum did.
     #[error("request timed out, possibly due to connection lost")]
     TimeoutConnectionLost,
     #[error("server stopped")]
     Stopped,
-    /// The disk is full. The log did not take the command.
+    /// A disk is full, so the command was not added to the raft log.
     #[error("no space left for the WAL")]
     NoSpace,
 }
 
 impl ConsensusError {
-    /// Whether the command was refused before it could reach the log.
+    /// Checks whether the command was refused before it could reach the raft log.
     pub fn is_refusal(&self) -> bool {
         matches!(
             self,
@@ -107,7 +120,7 @@ impl ConsensusError {
         )
     }
 
-    /// Whether the request ran out of time.
+    /// Checks whether the request timed out, for any cause.
     pub fn is_timeout(&self) -> bool {
         matches!(
             self,
@@ -119,21 +132,21 @@ impl ConsensusError {
     }
 }
 
-/// The present state of consensus on this member.
+/// The current raft state of this member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Status {
     pub term: Term,
-    /// 0 when there is no leader.
+    /// The leader's ID, or 0 if no leader is known.
     pub leader: MemberId,
     pub is_leader: bool,
     pub is_learner: bool,
     /// The newest committed entry.
     pub committed: LogPosition,
-    /// The newest entry whose effect is visible.
+    /// The newest entry whose effect is visible to readers.
     pub applied: LogPosition,
 }
 
-/// A complete snapshot from a leader, with raft's message for it.
+/// A fully received snapshot from the leader, with the raft message that accompanied it.
 #[derive(Debug)]
 pub struct LeaderSnapshot {
     pub message: Message,

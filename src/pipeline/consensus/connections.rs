@@ -1,5 +1,5 @@
-//! Records since when each member has been reachable without a break. The links write it. When a write times out,
-//! `Handle` looks here to tell the client whether a lost connection may be the cause, as etcd does.
+//! Records how long each peer has been continuously reachable. The peer connections update this record. When a write
+//! times out, `Handle` consults it to tell the client whether a lost connection may be the cause, as etcd does.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,11 +9,12 @@ use parking_lot::Mutex;
 
 use crate::base::ids::MemberId;
 
-/// Cheap to clone.
+/// A shared record of which peers are reachable, and since when. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Connections(Arc<Mutex<Reachability>>);
 
-/// Behind a lock, because links, consensus and requests are on different threads. The lock is held only briefly.
+/// The state behind `Connections`. Peer connections, the consensus loop and client requests access it from different
+/// threads, and hold its lock only briefly.
 #[derive(Debug, Default)]
 struct Reachability {
     voters: Vec<u64>,
@@ -28,7 +29,7 @@ impl Connections {
         ConnectionGuard { connections: self.clone(), member, since }
     }
 
-    /// Since when a member has been reachable. `None` if it is unreachable.
+    /// Returns the time since which `member` has been continuously reachable, or `None` if it is unreachable.
     pub fn since(&self, member: MemberId) -> Option<Instant> {
         self.0.lock().since.get(&member).copied()
     }
@@ -37,7 +38,7 @@ impl Connections {
         self.0.lock().voters = voters;
     }
 
-    /// Whether this member has reached a quorum since `start`, itself included.
+    /// Checks whether a quorum of voters, including this member, has been continuously reachable since `start`.
     pub(super) fn has_reached_quorum_since(&self, start: Instant) -> bool {
         let reachability = self.0.lock();
         let stayed_connected =
@@ -46,13 +47,13 @@ impl Connections {
         reached > reachability.voters.len() / 2
     }
 
-    /// Whether a member has been reachable since `start`.
+    /// Checks whether `member` has been continuously reachable since `start`.
     pub(super) fn has_reached_since(&self, member: MemberId, start: Instant) -> bool {
         self.since(member).is_some_and(|since| since < start)
     }
 }
 
-/// An open connection to a member.
+/// Marks a peer as reachable until the guard is dropped.
 #[derive(Debug)]
 pub struct ConnectionGuard {
     connections: Connections,
@@ -63,7 +64,7 @@ pub struct ConnectionGuard {
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         let mut reachability = self.connections.0.lock();
-        // A newer connection to the same member may have replaced this one.
+        // Remove only this guard's record: a newer connection to the same peer may have replaced it.
         if reachability.since.get(&self.member) == Some(&self.since) {
             reachability.since.remove(&self.member);
         }

@@ -1,5 +1,5 @@
-//! The faults of a disk that make a member unfit to lead, with their names for the log, `/readyz` and the metrics.
-//! A failed write or sync is not among them, because it ends the process.
+//! The disk faults that make a member avoid leadership, with their descriptions for log output, `/readyz` and metrics.
+//! A failed write or fsync is not listed, because it terminates the process.
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum DiskFault {
@@ -30,7 +30,7 @@ impl DiskFault {
         Self::WalSlow,
     ];
 
-    /// The disk and the cause.
+    /// Returns the metric labels: the affected disk, and the kind of fault.
     pub fn labels(self) -> [&'static str; 2] {
         match self {
             Self::StoreFull => ["store", "full"],
@@ -43,7 +43,7 @@ impl DiskFault {
         }
     }
 
-    /// Whether a leader with this fault would stop the writes of its cluster.
+    /// Checks whether a leader with this fault would block its cluster's writes, rather than only slow them.
     pub fn stops_writes(self) -> bool {
         !matches!(self, Self::StoreSlow | Self::WalSlow)
     }

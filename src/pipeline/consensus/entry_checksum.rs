@@ -1,12 +1,12 @@
-//! A checksum that reveals different entries with the same index and term. Pure.
+//! A checksum that detects different raft entries with the same index and term.
 
 use raft::eraftpb::Entry;
 
 use super::log::is_change;
 use crate::base::ids::LogIndex;
 
-/// Distinguishes entries with the same index and term. Such entries exist only after a member lost its data and led
-/// again in a term that it forgot.
+/// Distinguishes entries with the same index and term. Such entries exist only if a member lost its data and then
+/// became leader again in a term that it had forgotten.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryChecksum {
     pub index: LogIndex,
@@ -14,11 +14,11 @@ pub struct EntryChecksum {
 }
 
 impl EntryChecksum {
-    /// The checksum covers this many bytes. They include the entry's sequence number, which its proposer uses only
-    /// once.
+    /// The number of leading bytes of an entry that the checksum covers. They include the entry's sequence number,
+    /// which its proposer never reuses.
     const HEAD_BYTES: usize = 64;
 
-    /// `None` for an entry without content.
+    /// Computes the checksum of `entry`. Returns `None` if the entry has no payload.
     pub fn of(entry: &Entry) -> Option<Self> {
         let content = if is_change(entry) { &entry.context } else { &entry.data };
         let head = &content[..content.len().min(Self::HEAD_BYTES)];
@@ -30,7 +30,8 @@ impl EntryChecksum {
         (u128::from(self.index.0) << 64 | u128::from(self.checksum)).to_be_bytes()
     }
 
-    /// `None` if the bytes are not a checksum. Older releases send none.
+    /// Decodes a checksum. Returns `None` if `bytes` has the wrong length, as with older releases, which send no
+    /// checksum.
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let packed = u128::from_be_bytes(bytes.try_into().ok()?);
         Some(Self { index: LogIndex((packed >> 64) as u64), checksum: packed as u64 })

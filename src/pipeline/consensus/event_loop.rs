@@ -1,12 +1,12 @@
-//! The event loop around the node: it takes events, steps the node, and passes on the results. The node has no clock,
-//! so all timing is here. While one flush runs, the next batch gathers in the inbox and in the connections (group
-//! commit). No batch is delayed for more proposals, because 1 ms of delay saves no CPU.
+//! The event loop that drives the raft `Node`: it receives events, steps the node, and passes on the results. The node
+//! has no clock, so all timing is here. While one fsync runs, the next batch accumulates in the inbox and in the
+//! sockets (group commit). No batch is delayed to collect more proposals, because a delay of 1 ms saves no CPU.
 //!
-//! The loop is a task, and shares its thread with the tasks that read from other members. So a message reaches raft
-//! without waking another thread, but it is only read while the loop awaits.
+//! The loop is an async task that shares its thread with the tasks that read from peers. A message therefore reaches
+//! raft without waking another thread, but is read only while the loop awaits.
 //!
-//! Only `shell` waits. All decisions are made in `Loop::turn`, which is synchronous and takes its time from the clock of
-//! the log. So a simulation can run it under a seed.
+//! Only the `driver` module awaits. All decisions are made in `Loop::run_iteration`, which is synchronous and reads the
+//! time from the WAL's clock, so that simulations can run it deterministically.
 
 mod delivery;
 mod driver;
@@ -40,39 +40,40 @@ use slow_disk::DiskComparison;
 
 pub(crate) use delivery::DirectApply;
 
-/// Requests that may wait for the loop. More are refused, and their callers try again.
+/// The maximum number of requests in the loop's inbox. Further requests are refused, and their callers retry.
 pub(super) const MAX_QUEUED_REQUESTS: usize = 16 * 1024;
-/// Batches of peers' messages that may wait in addition to the requests.
+/// Additional inbox capacity for batches of peer messages.
 const MAX_QUEUED_MESSAGES: usize = 4096;
-/// Batches of committed entries in apply's queue. More wait in the loop, in order.
+/// The capacity of the queue to `apply`, in batches. Further batches wait, in order, in `Loop::backlog`.
 const MAX_QUEUED_BATCHES: usize = 256;
-/// Bytes of requests and messages that one iteration handles.
+/// The bytes of requests and messages after which an iteration handles no further events.
 const MAX_ITERATION_BYTES: usize = super::node::MAX_STEP_BYTES;
-/// How long the leader waits for the first members of a ReadIndex round before it asks all.
+/// How long the leader waits for the first majority that it contacted in a ReadIndex round before it contacts all
+/// members.
 const PARTIAL_ROUND_TIMEOUT: Duration = Duration::from_millis(2);
-/// The time between two tries to pass work to apply while its queue is full.
+/// How often the loop polls while it waits for `apply`, for example for space in its queue.
 const APPLY_RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The events of the loop.
+/// An event in the consensus loop's inbox.
 #[derive(Debug)]
 pub enum LoopEvent {
     Proposal(Proposal),
     Change(Proposal),
-    /// Readers wait in the [`ReadQueue`].
+    /// Wakes the loop because readers are waiting in the [`ReadQueue`].
     Readers,
-    /// Messages of one peer, in order, and the bytes that they count for in the queue.
+    /// Messages from one peer, in order, and their size as counted against the inbox's byte limit.
     Messages(Vec<Message>, usize),
     /// A complete snapshot was received.
     SnapshotReceived(Box<LeaderSnapshot>),
     /// A snapshot for a member is ready to be sent.
     SnapshotReady(MemberId, LogPosition, Membership),
-    /// The transfer of a snapshot has ended. `true` if it arrived.
+    /// A snapshot transfer to a member has ended. The flag is `true` if the snapshot arrived.
     SnapshotSent(MemberId, bool),
     Reachable(MemberId),
     Unreachable(MemberId),
     Transfer(Option<MemberId>),
     PercentOfLog(MemberId, oneshot::Sender<Option<u64>>),
-    /// A caller wants a snapshot of this member, which need not lead.
+    /// A caller requests a snapshot of this member's state. This member need not be the leader.
     ProvideSnapshot(oneshot::Sender<SnapshotSource>),
     /// Stops the loop after the events queued before this one.
     Stop,
@@ -84,32 +85,33 @@ pub enum Committed {
     Entries(Vec<CommittedEntry>),
     /// A received snapshot replaces everything applied so far.
     Install(Install),
-    /// Apply must capture a snapshot at this point, for this member.
+    /// `apply` must capture a snapshot at this point, to be sent to the given member.
     TakeSnapshot(MemberId),
-    /// The same, for a caller of `Handle::provide_snapshot`.
+    /// `apply` must capture a snapshot at this point, for a caller of `Handle::provide_snapshot`.
     ProvideSnapshot(oneshot::Sender<SnapshotSource>),
 }
 
-/// The loop's access to the other members.
+/// The consensus loop's interface to the peer connections.
 pub trait Transport: Network + Send {
-    /// The membership has changed, or is announced for the first time.
+    /// Passes the membership to the transport, at startup and after each change.
     fn set_members(&mut self, members: &Membership);
 
-    /// This member no longer leads. The snapshots that it has offered are of no use.
+    /// Notifies the transport that this member is no longer the leader, so the snapshots that it has offered are
+    /// obsolete.
     fn stopped_leading(&mut self);
 }
 
-/// The options of the loop.
+/// The timeouts and limits of the consensus loop.
 #[derive(Clone, Copy, Debug)]
 pub struct LoopOptions {
     /// One raft tick: the heartbeat interval.
     pub tick: Duration,
     pub election_timeout: Duration,
-    /// Entries that the log keeps for lagging followers, although the store has flushed them.
+    /// The number of entries that the raft log keeps for lagging followers after the store has flushed them.
     pub catch_up_entries: u64,
     pub max_request_bytes: usize,
     pub request_timeout: Duration,
-    /// Whether the first election timeout is shortened.
+    /// Whether to shorten the first election timeout after startup.
     pub skip_first_timeout: bool,
 }
 
@@ -121,7 +123,7 @@ pub struct Loop {
     events: Receiver<LoopEvent>,
     /// Events that were taken from the inbox and are not handled yet.
     dequeued: VecDeque<LoopEvent>,
-    /// When the inbox was last emptied.
+    /// When the loop last emptied its inbox.
     emptied_at: Instant,
     read_queue: ReadQueue,
     committed: Sender<Committed>,
@@ -131,22 +133,24 @@ pub struct Loop {
     intake: Intake,
     kept_log: KeptLogRule,
     log_reader: LogReader,
-    /// Replies to readers that are not sent yet.
+    /// Replies to linearizable readers that have not been sent yet.
     outbox: Outbox,
     progress: Arc<Progress>,
     next_tick: Instant,
-    /// The ReadIndex round that has not asked all members yet, and when the loop first saw it.
+    /// The number of the ReadIndex round that has contacted only a majority so far, and when the loop first saw that
+    /// round.
     partial_round: Option<(u64, Instant)>,
-    /// The commit index at the last membership change. Other members may have acknowledged everything through it.
+    /// The commit index at the last membership change. Members that have since been removed may have acknowledged any
+    /// write up to this index to clients.
     members_changed_at: LogIndex,
-    /// The length of the last iteration, if it was over an election timeout. The next tick takes it.
+    /// The duration of the last iteration that exceeded an election timeout. The next tick's health check consumes it.
     stalled: Option<Duration>,
     disks: DiskComparison,
     health: LoopHealth,
     refusals: RefusalLog,
 }
 
-/// Stops the loop, after the proposals that are already queued.
+/// Stops the consensus loop after it has handled the proposals that are already queued.
 #[derive(Clone)]
 pub struct Stopper(Sender<LoopEvent>);
 
@@ -156,7 +160,7 @@ impl Stopper {
     }
 }
 
-/// The other ends of the loop's queues.
+/// The ends of the consensus loop's queues that other threads hold.
 pub struct LoopParts {
     pub handle: Handle,
     pub stopper: Stopper,
@@ -164,8 +168,9 @@ pub struct LoopParts {
 }
 
 impl Loop {
-    /// `request_seconds` records how long each proposal took, by the command's name and whether it had an outcome.
-    /// `transport` gets the handle, because the messages of other members arrive through it.
+    /// Creates the loop and the other ends of its queues. `request_seconds` records the duration of each proposal,
+    /// labelled by command name and by whether it had an outcome. `transport` builds the transport from the handle,
+    /// through which peer messages arrive.
     pub fn new(
         node: Node,
         options: LoopOptions,
@@ -214,12 +219,12 @@ impl Loop {
             refusals: RefusalLog::default(),
         };
         this.members_changed();
-        // The status is valid before the first event.
+        // Publish the status here, so that it is valid before the first event.
         this.publish_status(Some(this.node.committed()));
         (this, LoopParts { handle, stopper: Stopper(event_sender), committed: committed_receiver })
     }
 
-    /// The work before the first turn.
+    /// Performs the startup work that precedes the first iteration.
     fn start(&mut self) -> Result<(), Error> {
         if self.progress.is_standby() {
             self.node.enable_standby_checks();
@@ -231,9 +236,9 @@ impl Loop {
         self.step_until_idle()
     }
 
-    /// One iteration: handles the taken events and the ticks that are due at `now`, and flushes what they cause. It
-    /// waits for nothing but the disk. The next one is due at `wake_at`, or with the next event. Returns `false` after
-    /// `LoopEvent::Stop`.
+    /// Runs one iteration: handles the dequeued events and the ticks that are due at `now`, and fsyncs the resulting
+    /// WAL writes. Blocks only on the disk. The next iteration is due at `wake_at` or on the next event. Returns
+    /// `false` after `LoopEvent::Stop`.
     fn run_iteration(&mut self, now: Instant) -> Result<bool, Error> {
         self.progress.stall_detector.start(now);
         self.tick_deferred(now)?;
@@ -247,8 +252,9 @@ impl Loop {
         Ok(true)
     }
 
-    /// The last iteration has reached its byte limit. New requests stay in the inbox, whose bound limits the memory.
-    /// Messages of other members pass them, because without those nothing is committed and a leader steps down.
+    /// Dequeues only peer messages, and moves them ahead of the events left over from an iteration that reached its
+    /// byte limit. New requests stay in the bounded inbox, which limits memory use. Peer messages must not wait,
+    /// because without them nothing commits and a leader steps down.
     fn take_only_messages(&mut self) {
         let is_message = |event: &LoopEvent| matches!(event, LoopEvent::Messages(..));
         self.events.take_matching(&mut self.dequeued, is_message);
@@ -258,7 +264,8 @@ impl Loop {
         self.dequeued.extend(rest);
     }
 
-    /// Asks all members to confirm a round when the first ones take too long. One of them may have stalled.
+    /// Sends a ReadIndex round to all members if the majority that was contacted first is late, because one of those
+    /// members may have stalled.
     fn broadcast_round_if_late(&mut self, now: Instant) {
         if let Some((round, since)) = self.partial_round
             && self.node.partial_round() == Some(round)
@@ -268,25 +275,26 @@ impl Loop {
         }
     }
 
-    /// Publishes the membership, at the start and after each change.
+    /// Publishes the membership, at startup and after each change.
     fn members_changed(&mut self) {
         self.transport.set_members(self.node.members());
         self.progress.connections.set_voters(self.node.members().voters());
         let threshold = (!self.node.is_only_voter()).then_some(self.options.election_timeout);
         self.progress.stall_detector.set_threshold(threshold);
         self.members_changed_at = self.node.committed().index;
-        // Before the next step, which sends entries to a new member.
+        // Update the shortcut before the next step sends entries to a new member, which could apply them first.
         self.update_read_shortcut();
     }
 
-    /// Steps the node until nothing is left to flush or to pass on.
+    /// Steps the node until it has nothing left to persist, send or deliver.
     fn step_until_idle(&mut self) -> Result<(), Error> {
         self.node.applied(self.progress.applied().index);
         self.check_apply()?;
         self.finish_log_read();
         self.start_queued();
         while self.node.has_ready() {
-            // Before the step, whose messages let another member acknowledge the grant or the revocation.
+            // Record lease grants and revocations before the step, because its messages let a peer acknowledge them to
+            // clients.
             for (change, index) in self.node.new_lease_changes() {
                 self.progress.lease_changes.record(change, index);
             }
@@ -311,7 +319,7 @@ impl Loop {
             self.start_queued();
         }
         self.node.release_log_space()?;
-        // While `apply` is stuck, raft repeats its request for a snapshot without end.
+        // Queue at most one snapshot request: while `apply` is stuck, raft repeats the request indefinitely.
         if let Some(member) = self.node.take_snapshot_request()
             && !self.backlog.iter().any(|work| matches!(work, Committed::TakeSnapshot(_)))
         {
@@ -327,8 +335,8 @@ impl Loop {
         Ok(())
     }
 
-    /// Replies to granted readers, and starts the proposals and the ReadIndex round that wait. New readers leave the
-    /// [`ReadQueue`] only while no round is running, because a running round cannot serve them.
+    /// Replies to readers whose read index is confirmed, and starts the queued proposals and the next ReadIndex round.
+    /// New readers leave the [`ReadQueue`] only while no round is running, because a running round cannot serve them.
     fn start_queued(&mut self) {
         loop {
             for granted in self.node.take_granted() {
@@ -341,17 +349,17 @@ impl Loop {
             }
             self.check_queued_writes();
             self.node.start_queued();
-            // A single voter confirms its round at once, which grants more readers.
+            // A sole voter confirms its round immediately, which leaves more readers to reply to.
             if !self.node.has_granted() {
                 break;
             }
         }
-        // The replies do not wait for the next flush.
+        // Send the replies now, so that they do not wait for the next fsync.
         self.outbox.send();
     }
 
-    /// Handles the taken events, up to the limit of one iteration. Returns `false` after `LoopEvent::Stop`. Proposals
-    /// behind that event are dropped.
+    /// Handles the dequeued events, up to the byte limit of one iteration. Returns `false` after `LoopEvent::Stop`, and
+    /// drops any proposals queued behind that event.
     fn handle_events(&mut self) -> Result<bool, Error> {
         let mut proposals = Vec::with_capacity(self.dequeued.len());
         let (mut keeps_running, mut iteration_bytes) = (true, 0);
@@ -368,7 +376,8 @@ impl Loop {
             match event {
                 LoopEvent::Proposal(proposal) if keeps_running => proposals.push(proposal),
                 LoopEvent::Change(proposal) if keeps_running => self.node.propose_change(proposal),
-                // Every iteration checks the queue of readers.
+                // Proposals after `Stop` are dropped. `Readers` only wakes the loop, since every iteration checks the
+                // read queue.
                 LoopEvent::Proposal(_) | LoopEvent::Change(_) | LoopEvent::Readers => {}
                 LoopEvent::Messages(messages, bytes) => {
                     iteration_bytes += bytes;
@@ -387,7 +396,7 @@ impl Loop {
                         self.node.transfer_leadership(to);
                     }
                 }
-                // The caller may be gone.
+                // Ignore a failed send: the caller may have stopped waiting.
                 LoopEvent::PercentOfLog(member, reply) => drop(reply.send(self.node.percent_of_log(member))),
                 LoopEvent::ProvideSnapshot(reply) => {
                     self.backlog.push_back(Committed::ProvideSnapshot(reply))
@@ -395,7 +404,8 @@ impl Loop {
                 LoopEvent::Stop => keeps_running = false,
             }
         }
-        // A follower forwards all proposals, because only the leader knows whether a majority has space.
+        // Only the leader refuses writes for lack of space, because only it knows whether a majority has space. A
+        // follower forwards all proposals.
         if self.node.is_leader()
             && let Some(error) = self.error_for_writes()
         {
@@ -406,11 +416,13 @@ impl Loop {
         Ok(keeps_running)
     }
 
-    /// Lets reads skip the ReadIndex round while this leader is the only member. Nobody can replace it, and clients see
-    /// only what it has applied. That does not hold beside a learner, which may apply an entry first.
+    /// Lets linearizable reads skip the ReadIndex round while this leader is the only member. No other member can
+    /// replace it, and clients see only what it has applied. A learner rules this out, because it may apply an entry
+    /// before the leader does.
     ///
-    /// It must also have applied what clients saw before its restart, or at members that have since been removed. An
-    /// applied entry of its own term proves the first, and `members_changed_at` the second.
+    /// The leader must also have applied everything that clients saw before its restart, or on members that have since
+    /// been removed. An applied entry from the current term proves the former, and reaching `members_changed_at` proves
+    /// the latter.
     fn update_read_shortcut(&self) {
         let alone = self.node.is_only_member() && self.node.is_leader();
         let applied = self.progress.applied();

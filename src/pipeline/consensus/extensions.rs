@@ -1,11 +1,12 @@
-//! Decklog's additions to raft's messages. They use fields that raft leaves empty in these messages, so the names of
-//! the fields mislead, and only this module reads or writes them. etcd and releases that do not know an addition ignore
-//! it, and send 0. The bytes must never change, because members of all releases run together.
+//! Decklog's extensions to raft messages. They reuse fields that raft leaves empty in these message types. The field
+//! names are therefore misleading, and only this module reads or writes them. etcd, and releases that predate an
+//! extension, ignore it and send 0. The encoding must never change, because members of different releases run in one
+//! cluster.
 //!
 //! | message | field | carries |
 //! | --- | --- | --- |
 //! | heartbeat | `log_term`, `reject_hint` | [`LeaderReport`] |
-//! | heartbeat | `index`, `commit_term` | [`NeededLog`] |
+//! | heartbeat | `index`, `commit_term` | [`RetentionHint`] |
 //! | heartbeat response | `commit_term`, `reject_hint`, `log_term`, `index` | [`FollowerReport`] |
 //! | heartbeat response with `reject` | `context` | [`Refusal`] |
 //! | append, as a probe | `context` | [`EntryChecksum`] |
@@ -21,52 +22,54 @@ use super::health::DiskHealth;
 use crate::base::ids::{LogIndex, Term};
 use crate::wire::peer::RaftMessage;
 
-/// What a follower needs to know to tell whether it is sick.
+/// What the leader reports in a heartbeat, so that the follower can decide whether it is unhealthy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LeaderReport {
     pub progress: LeaderProgress,
-    /// The voters other than the receiver are a majority that responds and is not unfit.
+    /// The voters other than the recipient form a majority that responds and is not degraded.
     pub peers_have_quorum: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LeaderProgress {
-    /// The leader runs etcd, or an earlier release.
+    /// The leader runs etcd or an earlier release, which do not report their applied index.
     Unreported,
-    /// The leader waits for its own store. It is sent as index 1, which no follower lacks.
+    /// The leader is blocked on its own store. Encoded as index 1, which every follower has.
     Blocked,
     Applied(LogIndex),
 }
 
-/// The part of the log that followers keep for members that lag.
+/// Tells followers which part of the WAL to retain for lagging members, in case they become leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RetentionHint {
-    /// The oldest entry that a member needs.
+    /// The oldest entry that any lagging member still needs.
     pub oldest: Option<LogIndex>,
-    /// A bit for each member that needs a snapshot anyway, in the order of their ids.
+    /// A bitmap of the members that need a snapshot regardless of what is retained, in the order of their IDs.
     pub needs_snapshot: u64,
 }
 
-/// What a leader needs to know to choose a successor.
+/// What a follower reports in a heartbeat response, so that the leader can choose a successor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct FollowerReport {
     pub disk_health: DiskHealth,
-    /// Only a fit member sends them, because for an earlier release a time means that the member is fit.
+    /// Disk latencies. They are sent only with `DiskHealth::Good`, because earlier releases take any nonzero latency to
+    /// mean good disk health.
     pub disks: DiskLatencies,
-    /// The member has `--avoid-leading`. It is sent as index 1, because a leader drops a response beyond its log.
+    /// The follower has `--avoid-leading`. Encoded as index 1, because a leader drops a response whose index is beyond
+    /// its log.
     pub avoids_leading: bool,
 }
 
-/// How slow the disks of a member are. A time is zero while it is unknown.
+/// The measured latencies of a member's disks. Zero means unknown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DiskLatencies {
-    /// A mean flush of the log.
+    /// The mean duration of a WAL fsync.
     pub flush: Duration,
-    /// How much of each second the store works.
+    /// The time per second that the store thread is busy.
     pub store_busy: Duration,
 }
 
-/// A forwarded proposal has not reached the log.
+/// Notifies a follower that a proposal it forwarded was not added to the raft log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Refusal {
     pub cause: RefusalCause,
@@ -76,12 +79,12 @@ pub(super) struct Refusal {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RefusalCause {
-    /// The follower proposes the commands again, while their callers have time left.
+    /// The cause is temporary. The follower proposes the commands again until their callers time out.
     TryAgain = 0,
     NoSpace = 1,
 }
 
-/// The term of the member that asks for a read. Raft leaves `term` empty in that message.
+/// The term of the member that sends a ReadIndex request. Raft leaves `term` empty in such requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ReaderTerm(pub Term);
 
@@ -148,13 +151,14 @@ impl FollowerReport {
 }
 
 impl Refusal {
-    /// The caller adds the addresses and the term. A follower of an earlier release ignores this message.
+    /// Encodes the refusal as a rejected heartbeat response, which followers of earlier releases ignore. The caller
+    /// sets `from`, `to` and `term`.
     pub fn to_message(self) -> Message {
         let context = [&[self.cause as u8][..], &self.sequence.to_be_bytes()].concat().into();
         Message { msg_type: MessageType::MsgHeartbeatResponse, reject: true, context, ..Message::default() }
     }
 
-    /// `None` for other messages.
+    /// Decodes the refusal in `message`. Returns `None` if the message is not a refusal.
     pub fn of(message: &Message) -> Option<Self> {
         if message.get_msg_type() != MessageType::MsgHeartbeatResponse || !message.reject {
             return None;
@@ -188,8 +192,8 @@ impl ReaderTerm {
     }
 }
 
-/// Removes the additions that etcd would misread. Returns `false` for a refusal, which must not be sent at all, because
-/// etcd would take it for the response to a heartbeat.
+/// Removes the extensions that etcd would misread from an outgoing message. Returns `false` if the message is a
+/// `Refusal`, which must not be sent, because etcd would mistake it for a heartbeat response.
 pub(crate) fn adapt_for_etcd(message: &mut RaftMessage) -> bool {
     if message.kind == MessageType::MsgReadIndex as u32 {
         message.log_term = 0;

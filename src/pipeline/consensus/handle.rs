@@ -1,4 +1,4 @@
-//! The interface of consensus for all other modules: proposals, linearizable reads, and the status.
+//! The interface through which all other modules use consensus: proposals, linearizable reads and the status.
 
 use std::ops::Deref;
 use std::sync::atomic::Ordering;
@@ -27,23 +27,23 @@ use crate::state::snapshot::SnapshotSource;
 use crate::wire::etcdserverpb::alarm_request::AlarmAction;
 use crate::wire::peer::RaftMessage;
 
-/// The most bytes of proposals that wait for the loop, unless a single one is larger.
+/// The maximum bytes of proposals in the loop's inbox. An empty inbox accepts one larger proposal.
 const MAX_QUEUED_PROPOSAL_BYTES: usize = 256 << 20;
-/// The same for the messages of peers.
+/// The maximum bytes of peer messages in the loop's inbox. An empty inbox accepts one larger batch.
 const MAX_QUEUED_MESSAGE_BYTES: usize = 128 << 20;
-/// Places in the loop's inbox that only essential commands get.
+/// Inbox slots reserved for essential commands, as defined by `is_essential`.
 const RESERVED_REQUESTS: usize = 1024;
-/// The pause before a request tries a full queue again.
+/// The delay before a request retries after finding a queue full.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
-/// A read that takes longer counts as slow. etcd repeats its ReadIndex request after this time.
+/// A read barrier that takes longer than this counts as slow. etcd repeats its ReadIndex request after the same time.
 const SLOW_READ: Duration = Duration::from_millis(500);
 
-/// The entry point to consensus. Cheap to clone. All clones share one reference count, so a thread with many callers
-/// has a handle of its own.
+/// The entry point to consensus. Cheap to clone, but all clones contend on one reference count, so a thread with many
+/// callers gets a separate handle from `for_one_thread`.
 #[derive(Clone)]
 pub struct Handle(Arc<Inner>);
 
-/// The content of a handle.
+/// The state shared by the clones of a `Handle`.
 #[derive(Clone)]
 pub struct Inner {
     pub(super) events: Sender<LoopEvent>,
@@ -51,11 +51,12 @@ pub struct Inner {
     pub(super) progress: Arc<Progress>,
     pub(super) max_request_bytes: usize,
     pub(super) request_timeout: Duration,
-    /// A request that began at most this long before an election may have been lost with the previous leader.
+    /// A request that started at most this long before an election may have been lost with the previous leader.
     pub(super) leader_loss_window: Duration,
-    /// The seconds that proposals took, by the command's name and whether they had an outcome.
+    /// Proposal durations, labelled by command name and by whether the proposal had an outcome.
     pub(super) request_seconds: HistogramVec,
-    /// Those of puts and of transactions with an outcome. Looked up once, because nearly all writes need them.
+    /// The cached `request_seconds` histograms for puts and for transactions with an outcome, which nearly all writes
+    /// use.
     pub(super) common_histograms: [OnceLock<Histogram>; 2],
 }
 
@@ -72,16 +73,17 @@ impl Handle {
         Self(Arc::new(inner))
     }
 
-    /// A handle for the callers of one thread, with a reference count of its own. `seconds` belongs to this thread.
+    /// Returns a handle with a separate reference count, for the callers on one thread. `request_seconds` is that
+    /// thread's histogram of proposal durations.
     pub fn for_one_thread(&self, request_seconds: HistogramVec) -> Self {
         Self::new(Inner { request_seconds, common_histograms: Default::default(), ..Inner::clone(&self.0) })
     }
 
-    /// Proposes a command and waits for its outcome. By then its effect is durable and visible. While a queue is full,
-    /// it waits for up to the request timeout.
+    /// Proposes a command and waits for its outcome, by which time its effect is durable and visible. Retries for up to
+    /// the request timeout while a queue is full.
     ///
     /// # Errors
-    /// See `ConsensusError`. After the timeouts, `LeaderChanged` and `Stopped` the outcome is unknown.
+    /// See `ConsensusError`. After a timeout, `LeaderChanged` or `Stopped`, the outcome is unknown.
     pub async fn propose(&self, command: Command) -> Result<Outcome, ConsensusError> {
         let started = self.progress.now();
         let mut result;
@@ -122,15 +124,16 @@ impl Handle {
         }
     }
 
-    /// Whether a request has found a queue full, and has time left. Clients treat "too many requests" as final, so the
-    /// server retries for them. That is safe, because a refused command is in no log.
+    /// Checks whether a request found a queue full and still has time to retry. Clients treat "too many requests" as
+    /// final, so the server retries for them. This cannot apply a command twice, because a refused command is in no
+    /// member's log.
     fn must_retry<T>(&self, result: &Result<T, ConsensusError>, started: Instant) -> bool {
         matches!(result, Err(ConsensusError::TooManyRequests))
             && self.progress.now() - started < self.request_timeout
     }
 
-    /// Queues a command for the log without waiting. It comes after all commands that were queued earlier. If the result
-    /// is dropped before raft has taken the command, it has no effect, unless it is bound to a term.
+    /// Queues a command for the raft log without waiting, behind all commands queued earlier. Dropping the result
+    /// before raft accepts the command cancels it, unless the command sets `only_in_term`.
     ///
     /// # Errors
     /// `TooLarge`, `TooManyRequests`, `Stopped`.
@@ -138,7 +141,7 @@ impl Handle {
         self.send(command, LoopEvent::Proposal)
     }
 
-    /// Changes the membership. Only the leader can do this.
+    /// Proposes a membership change and waits for its outcome. Requires the leader, except in a mixed cluster.
     ///
     /// # Errors
     /// See `propose`; `NotLeader`.
@@ -151,7 +154,7 @@ impl Handle {
         command: &Command,
         event: fn(Proposal) -> LoopEvent,
     ) -> Result<SubmittedCommand<'_>, ConsensusError> {
-        // A standby may have wrong data or flags, so it changes nothing in the cluster but its own name.
+        // A standby may have wrong data or flags, so it may propose nothing except its own name.
         if self.progress.is_standby() && !matches!(command.kind, Some(Kind::MemberAttributes(_))) {
             return Err(ConsensusError::NotLeader);
         }
@@ -191,10 +194,10 @@ impl Handle {
         })
     }
 
-    /// Returns when everything acknowledged before this call is visible to a `Reader`.
+    /// Waits until every write acknowledged before this call is visible to a `Reader`.
     ///
     /// # Errors
-    /// `Timeout` and its kinds, `TooManyRequests`, `Stopped`.
+    /// `Timeout` or another timeout variant, `TooManyRequests`, `Stopped`.
     pub async fn read_barrier(&self) -> Result<(), ConsensusError> {
         if self.progress.reads_need_no_round() {
             return Ok(());
@@ -220,19 +223,19 @@ impl Handle {
     async fn wait_for_round(&self) -> Result<(), ConsensusError> {
         let (reply, granted) = oneshot::channel();
         let reader = ReadReply { reply, reply_queue: ReplyQueue::current() };
-        // If the inbox is full, the loop is awake and checks the queue of readers anyway.
+        // A full inbox is not an error: the loop is then awake, and checks the read queue anyway.
         if self.read_sender.push(reader)? && self.events.try_send(LoopEvent::Readers) == Err(Refused::Closed)
         {
             return Err(ConsensusError::Stopped);
         }
         match tokio::time::timeout(self.request_timeout, granted).await {
             Ok(granted) => granted.unwrap_or(Err(ConsensusError::Stopped)),
-            // As in etcd, only writes get a more precise error.
+            // As in etcd, reads get a plain timeout. Only writes get an error that suggests the cause.
             Err(_elapsed) => Err(ConsensusError::Timeout),
         }
     }
 
-    /// The error for a write that has timed out, by etcd's rules.
+    /// Returns the error for a write that timed out, choosing the probable cause by etcd's rules.
     fn timed_out(&self, started: Instant) -> ConsensusError {
         let (status, connections) = (self.progress.status(), &self.progress.connections);
         if self.progress.elected_leader_within(started, self.leader_loss_window) {
@@ -246,8 +249,8 @@ impl Handle {
         if was_connected { ConsensusError::Timeout } else { ConsensusError::TimeoutConnectionLost }
     }
 
-    /// Queues messages of a peer, which have `bytes` in total. Messages that do not fit are dropped. Proposals
-    /// among them are refused, and raft sends the others again.
+    /// Queues messages from a peer, whose total size is `bytes`. If they do not fit, they are dropped: the proposers of
+    /// any forwarded proposals get a refusal, and raft resends the other messages.
     pub fn receive(&self, messages: Vec<Message>, bytes: usize) {
         let queued = &self.progress.queued_messages;
         let proposals: Vec<_> = messages.iter().filter_map(ProposalOrigin::of).collect();
@@ -261,21 +264,23 @@ impl Handle {
         }
     }
 
-    /// Reports messages of which no byte was sent. The callers of proposals among them try again.
+    /// Reports outgoing messages that were dropped before any byte was sent, so that the callers of forwarded proposals
+    /// among them can retry.
     pub(crate) fn not_sent(&self, messages: Vec<RaftMessage>) {
         let origin = |message| ProposalOrigin::of(&from_wire(message).ok()?);
         self.refuse_dropped(messages.into_iter().filter_map(origin).collect());
     }
 
-    /// Notes forwarded proposals that a full queue has dropped. The loop's inbox may be that queue, so they go into a
-    /// list that the next tick reads. If the list is full, too, their callers time out.
+    /// Records forwarded proposals that a full queue dropped, so that the next tick refuses them. They go into a
+    /// separate list, because the full queue may be the loop's inbox. If that list is also full, their callers time
+    /// out.
     fn refuse_dropped(&self, proposals: Vec<ProposalOrigin>) {
         let mut dropped = self.progress.dropped_proposals.lock();
         dropped.extend(proposals);
         dropped.truncate(MAX_QUEUED_REQUESTS);
     }
 
-    /// Passes on a snapshot that was received completely.
+    /// Passes a fully received snapshot to the consensus loop.
     pub fn receive_snapshot(&self, received: LeaderSnapshot) {
         self.events.send_unbounded(LoopEvent::SnapshotReceived(Box::new(received)));
     }
@@ -304,14 +309,14 @@ impl Handle {
         }
     }
 
-    /// Starts a transfer of the leadership to `to`, or to the best successor. Returns at once.
+    /// Starts a leadership transfer to `to`, or to the best successor if `to` is `None`. Does not wait for the result.
     pub fn transfer_leadership(&self, to: Option<MemberId>) {
         if let Err(refused) = self.events.try_send(LoopEvent::Transfer(to)) {
             tracing::warn!(%refused, "cannot transfer leadership");
         }
     }
 
-    /// The percentage of the leader's log that a member has.
+    /// Returns the percentage of the leader's raft log that `member` has replicated.
     ///
     /// # Errors
     /// `NotLeader` (also when the member is unknown), `TooManyRequests`, `Stopped`.
@@ -326,7 +331,7 @@ impl Handle {
         }
     }
 
-    /// A snapshot of this member's state, as soon as apply can capture it.
+    /// Returns a snapshot of this member's state, as soon as `apply` can capture one.
     ///
     /// # Errors
     /// `TooManyRequests`, `Stopped`.
@@ -342,13 +347,14 @@ impl Handle {
         self.progress.status()
     }
 
-    /// The leader, or 0. Unlike `status`, it stays known while the loop waits for its disk. Clients then find this
-    /// member slow, and do not get the errors for a lost leader, which would end their watches and leases.
+    /// Returns the leader's ID, or 0. Unlike `status`, keeps reporting the leader while the loop is blocked on its
+    /// disk. Clients then see a slow member instead of "no leader" errors, which would end their watches and leases.
     pub(crate) fn last_known_leader(&self) -> MemberId {
         self.progress.last_known_leader()
     }
 
-    /// Whether this member is sick, and so looks dead to clients. `health` has the rules.
+    /// Subscribes to whether this member is unhealthy, and so must appear down to clients. The `health` module defines
+    /// the rules.
     pub(crate) fn watch_unhealthy(&self) -> watch::Receiver<bool> {
         self.progress.health.subscribe()
     }
@@ -362,8 +368,9 @@ impl Handle {
     }
 }
 
-/// Whether a command must pass full queues: the leader's work for leases, a compaction, or a change of an alarm.
-/// Otherwise a flood of writes would keep expired leases alive, and hold up the commands that free space.
+/// Checks whether a command bypasses the usual queue limits: the leader's lease expiries and checkpoints, compactions,
+/// and alarm changes. Without this, a flood of writes would keep expired leases alive and delay the commands that free
+/// space.
 fn is_essential(command: &Command) -> bool {
     match &command.kind {
         Some(Kind::Compact(_) | Kind::LeaseCheckpoint(_)) => true,
@@ -383,13 +390,13 @@ fn queue_error(refused: Refused) -> ConsensusError {
     }
 }
 
-/// A queued command, and the way to its outcome.
+/// A command queued by `Handle::submit`, whose outcome can be awaited.
 pub struct SubmittedCommand<'a> {
     outcome: oneshot::Receiver<Result<Outcome, ConsensusError>>,
     handle: &'a Handle,
     started: Instant,
-    /// The number of elected leaders so far, if there was no leader at the beginning. While this number stays the same,
-    /// the command waits on this member.
+    /// The count of leader changes at submission, if there was no leader then. While the count is unchanged, the
+    /// command is still queued on this member.
     leaders_before: Option<u64>,
     has_outcome: bool,
 }
@@ -414,7 +421,7 @@ impl SubmittedCommand<'_> {
 }
 
 impl Drop for SubmittedCommand<'_> {
-    /// A proposal whose caller left before the outcome counts as failed, as in etcd.
+    /// Counts the proposal as failed if its caller got no outcome, as etcd does.
     fn drop(&mut self) {
         self.handle.progress.pending.0.fetch_sub(1, Ordering::Relaxed);
         if !self.has_outcome {

@@ -1,12 +1,12 @@
-//! The rules of health, as one pure function from facts to a verdict. `monitor` keeps the facts and publishes the
-//! verdict. There are three words:
+//! The rules for a member's health, as one pure function from facts to a verdict. `monitor` holds the facts and
+//! publishes the verdict. The rules distinguish three conditions:
 //!
-//! - A *slow* member can lead, but it is the second choice.
-//! - An *unfit* member has a disk that stops its writes, so it should not lead.
-//! - A *sick* member looks dead to clients, so that they use another member. Raft is not affected.
+//! - A *slow* member can lead, but is the second choice.
+//! - A *degraded* member has a full, failing or stalled disk, so it should not lead.
+//! - An *unhealthy* member appears down to clients, so that they fail over. It still takes part in raft.
 //!
-//! Sickness needs proof that a leader goes on without this member. So a single member, a working leader and a member
-//! without a leader are never sick, and neither is anybody when all disks hang.
+//! A member becomes unhealthy only on evidence that a leader is making progress without it. A sole member, a working
+//! leader and a member without a leader are therefore never unhealthy, nor is any member when all disks stall.
 
 mod avoid_leading;
 mod monitor;
@@ -19,31 +19,35 @@ use crate::storage::wal::Shortage;
 pub(super) use avoid_leading::AvoidLeading;
 pub(crate) use monitor::{Health, RemoteLeader};
 
-/// A disk hangs if it holds up one piece of work for this many election timeouts, and for `MIN_HANG_TIME`.
+/// A disk counts as stalled once it has blocked one operation for this many election timeouts, and for at least
+/// `MIN_STALL_TIME`.
 const STALL_TIMEOUTS: u32 = 5;
 const MIN_STALL_TIME: Duration = Duration::from_secs(5);
-/// A fault may return, so a member stays slow for this many election timeouts.
+/// A member still counts as slow for this many election timeouts after a disk fault or delay, because the problem may
+/// recur.
 const RECOVERY_TIMEOUTS: u32 = 10;
-/// An unfit member campaigns after this many election timeouts without a leader. It may be the only one with all entries.
+/// A degraded member campaigns only after this many election timeouts without a leader. It must campaign eventually,
+/// because it may be the only member with all entries.
 const CAMPAIGN_DELAY_TIMEOUTS: u32 = 2;
-/// A sick member returns only below this lag. With one threshold for both directions, a member that is too slow for the
-/// load would drop its clients and take them back again and again.
+/// An unhealthy member serves clients again only once its lag is below this. With one threshold for both directions, a
+/// member that is too slow for the load would repeatedly drop and readmit its clients.
 const RECOVERED_LAG: Duration = Duration::from_secs(1);
 
-/// How well a member could lead. The best comes first.
+/// How suitable a member's disks make it for leadership, ordered from best to worst.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum DiskHealth {
     #[default]
     Good,
-    /// The member runs etcd or an earlier release.
+    /// The member runs etcd or an earlier release, which do not report disk health.
     Unknown,
     Slow,
     Degraded,
-    /// Further entries also use up the reserve of its store.
+    /// The member is degraded because its store's disk is full. Further entries use up the space that it has reserved
+    /// for deletions.
     DegradedAndFull,
 }
 
-/// What a member knows about itself. Each `_at` is a reading of the monitor's clock.
+/// The inputs to the health rules. `now` and `had_leader_at` are readings of the health monitor's clock.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Facts {
     pub now: Duration,
@@ -51,13 +55,13 @@ pub(super) struct Facts {
     pub request_timeout: Duration,
     pub is_learner: bool,
     pub disks: DiskFacts,
-    /// Committed entries that are not applied take too much memory.
+    /// Committed but unapplied entries exceed their memory limit.
     pub apply_is_behind: bool,
     pub had_leader_at: Duration,
-    /// How long ago a leader had applied an entry that this member still lacks. `None` unless another member leads and
-    /// goes on.
+    /// How long ago a leader reported having applied an entry that this member has still not applied. `None` unless
+    /// another member is the leader and is making progress.
     pub lag: Option<Duration>,
-    /// That leader confirms that the other voters are a majority that can write.
+    /// The leader has recently confirmed that the other voters form a majority that can write.
     pub peers_have_quorum: bool,
 }
 
@@ -65,12 +69,13 @@ pub(super) struct Facts {
 pub(super) struct DiskFacts {
     pub store_is_full: bool,
     pub wal_shortage: Option<Shortage>,
-    /// How long each disk has held up its present piece of work.
+    /// How long the store's disk has blocked its current operation.
     pub store_wait: Duration,
+    /// How long the WAL's disk has blocked the current loop iteration.
     pub wal_wait: Duration,
-    /// The loop has just spent over an election timeout in one turn.
+    /// A loop iteration has just taken longer than an election timeout.
     pub loop_stalled: bool,
-    /// The disk that was much slower than a follower's, see `slow_disk`.
+    /// The disk that was much slower than a follower's while this member led. See `event_loop/slow_disk`.
     pub slow_disk: Option<DiskFault>,
 }
 
@@ -78,10 +83,11 @@ pub(super) struct DiskFacts {
 pub(super) struct Verdict {
     pub fault: Option<DiskFault>,
     pub disk_health: DiskHealth,
-    /// As the leader, this member hands over to one that is neither slow nor unfit. That one is better than itself, so
-    /// leadership does not circle when all disks have a fault.
+    /// If this member leads, it should transfer leadership to one that is neither slow nor degraded. The successor is
+    /// always strictly better, so leadership does not rotate when all disks are faulty.
     pub should_transfer: bool,
-    /// As the leader, its progress is proof against its followers.
+    /// The store has been blocked for less than an election timeout. Only then does a leader report its applied index,
+    /// against which followers measure their lag.
     pub is_progressing: bool,
     pub defers_campaign: bool,
     pub is_unhealthy: bool,
@@ -95,13 +101,13 @@ impl DiskHealth {
     }
 }
 
-/// `before` is the previous verdict.
+/// Applies the health rules to `facts`. `previous` is the last verdict, from which timers and hysteresis carry over.
 pub(super) fn evaluate(facts: &Facts, previous: &Verdict) -> Verdict {
     let Facts { now, election_timeout, disks, .. } = *facts;
     let recovery = RECOVERY_TIMEOUTS * election_timeout;
     let fault = disks.fault(MIN_STALL_TIME.max(STALL_TIMEOUTS * election_timeout));
-    // This threshold is far below that of a hang. If a shared disk hangs, the followers are therefore slow before the
-    // leader is unfit, and it keeps leading.
+    // This threshold is far below `MIN_STALL_TIME`. If a shared disk stalls, the followers therefore become slow before
+    // the leader becomes degraded, and no pointless transfer occurs.
     let is_progressing = disks.store_wait < election_timeout;
     let is_delayed = fault.is_some() || disks.loop_stalled || !is_progressing;
     let slow_until = if is_delayed { now + recovery } else { previous.slow_until };
@@ -111,19 +117,21 @@ pub(super) fn evaluate(facts: &Facts, previous: &Verdict) -> Verdict {
         _ if now < slow_until || facts.apply_is_behind => DiskHealth::Slow,
         _ => DiskHealth::Good,
     };
-    // After a long wait, the next flush may take as long. The followers need some time to report whether they have
-    // waited, too.
+    // After a stalled iteration, the next fsync may take as long, so seek a transfer for one election timeout. The
+    // followers need that time to report whether they also stalled.
     let transfer_until = if disks.loop_stalled { now + election_timeout } else { previous.transfer_until };
     let should_transfer = disk_health.is_degraded() || now < transfer_until;
     let defers_campaign =
         disk_health.is_degraded() && now < facts.had_leader_at + CAMPAIGN_DELAY_TIMEOUTS * election_timeout;
 
-    // Beyond the request timeout, writes and linearizable reads would time out anyway, so the clients lose little.
+    // Tolerate lag up to the request timeout. Beyond it, writes and linearizable reads time out anyway, so clients lose
+    // little by being rejected.
     let max_lag = if previous.is_unhealthy { RECOVERED_LAG } else { facts.request_timeout };
     let is_behind = facts.lag.is_some_and(|lag| lag >= max_lag);
-    // Here etcd's member would have crashed, so its clients would have left at once.
+    // A full disk needs no lag as evidence: an etcd member would have crashed, and its clients would have failed over
+    // immediately.
     let is_full = disks.store_is_full || disks.wal_shortage.is_some();
-    // The clients of a learner have chosen it.
+    // A learner is never unhealthy, because its clients chose it deliberately.
     let is_unhealthy = !facts.is_learner && (is_behind || is_full && facts.peers_have_quorum);
     Verdict {
         fault,

@@ -1,5 +1,5 @@
-//! The raft log as raft's storage: recent entries in memory, all entries in the write-ahead log.
-//! Owns the range of entries that is kept. It never interprets their commands.
+//! The raft log, as an implementation of `raft::Storage`. Recent entries are held in memory, and all entries are
+//! written to the WAL. This module owns the range of entries that is kept, and never interprets their commands.
 
 mod on_disk;
 mod reconcile;
@@ -25,14 +25,14 @@ pub(super) use reconcile::base_of;
 pub use on_disk::{FinishedLogRead, LogRead};
 pub(crate) use reconcile::check_wal_matches_store;
 
-/// All members of a new cluster begin as if they had applied this entry. No log holds it, so a member that joins later
-/// first needs a snapshot.
+/// The position from which all members of a new cluster start, as if they had applied an entry there. No log holds that
+/// entry, so a member that joins later first needs a snapshot.
 pub const BEGINNING: LogPosition = LogPosition { index: LogIndex(1), term: Term(1) };
 
-/// The most bytes of entries that stay in memory for lagging members.
+/// The maximum bytes of entries that stay in memory for lagging members.
 const MAX_CATCH_UP_BYTES: usize = 64 << 20;
 
-/// Histograms of the seconds that the log's writes and flushes take.
+/// Histograms of the durations of WAL writes and fsyncs, in seconds.
 #[derive(Clone)]
 pub struct LogTimers {
     pub write: prometheus::Histogram,
@@ -43,20 +43,21 @@ pub struct LogTimers {
 pub struct RaftLog {
     wal: Wal,
     timers: LogTimers,
-    /// The number of flushes since the start, and their seconds.
+    /// The number of WAL fsyncs since startup, and their total seconds.
     flushes: (u64, f64),
-    /// The entry before the first one in memory. Raft still asks for its term.
+    /// The position just before the first entry in memory. Raft still queries its term.
     base: LogPosition,
     entries: VecDeque<Entry>,
     /// Bytes of the entries in memory.
     bytes: usize,
     on_disk: EntriesOnDisk,
     hard_state: HardState,
-    /// The commit index in the last record, and whether that record is flushed.
+    /// The commit index in the last WAL record.
     written_commit: u64,
+    /// Whether all appended entries, and the current term and vote, are fsynced.
     is_flushed: bool,
     conf_state: ConfState,
-    /// A snapshot that is ready to be sent, and its receiver.
+    /// The ID of a member, and a snapshot that is ready to be sent to it.
     offer: Option<(u64, Snapshot)>,
     /// The members that need a snapshot. In a cell, because raft asks for snapshots through a shared reference.
     snapshot_wanted_by: RefCell<BTreeSet<u64>>,
@@ -66,7 +67,8 @@ impl RaftLog {
     /// Loads the entries of the write-ahead log. `applied` is the newest entry that the store contains.
     ///
     /// # Errors
-    /// When log and store contradict each other. Then one of them is damaged or belongs to another member.
+    /// Fails if the WAL and the store contradict each other, which means that one is damaged or belongs to another
+    /// member.
     pub fn new(
         mut wal: Wal,
         content: WalContent,
@@ -103,21 +105,21 @@ impl RaftLog {
         })
     }
 
-    /// Begins the log of a member of a new cluster.
+    /// Initializes the WAL of a member of a new cluster.
     ///
     /// # Errors
-    /// A fault of the disk.
+    /// Disk errors.
     pub fn bootstrap(wal: &mut Wal) -> Result<(), Error> {
         let (term, commit) = (BEGINNING.term.0, BEGINNING.index.0);
         wal.append(Some(wal::HardState { term, vote: 0, commit }), &[])?;
         wal.flush()
     }
 
-    /// Writes the hard state and the entries of a `Ready`. They are durable after `flush`. A new commit index alone is
-    /// written with the next record.
+    /// Writes the hard state and the entries of a `Ready` to the WAL. They are durable after `flush`. If only the
+    /// commit index changed, it is written with the next record instead.
     ///
     /// # Errors
-    /// A fault of the disk.
+    /// Disk errors.
     pub fn append(&mut self, hard_state: Option<&HardState>, entries: &[Entry]) -> Result<(), Error> {
         let mut has_new_term_or_vote = false;
         if let Some(new) = hard_state {
@@ -141,7 +143,8 @@ impl RaftLog {
             for entry in entries {
                 let mut entry = entry.clone();
                 if is_change(&entry) {
-                    // Raft reads `data` only when the change is proposed. The batch is in `context`.
+                    // Raft reads a membership change's `data` only when it is proposed. The command batch is in
+                    // `context`.
                     entry.data = bytes::Bytes::new();
                 }
                 self.bytes += size_of(&entry);
@@ -151,10 +154,10 @@ impl RaftLog {
         Ok(())
     }
 
-    /// Replaces the log with a received snapshot of `position`. This is durable when the call returns.
+    /// Discards all entries, and durably records that the log continues after a received snapshot at `position`.
     ///
     /// # Errors
-    /// A fault of the disk.
+    /// Disk errors.
     pub fn begin_after(&mut self, position: LogPosition, members: &Membership) -> Result<(), Error> {
         self.hard_state.commit = position.index.0;
         self.hard_state.term = self.hard_state.term.max(position.term.0);
@@ -175,7 +178,7 @@ impl RaftLog {
         self.conf_state = conf_state;
     }
 
-    /// Takes a member that needs a snapshot, because the log no longer has its next entry.
+    /// Removes and returns the ID of a member that needs a snapshot, because the log no longer has its next entry.
     pub fn take_snapshot_request(&mut self) -> Option<u64> {
         self.snapshot_wanted_by.get_mut().pop_first()
     }
@@ -190,10 +193,10 @@ impl RaftLog {
         self.offer = None;
     }
 
-    /// Makes everything written durable.
+    /// Fsyncs the WAL.
     ///
     /// # Errors
-    /// A fault of the disk. Nothing may be acknowledged after it.
+    /// Disk errors. No write may be acknowledged after one.
     pub fn flush(&mut self) -> Result<(), Error> {
         let started = self.clock().now();
         self.wal.flush()?;
@@ -204,7 +207,7 @@ impl RaftLog {
         Ok(())
     }
 
-    /// The number of flushes since the start, and their seconds.
+    /// Returns the number of WAL fsyncs since startup, and their total seconds.
     pub(super) fn flushes(&self) -> (u64, f64) {
         self.flushes
     }
@@ -213,7 +216,7 @@ impl RaftLog {
         &self.wal.clock
     }
 
-    /// Whether all entries are flushed, and this term with its vote.
+    /// Checks whether all entries are fsynced, along with either the given term and vote or a later term.
     pub(super) fn has_flushed(&self, term: u64, vote: u64) -> bool {
         let stored = &self.hard_state;
         self.is_flushed && (stored.term > term || (stored.term, stored.vote) == (term, vote))
@@ -223,14 +226,14 @@ impl RaftLog {
         LogIndex(self.written_commit)
     }
 
-    /// Whether the term or the vote is new. Then messages must wait for the flush, because a member that forgets its
-    /// vote in a crash could vote twice in one term.
+    /// Checks whether `new` changes the term or the vote. If so, messages must wait for the fsync, because a member
+    /// that forgets its vote in a crash could vote twice in one term.
     pub fn has_new_term_or_vote(&self, new: &HardState) -> bool {
         new.term != self.hard_state.term || new.vote != self.hard_state.vote
     }
 
-    /// Whether a membership change becomes committed when the commit index rises to `commit`. `new` are entries that
-    /// are not in the log yet.
+    /// Checks whether raising the commit index to `commit` commits a membership change. `new` holds entries that are
+    /// not yet in the log.
     pub fn commits_change(&self, commit: LogIndex, new: &[Entry]) -> bool {
         let old_commit = self.hard_state.commit;
         let offset = |index: u64| {
@@ -249,10 +252,10 @@ impl RaftLog {
         self.hard_state.commit = commit.0;
     }
 
-    /// Writes and flushes the commit index.
+    /// Writes the commit index to the WAL and fsyncs it.
     ///
     /// # Errors
-    /// A fault of the disk.
+    /// Disk errors.
     pub fn flush_commit(&mut self) -> Result<(), Error> {
         let HardState { term, vote, commit, .. } = self.hard_state;
         self.wal.append(Some(wal::HardState { term, vote, commit }), &[])?;
@@ -260,10 +263,10 @@ impl RaftLog {
         self.flush()
     }
 
-    /// Removes the entries through `through`.
+    /// Truncates the log, removing the entries up to and including `through`.
     ///
     /// # Errors
-    /// A fault of the disk.
+    /// Disk errors.
     pub fn cut(&mut self, through: LogIndex) -> Result<(), Error> {
         if through <= self.base.index {
             return Ok(());
@@ -271,7 +274,7 @@ impl RaftLog {
         self.cut_keeping(through, None)
     }
 
-    /// The same, but the entries that `retention` asks for stay on disk.
+    /// Removes the entries up to and including `through` from memory, and from disk unless `retention` keeps them.
     pub(super) fn cut_keeping(
         &mut self,
         through: LogIndex,
@@ -287,8 +290,8 @@ impl RaftLog {
         self.cut_disk(through, retention)
     }
 
-    /// The last entry that may be cut. Everything through `done` is applied and stored. `catch_up` entries stay for
-    /// lagging members, unless they need too much memory.
+    /// Returns the last entry that truncation may remove. All entries through `done` are applied and durable in the
+    /// store. The last `catch_up` of them stay for lagging members, unless they need too much memory.
     pub fn cut_point(&self, done: LogIndex, catch_up: u64) -> LogIndex {
         let mut cut = done.0.saturating_sub(catch_up);
         let (mut bytes, max_bytes) = (self.bytes, memory::part(32, MAX_CATCH_UP_BYTES));
@@ -305,13 +308,14 @@ impl RaftLog {
         LogIndex(cut)
     }
 
-    /// An entry, if it is in memory.
+    /// Returns the entry at `index`, if it is in memory.
     pub fn entry(&self, index: LogIndex) -> Option<&Entry> {
         let offset = index.0.checked_sub(self.base.index.0 + 1)?;
         self.entries.get(usize::try_from(offset).ok()?)
     }
 
-    /// The checksum of the newest entry with content at or before `index`. `None` if no such entry is in memory.
+    /// Returns the checksum of the newest non-empty entry at or before `index`, or `None` if no such entry is in
+    /// memory.
     pub fn checksum_before(&self, index: LogIndex) -> Option<EntryChecksum> {
         let count = usize::try_from(index.0.saturating_sub(self.base.index.0)).unwrap_or(usize::MAX);
         let candidates = self.entries.range(..count.min(self.entries.len()));
@@ -323,15 +327,15 @@ impl RaftLog {
         self.bytes
     }
 
-    /// Closes the log cleanly. The next start then knows that nothing is missing.
+    /// Closes the WAL cleanly, so that the next startup knows that no records are missing.
     ///
     /// # Errors
-    /// A fault of the disk.
+    /// Disk errors.
     pub fn close(&mut self) -> Result<(), Error> {
         self.wal.close()
     }
 
-    /// Bytes written since the start.
+    /// Returns the bytes written to the WAL since startup.
     pub fn bytes_written(&self) -> u64 {
         self.wal.bytes_written()
     }
@@ -375,7 +379,7 @@ fn size_of(entry: &Entry) -> usize {
     entry.data.len() + entry.context.len() + std::mem::size_of::<Entry>()
 }
 
-/// The metadata of a snapshot, as raft needs it.
+/// Builds raft's form of a snapshot, which holds only the metadata.
 pub(super) fn snapshot_of(position: LogPosition, members: &Membership) -> Snapshot {
     let mut snapshot = Snapshot::default();
     let metadata = snapshot.mut_metadata();
@@ -411,7 +415,7 @@ impl raft::Storage for RaftLog {
             return Err(raft::Error::Store(StorageError::Unavailable));
         }
         let offset = |index: u64| usize::try_from(index - first).expect("indexes in memory fit");
-        // Raft asks for all remaining entries, but takes at most `max_size` bytes. The rest is not copied.
+        // Raft requests all remaining entries but uses at most `max_size` bytes, so avoid cloning the excess.
         let (max_bytes, mut bytes) = (max_size.into(), 0);
         let may_fit = self.entries.range(offset(low)..offset(high)).take_while(|entry| {
             let fits = max_bytes.is_none_or(|max_bytes| bytes <= max_bytes);
@@ -445,7 +449,7 @@ impl raft::Storage for RaftLog {
         Ok(self.last())
     }
 
-    /// The snapshot that is offered to this member. If there is none, the request is noted for the node.
+    /// Returns the snapshot offered to member `to`. If there is none, records the request for `take_snapshot_request`.
     fn snapshot(&self, _request_index: u64, to: u64) -> raft::Result<Snapshot> {
         match &self.offer {
             // The log must still have all entries after the snapshot.

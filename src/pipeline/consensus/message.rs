@@ -1,5 +1,5 @@
-//! The translation of raft's messages to `wire::peer` and back. It refuses messages that no peer may send, and messages
-//! on which raft would panic.
+//! Converts raft messages to and from their `wire::peer` form. Rejects messages that no peer may send, and messages
+//! that would make raft panic.
 
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
@@ -13,7 +13,7 @@ const MAX_NUMBER: u64 = i64::MAX as u64;
 const NORMAL: u32 = 0;
 const CHANGE: u32 = 2;
 
-/// Why a message of a peer is refused.
+/// Why a message from a peer is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadMessage {
     #[error("unknown kind {0}")]
@@ -28,8 +28,9 @@ pub enum BadMessage {
     Round,
 }
 
-/// Joins consecutive appends to the same member, up to `MAX_MESSAGE_BYTES`. Raft makes one append for each proposal,
-/// and one for each new commit index. Each would need a response of its own. Raft's option `batch_append` has no limit.
+/// Merges consecutive appends to the same member, up to `MAX_MESSAGE_BYTES`. Raft creates one append per proposal and
+/// one per new commit index, and each would need a separate response. Raft's `batch_append` option also merges them,
+/// but has no size limit.
 pub(super) fn join_appends(messages: Vec<Message>) -> Vec<Message> {
     let mut joined: Vec<Message> = Vec::with_capacity(messages.len());
     for mut message in messages {
@@ -44,7 +45,8 @@ pub(super) fn join_appends(messages: Vec<Message>) -> Vec<Message> {
     joined
 }
 
-/// Whether an append continues the one before, and both are small.
+/// Checks whether `message` is an append that directly continues the append `previous`, and whether both fit in one
+/// message.
 fn continues(previous: &Message, message: &Message) -> bool {
     let is_append = |message: &Message| message.get_msg_type() == MessageType::MsgAppend;
     let bytes = |message: &Message| message.entries.iter().map(|entry| entry.data.len() as u64).sum::<u64>();
@@ -58,7 +60,7 @@ fn continues(previous: &Message, message: &Message) -> bool {
         && bytes(previous) + bytes(message) <= MAX_MESSAGE_BYTES
 }
 
-/// Whether the sender has voted in the term of this message, for itself or for the receiver.
+/// Checks whether the message proves that its sender voted in the message's term, for itself or for the recipient.
 pub(crate) fn is_vote(message: &Message) -> bool {
     let kind = message.get_msg_type();
     kind == MessageType::MsgRequestVote || (kind == MessageType::MsgRequestVoteResponse && !message.reject)
@@ -121,8 +123,8 @@ pub fn from_wire(from: pb::RaftMessage) -> Result<Message, BadMessage> {
     Ok(message)
 }
 
-/// The kinds of messages between members. Snapshots have a stream of their own. Raft's other kinds never leave their
-/// member.
+/// Decodes a message type, accepting only those that peers exchange. Snapshots use a separate stream, and raft's other
+/// types are local to a member.
 fn kind_of(number: u32) -> Result<MessageType, BadMessage> {
     use MessageType as Type;
     const KINDS: [Type; 12] = [
@@ -192,7 +194,8 @@ fn entry_from_wire(from: pb::RaftEntry) -> Entry {
     entry
 }
 
-/// A membership change has its batch in `context`, because raft reads `data` when the change is proposed.
+/// Sets an entry's payload. A membership change keeps its command batch in `context`, because raft parses `data` when
+/// the change is proposed.
 pub(super) fn set_data(entry: &mut Entry, is_change: bool, data: Bytes) {
     if is_change {
         entry.entry_type = EntryType::EntryConfChangeV2;

@@ -1,7 +1,9 @@
-//! The synchronous core of consensus: raft and its log, stepped by the loop (or by a simulation).
-//! Owns the `RawNode`, and the membership after the newest entry that it has handed out.
-//! Input: ticks, proposals, reads and messages. Output: messages, committed entries and granted reads. It uses neither
-//! clock nor network.
+//! The synchronous core of consensus: raft and its log, stepped by the event loop or by a simulation. A `Node` owns the
+//! `RawNode`, and the membership as of the newest entry that it has *delivered*, that is, returned from `Node::step`
+//! for `apply`.
+//!
+//! Its inputs are ticks, proposals, reads and messages. Its outputs are messages, committed entries and *granted*
+//! reads, whose read index is confirmed. It uses neither a clock nor the network.
 
 mod changes;
 mod checks;
@@ -45,20 +47,21 @@ use crate::base::memory;
 use crate::state::members::Membership;
 use crate::storage;
 
-/// The most proposals that wait for a leader, and the most reads that wait for a round. More are refused.
+/// The maximum number of proposals waiting for a leader, and of reads waiting for a ReadIndex round. Further ones are
+/// refused.
 const MAX_QUEUED: usize = 16 * 1024;
-/// Appends that a member gets before it responds. A lagging member gets all of them in one step, and others wait for
-/// the end of that step. So their number and size are small.
+/// The maximum number of unacknowledged appends per member. A lagging member is sent all of them in one step, which
+/// delays everything else, so both their number and their size are small.
 const MAX_IN_FLIGHT: usize = 32;
-/// The most bytes of entries in one append, unless a single entry is larger.
+/// The maximum bytes of entries in one append, unless a single entry is larger.
 pub(super) const MAX_MESSAGE_BYTES: u64 = 128 << 10;
-/// The bytes of new entries after which a step takes no more. A step writes one WAL record, and a record that exceeds a
-/// segment needs an oversized one.
+/// A step accepts no further entries once it has this many bytes of new ones. Each step writes one WAL record, and a
+/// record larger than a segment needs an oversized segment.
 pub(super) const MAX_STEP_BYTES: usize = 8 << 20;
-/// The most bytes of uncommitted proposals in raft. More are refused.
+/// The maximum bytes of uncommitted proposals in raft. Further proposals are refused.
 const MAX_UNCOMMITTED_BYTES: usize = 256 << 20;
 
-/// The options of a node.
+/// The raft settings and recovered state from which a `Node` starts.
 #[derive(Clone, Debug)]
 pub struct NodeOptions {
     pub id: MemberId,
@@ -67,9 +70,9 @@ pub struct NodeOptions {
     pub pre_vote: bool,
     /// The newest entry that the recovered state contains.
     pub applied: LogIndex,
-    /// The membership after that entry.
+    /// The membership as of the `applied` entry.
     pub members: Membership,
-    /// Unique for each start of each member. It is random, except in a simulation.
+    /// A number that differs for each member and each restart. It is random, except in simulations.
     pub seed: u64,
 }
 
@@ -107,11 +110,11 @@ pub trait Network {
     fn send_buffered(&mut self) {}
 }
 
-/// A committed entry, with the callers on this member that wait for it.
+/// A committed entry, with the reply channels of the local callers that are waiting for it.
 #[derive(Debug)]
 pub struct CommittedEntry {
     pub position: LogPosition,
-    /// Empty for the first entry of a new leader.
+    /// The encoded commands. Empty for the entry that a new leader appends at the start of its term.
     pub data: Bytes,
     pub replies: Replies,
 }
@@ -126,7 +129,7 @@ pub struct Step {
     pub members_changed: bool,
 }
 
-/// Raft over its log.
+/// One member's raft state machine, with its log and its pending proposals and reads.
 pub struct Node {
     raw: RawNode<RaftLog>,
     id: MemberId,
@@ -136,42 +139,42 @@ pub struct Node {
     members: Membership,
     pending: PendingProposals,
     reads: ReadRounds,
-    /// Readers whose round is complete.
+    /// Readers whose ReadIndex round is complete.
     granted: Vec<GrantedReads>,
     /// Responses to the ReadIndex requests of other members, and refusals of their proposals.
     responses: Vec<Message>,
-    /// The other voters, ordered by their last message. The most recent is last.
+    /// The other voters, ordered by when their last message arrived. The most recent is last.
     recent_voters: Vec<u64>,
     /// Proposals that wait for a leader.
     queued: VecDeque<Proposal>,
-    /// Membership changes that wait for an earlier one.
+    /// Membership changes that are waiting for the previous change to be applied.
     changes: VecDeque<Proposal>,
     /// Term and leader after the last call into raft.
     last_seen: (u64, u64),
-    /// Committed entries that are not handed out yet. The first one removes this member, and the remaining members may
-    /// not know it.
+    /// Committed entries that are not yet delivered to `apply`. The first one removes this member, and is held back
+    /// until the remaining members know that it is committed.
     withheld: VecDeque<Entry>,
     /// The newest commit index received from a leader.
     leader_commit: u64,
-    /// Term and index of the last response that accepted an append.
+    /// The term and index in this member's last successful append response.
     last_accepted: (u64, u64),
-    /// Members that install a snapshot. The log keeps the entries that they need next.
+    /// Members that are receiving a snapshot or catching up after one. The log retains the entries that they need next.
     catching_up: BTreeMap<MemberId, CatchUp>,
     retention: KeptLog,
     snapshot_backoffs: SnapshotBackoffs,
-    /// The tick at which the link to the leader broke. Messages to it would be lost.
+    /// The tick at which the connection to the leader broke. While this is set, messages to the leader would be lost.
     leader_lost_since: Option<u64>,
     /// The tick at which this member campaigns if there is no leader.
     campaign_at: Option<u64>,
-    /// The tick at which the present term began, until its leader is known.
+    /// The tick at which the current term started. Cleared once that term's leader is known.
     election_since: Option<u64>,
     /// A complete snapshot that raft has not accepted yet.
     received_snapshot: Option<LeaderSnapshot>,
     dispute: Option<Dispute>,
     standby: StandbyChecks,
-    /// The last report of each follower, with its tick.
+    /// Each follower's latest health report, with the tick at which it arrived.
     reports: BTreeMap<MemberId, (FollowerReport, u64)>,
-    /// The unfit followers that were sent entries, and may not have accepted them.
+    /// The degraded followers that were sent entries, and may not have accepted them.
     stalls: BTreeMap<MemberId, Stall>,
     /// The last tick at which this member did not lead.
     followed_until: u64,
@@ -181,7 +184,7 @@ pub struct Node {
 
 impl Node {
     /// # Errors
-    /// When the log and the options contradict each other.
+    /// Fails if the log and the options contradict each other.
     pub fn new(log: RaftLog, options: &NodeOptions) -> Result<Self, Error> {
         let config = raft::Config {
             id: options.id.0,
@@ -198,7 +201,7 @@ impl Node {
             ..raft::Config::default()
         };
         let raw = RawNode::new(&config, log, &slog::Logger::root(slog::Discard, slog::o!()))?;
-        // As etcd's request ids do, the numbers begin with 16 bits of the member's id.
+        // Like etcd's request IDs, sequence numbers start with 16 bits of the member ID.
         let first_sequence = options.id.0 << 48 | options.seed >> 17;
         let mut node = Self {
             last_seen: (raw.raft.term, INVALID_ID),
@@ -261,7 +264,8 @@ impl Node {
         Term(self.raw.raft.term)
     }
 
-    /// The newest committed entry. It may not be handed out yet, but raft already announces it to other members.
+    /// Returns the newest committed entry. It may not have been delivered to `apply` yet, but raft already announces it
+    /// to peers.
     pub fn committed(&self) -> LogPosition {
         let log = &self.raw.raft.raft_log;
         LogPosition { index: LogIndex(log.committed), term: Term(log.term(log.committed).unwrap_or(0)) }
@@ -277,7 +281,7 @@ impl Node {
         self.raw.store()
     }
 
-    /// The membership after the newest entry that was handed out.
+    /// Returns the membership as of the newest entry that was delivered to `apply`.
     pub fn members(&self) -> &Membership {
         &self.members
     }
@@ -296,7 +300,7 @@ impl Node {
         self.after_raft_call();
     }
 
-    /// Handles a message of another member.
+    /// Handles a raft message from a peer.
     ///
     /// # Errors
     /// `LostEntries`, `OtherHistory`.
@@ -337,7 +341,8 @@ impl Node {
         let only_advances_commit = self.only_advances_commit(&message);
         let proposer = ProposalOrigin::of(&message);
         let hint = (kind == MessageType::MsgHeartbeat).then(|| RetentionHint::of(&message));
-        // Raft would forward the proposal under its first sender's id, and the leader would refuse that message.
+        // A follower refuses a forwarded proposal. Raft would forward it again under the original sender's ID, and the
+        // leader would reject that message.
         if proposer.is_some() && !self.is_leader() && !self.is_mixed() {
             self.ask_to_try_again(proposer);
             return Ok(());
@@ -358,7 +363,7 @@ impl Node {
         Ok(())
     }
 
-    /// A peer is unreachable. Raft only probes it until it responds.
+    /// Reports that a peer is unreachable. Raft then sends it only probes until it responds.
     pub fn unreachable(&mut self, peer: MemberId) {
         if peer == self.leader() {
             self.leader_lost_since.get_or_insert(self.ticks);
@@ -366,17 +371,17 @@ impl Node {
         self.raw.report_unreachable(peer.0);
     }
 
-    /// Proposes what waited for a leader, and starts a ReadIndex round for waiting readers. The loop calls this after
-    /// it has handled all events that it took.
+    /// Submits the queued proposals and membership changes to raft, and starts a ReadIndex round for waiting readers.
+    /// The loop calls this after it has handled a batch of events.
     pub fn start_queued(&mut self) {
         self.propose_queued();
         self.propose_next_change();
         self.start_round();
     }
 
-    /// Follows up on each call into raft. A new term or leader cancels the ReadIndex rounds. Raft's random election
-    /// timeout is replaced by one that depends on seed, term and leader. This makes simulations repeatable. Finally,
-    /// confirmed rounds are completed.
+    /// Updates derived state after each call into raft. Cancels the ReadIndex rounds if the term or leader has changed,
+    /// and completes the confirmed ones. Also replaces raft's random election timeout with one derived from the seed,
+    /// term and leader, which makes simulations repeatable.
     fn after_raft_call(&mut self) {
         let now = (self.raw.raft.term, self.raw.raft.leader_id);
         if now != self.last_seen {
@@ -394,7 +399,7 @@ impl Node {
         self.complete_rounds();
     }
 
-    /// Entries through `through` have taken effect. Raft then accepts the next membership change.
+    /// Notifies raft that the entries up to `through` are applied, which lets it accept the next membership change.
     pub fn applied(&mut self, through: LogIndex) {
         if through.0 > self.raw.raft.raft_log.applied {
             self.raw.advance_apply_to(through.0);
@@ -404,7 +409,7 @@ impl Node {
     /// Closes the log after the last step. The node cannot be used afterwards.
     ///
     /// # Errors
-    /// A fault of the disk.
+    /// Disk errors.
     pub fn close(&mut self) -> Result<(), Error> {
         Ok(self.raw.mut_store().close()?)
     }

@@ -1,5 +1,5 @@
-//! Callers whose commands are proposed but not committed. Owns the sequence numbers that connect an entry with its
-//! callers.
+//! Tracks the callers whose commands are proposed but not yet committed. Assigns the sequence numbers that match a
+//! committed entry with its callers.
 
 use std::collections::BTreeMap;
 
@@ -11,13 +11,13 @@ use super::proposal::Replies;
 use crate::base::ids::{LogPosition, MemberId};
 use crate::state::command::etcd;
 
-/// The waiting callers.
+/// The local callers that are waiting for their entries to be committed.
 #[derive(Debug)]
 pub(super) struct PendingProposals {
     member: MemberId,
     next_sequence: u64,
-    /// Entries that this member appended as the leader, by index. If another entry is committed at that index, this one
-    /// was lost.
+    /// Entries that this member appended as the leader, by index. An entry is lost if a different one is committed at
+    /// its index.
     appended: BTreeMap<u64, Appended>,
     /// Entries that were forwarded to a leader, by sequence number.
     forwarded: BTreeMap<u64, Forwarded>,
@@ -37,7 +37,8 @@ struct Forwarded {
 }
 
 impl PendingProposals {
-    /// `first_sequence` is unique for this start of the member. So an entry of an earlier start matches no caller.
+    /// Creates an empty table. `first_sequence` must differ on each restart, so that an entry from an earlier run
+    /// matches no caller.
     pub fn new(member: MemberId, first_sequence: u64) -> Self {
         Self { member, next_sequence: first_sequence, appended: BTreeMap::new(), forwarded: BTreeMap::new() }
     }
@@ -64,8 +65,9 @@ impl PendingProposals {
     pub fn committed(&mut self, at: LogPosition, data: &Bytes) -> Replies {
         let sequence = sequence_of(self.member, data);
         let mut found = sequence.and_then(|sequence| self.forwarded.remove(&sequence)).map(|it| it.replies);
-        // Entries are committed in order. So an own entry up to this index is either this one, or was overwritten. A
-        // later one from an older term is lost, too, and an idle cluster might never reach its index.
+        // Entries are committed in order, so each locally appended entry up to this index is either the committed one
+        // or was overwritten. A later entry from an older term is also lost. Fail it now, because an idle cluster might
+        // never reach its index.
         while let Some(first) = self.appended.first_entry()
             && (*first.key() <= at.index.0 || first.get().term < at.term.0)
         {
@@ -76,7 +78,8 @@ impl PendingProposals {
                 appended.replies.fail(&ConsensusError::LeaderChanged);
             }
         }
-        // An entry of a newer term is committed. Entries forwarded in older terms, if not committed by now, are lost.
+        // Once an entry from a newer term is committed, fail the entries that were forwarded in older terms and are
+        // still uncommitted.
         while let Some(first) = self.forwarded.first_entry()
             && first.get().term < at.term.0
         {
@@ -85,7 +88,7 @@ impl PendingProposals {
         found.unwrap_or_default()
     }
 
-    /// The leader did not take a forwarded entry.
+    /// Fails the callers of a forwarded entry that the leader did not accept.
     pub fn refused(&mut self, sequence: u64, error: &ConsensusError) {
         if let Some(forwarded) = self.forwarded.remove(&sequence) {
             forwarded.replies.fail(error);
@@ -112,8 +115,9 @@ impl PendingProposals {
     }
 }
 
-/// The sequence number that `member` gave to an entry. `None` for an entry of another proposer. An encoded batch begins
-/// with the proposer and the number. An entry of etcd has only the number.
+/// Returns the sequence number that `member` gave to an entry, or `None` if another member proposed it. An encoded
+/// batch starts with the proposer and the sequence number. An entry in etcd's format has only a request ID, which is
+/// returned regardless of the proposer.
 pub(super) fn sequence_of(member: MemberId, data: &Bytes) -> Option<u64> {
     if let Some(id) = etcd::request_id(data) {
         return Some(id);

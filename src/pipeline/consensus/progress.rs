@@ -1,5 +1,5 @@
-//! The progress that the stages publish for each other and for the status. Owns these numbers, and the readers that
-//! wait for an entry to be applied.
+//! The indexes, flags and counters that consensus, `apply` and the store publish for each other and for the status.
+//! Also holds the readers that wait for an entry to be applied.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -24,11 +24,12 @@ use crate::base::reply_queue::Outbox;
 use crate::state::members::Members;
 use crate::storage::WatchedThread;
 
-/// A new leader gets the first reports of fitness with the responses to its first heartbeats.
+/// How long a new leader expects to wait for its followers' first disk health reports, which arrive in heartbeat
+/// responses.
 const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Numbers that the loop, apply and the store publish for each other and for the status. Each has one writer, except
-/// for the counters of callers.
+/// State that the consensus loop, `apply` and the store publish for each other and for the status. Each value has one
+/// writer, except for the counters that callers update.
 #[derive(Debug, Default)]
 pub struct Progress {
     pub(super) term: AtomicU64,
@@ -44,10 +45,10 @@ pub struct Progress {
     pub(super) kept_log_bytes: AtomicU64,
     disk_full: AtomicBool,
     wal_full: AtomicBool,
-    /// Committed entries that are not applied take too much memory.
+    /// Committed but unapplied entries exceed their memory limit.
     pub(super) apply_is_behind: AtomicBool,
-    /// This member is the only one, and it has applied everything that a client may have seen. So a linearizable read
-    /// needs no ReadIndex round.
+    /// Linearizable reads may skip the ReadIndex round, because this is the only member and it has applied everything
+    /// that a client may have seen.
     reads_need_no_round: AtomicBool,
     /// Proposals that wait for their outcome.
     pub(super) pending: CachePadded<AtomicU64>,
@@ -68,32 +69,35 @@ pub struct Progress {
     pub(crate) standby: StandbyState,
     pub(crate) store_thread: WatchedThread,
     pub(crate) apply_thread: WatchedThread,
-    /// The loop runs a turn of `apply`, which may read the store.
+    /// The consensus thread is applying entries itself, and so may be blocked reading the store.
     pub(super) applies_directly: AtomicBool,
-    /// The leader that another thread has found while the loop waits for its disk, or 0.
+    /// The leader that another thread found by polling peers while the loop was blocked on its disk, or 0.
     polled_leader: AtomicU64,
-    /// A term, and a time during such a wait. A majority of the voters was still in that term after that time.
+    /// A term, and a time after which a majority of voters was still in that term. Set by polling peers while the loop
+    /// is blocked on its disk.
     pub(crate) confirmed_term: watch::Sender<Option<(Term, Instant)>>,
-    /// The forwarded proposals that full queues have dropped. Behind a lock, which is taken then and once per tick.
+    /// The forwarded proposals that full queues have dropped. Locked on each drop and once per tick.
     pub(super) dropped_proposals: Mutex<Vec<ProposalOrigin>>,
-    /// The fitness of the members that had reported it at the last tick. Behind a lock, like `lags`.
+    /// The disk health that each follower had reported as of the last tick.
     pub(super) reported_disk_health: Mutex<BTreeMap<MemberId, DiskHealth>>,
-    /// When this member learned of the present leader.
+    /// When this member learned of the current leader.
     leader_since: Mutex<Option<Instant>>,
-    /// Readers that wait for an entry to be applied. Behind a lock, because consensus adds them and apply takes them.
+    /// Readers that wait for their read index to be applied. Consensus adds them, and `apply` removes them.
     granted: Mutex<Vec<GrantedReads>>,
-    /// See `lags`. Behind a lock, which is taken once per tick and once per scrape.
+    /// The number of committed entries that each peer lacks. Locked once per tick and once per metrics scrape.
     pub(super) lags: Mutex<Vec<(MemberId, u64)>>,
-    /// The end of the log when this member last had no leader. Behind a lock, which is taken only in that state.
+    /// The last entry in the raft log when this member last had no leader. Updated only while there is no leader.
     pub(super) last_entry_without_leader: Mutex<LogPosition>,
-    /// See `witnessed_votes`. Behind a lock, which is taken once per vote and once per report.
+    /// The latest term in which each peer is known to have voted, by member ID. Locked once per vote and once per
+    /// startup report.
     pub(super) votes: Mutex<BTreeMap<u64, u64>>,
     pub(super) lease_changes: LeaseChanges,
     /// The applied membership.
     members: OnceLock<Members>,
 }
 
-/// A value on its own cache lines. All callers write it, and each write invalidates the whole line for the other cores.
+/// A value aligned to its own cache lines. Every caller writes it, and each write would otherwise invalidate
+/// neighbouring fields for the other cores.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 pub(super) struct CachePadded<T>(pub T);
@@ -103,7 +107,8 @@ pub(super) struct CachePadded<T>(pub T);
 pub(super) struct QueuedBytes(AtomicUsize);
 
 impl QueuedBytes {
-    /// Adds `bytes`, and returns `false` if the queue would then exceed `at_most`. An empty queue accepts any size.
+    /// Adds `bytes`, unless the queue would then exceed `at_most`. Returns whether they were added. An empty queue
+    /// accepts any size.
     pub fn add(&self, bytes: usize, at_most: usize) -> bool {
         let waiting = self.0.fetch_add(bytes, Ordering::Relaxed);
         let has_capacity = waiting == 0 || waiting + bytes <= at_most;
@@ -138,29 +143,30 @@ impl Progress {
         self.stall_detector.clock().sleep(time).await;
     }
 
-    /// Called once, at the start.
+    /// Connects the applied membership. Called once, at startup.
     pub(crate) fn set_members(&self, members: &Members) {
         self.members.get_or_init(|| members.clone());
     }
 
-    /// The number of committed entries that each other member lacked at the last tick. Only a leader knows them, and
-    /// only for the members that have accepted one of its appends.
+    /// Returns the number of committed entries that each peer lacked at the last tick. Only a leader knows this, and
+    /// only for peers that have accepted one of its appends.
     pub(crate) fn lags(&self) -> Vec<(MemberId, u64)> {
         self.lags.lock().clone()
     }
 
-    /// The term and the index of the last entry in the log. With a leader, it may be the last applied one instead.
+    /// Returns the term and index of the last entry in the raft log. While there is a leader, may return the last
+    /// applied entry instead.
     pub(crate) fn last_entry(&self) -> (u64, u64) {
         let [end, applied] = [*self.last_entry_without_leader.lock(), self.applied()];
         (end.term.0, end.index.0).max((applied.term.0, applied.index.0))
     }
 
-    /// The members whose votes have arrived since the start, each with the last such term.
+    /// Returns the peers whose votes this member has seen since startup, each with the latest term in which it voted.
     pub(crate) fn witnessed_votes(&self) -> Vec<(u64, u64)> {
         self.votes.lock().clone().into_iter().collect()
     }
 
-    /// See `Membership::mixed`.
+    /// Returns etcd's cluster version if the cluster is mixed, that is, may contain etcd members.
     pub(crate) fn mixed(&self) -> Option<String> {
         self.members.get()?.now().mixed().map(str::to_owned)
     }
@@ -170,8 +176,8 @@ impl Progress {
         self.members.get().is_some_and(|members| members.now().is_removed(member))
     }
 
-    /// Whether this member has `--standby`, and is a learner or still joining. Raft's configuration counts, too, because
-    /// etcd before 3.5.31 may list a learner as a voter.
+    /// Checks whether this member has `--standby`, and is a learner or is still joining. Consults raft's configuration
+    /// as well as the member list, because etcd before 3.5.31 may list a learner as a voter.
     pub(crate) fn is_standby(&self) -> bool {
         let Some(local_id) = self.standby.member.get() else { return false };
         let lists_voter =
@@ -179,34 +185,33 @@ impl Progress {
         self.is_learner.load(Ordering::Acquire) || !self.members.get().is_some_and(lists_voter)
     }
 
-    /// Whether the log may revoke this lease in an entry that is not applied yet. Only a leader that has applied an
-    /// entry of its term knows that, so the caller must check afterwards that it still leads.
+    /// Checks whether an unapplied entry may revoke `lease`. The result is valid only on a leader that has applied an
+    /// entry from its term, so the caller must check afterwards that this member still leads.
     pub(crate) fn may_revoke(&self, lease: LeaseId) -> bool {
         self.may_revoke_after(lease, self.applied().index)
     }
 
-    /// The same for the entries after `index`.
+    /// Checks whether an entry after `index` may revoke `lease`. Valid only under the conditions of `may_revoke`.
     pub(crate) fn may_revoke_after(&self, lease: LeaseId, index: LogIndex) -> bool {
         self.lease_changes.revocations.newest(lease) > index
     }
 
-    /// Like `may_revoke`, for a grant.
+    /// Checks whether an unapplied entry may grant `lease`. Valid only under the conditions of `may_revoke`.
     pub(crate) fn may_grant(&self, lease: LeaseId) -> bool {
         self.lease_changes.grants.newest(lease) > self.applied().index
     }
 
-    /// Called by apply: everything through `position` is visible.
+    /// Records that all entries through `position` are visible to readers. Called by `apply`.
     pub fn set_applied(&self, position: LogPosition) {
         self.applied_term.store(position.term.0, Ordering::Release);
         self.applied_index.store(position.index.0, Ordering::Release);
     }
 
-    /// Called by consensus: readers that may read when an entry is applied. If it already is, they get their reply at
-    /// once.
+    /// Registers readers that may proceed once their read index is applied. Replies immediately if it already is.
     pub(super) fn grant(&self, granted: GrantedReads, outbox: &mut Outbox) {
         let mut waiting = self.granted.lock();
-        // Compared under the lock. Otherwise `apply` could pass this index and find the list empty just before the
-        // readers are added, and they would wait for the next write.
+        // Compare under the lock. `apply` could otherwise pass this index and find the list empty just before the
+        // readers are added, and they would wait until the next write.
         if granted.index > self.applied().index {
             waiting.push(granted);
             return;
@@ -215,7 +220,7 @@ impl Progress {
         reply_to_readers(granted, outbox);
     }
 
-    /// Called by consensus at each tick. While `apply` is stuck, readers would otherwise pile up after their timeouts.
+    /// Drops the readers that have stopped waiting, which would pile up while `apply` is stuck. Runs on each tick.
     pub(super) fn forget_closed_readers(&self) {
         self.granted.lock().retain_mut(|granted| {
             granted.readers.retain(|reader| !reader.reply.is_closed());
@@ -228,7 +233,7 @@ impl Progress {
         !self.granted.lock().is_empty()
     }
 
-    /// Called by apply after `set_applied`: replies to the readers that waited for it.
+    /// Replies to the readers whose read index is applied. Called by `apply` after `set_applied`.
     pub fn answer_granted(&self, outbox: &mut Outbox) {
         let mut waiting = self.granted.lock();
         if waiting.is_empty() {
@@ -240,7 +245,7 @@ impl Progress {
         ready.into_iter().for_each(|granted| reply_to_readers(granted, outbox));
     }
 
-    /// Called by consensus: the present leader, or 0.
+    /// Records the current leader, or 0 for none, and logs any change.
     pub(super) fn set_leader(&self, leader: MemberId) {
         let before = self.leader.swap(leader.0, Ordering::AcqRel);
         if before == leader.0 {
@@ -261,8 +266,8 @@ impl Progress {
         self.leader.load(Ordering::Acquire) != 0
     }
 
-    /// Whether the present leader was elected within `before` after `start`. A request that began at `start` may have
-    /// been lost with the previous leader.
+    /// Checks whether the current leader was elected less than `window` after `start`. If so, a request that started at
+    /// `start` may have been lost with the previous leader.
     pub(super) fn elected_leader_within(&self, start: Instant, window: Duration) -> bool {
         self.leader_since.lock().is_some_and(|elected| start < elected && start + window > elected)
     }
@@ -272,7 +277,7 @@ impl Progress {
         LogPosition { index, term: Term(self.applied_term.load(Ordering::Acquire)) }
     }
 
-    /// Called by the store: it holds everything through `index` durably, so the log may be cut there.
+    /// Records that the store durably holds all entries through `index`, so the raft log may be truncated there.
     pub fn set_flushed(&self, index: LogIndex) {
         self.flushed_index.store(index.0, Ordering::Release);
     }
@@ -281,7 +286,7 @@ impl Progress {
         LogIndex(self.flushed_index.load(Ordering::Acquire))
     }
 
-    /// Called by the store: the bytes in use, which a snapshot would have.
+    /// Records the store's bytes in use, which is about the size of a snapshot.
     pub(crate) fn set_store_bytes(&self, bytes: u64) {
         self.store_bytes.store(bytes, Ordering::Relaxed);
     }
@@ -290,12 +295,12 @@ impl Progress {
         self.store_bytes.load(Ordering::Relaxed)
     }
 
-    /// Bytes of the log on disk that only lagging members need.
+    /// Returns the bytes of WAL segments that are retained only for lagging members.
     pub(crate) fn kept_log_bytes(&self) -> u64 {
         self.kept_log_bytes.load(Ordering::Relaxed)
     }
 
-    /// Called by the store: its disk is full, so the log must not take more.
+    /// Records whether the store's disk is full. While it is, a leader accepts only commands that free space.
     pub fn set_disk_full(&self, full: bool) {
         self.disk_full.store(full, Ordering::Release);
     }
@@ -304,7 +309,7 @@ impl Progress {
         self.disk_full.load(Ordering::Acquire)
     }
 
-    /// Called by consensus: the log has recently refused entries for lack of space.
+    /// Records whether the WAL has recently refused entries for lack of space, and logs any change.
     pub(super) fn set_wal_full(&self, full: bool) {
         if self.wal_full.load(Ordering::Relaxed) == full {
             return;
@@ -317,17 +322,18 @@ impl Progress {
         }
     }
 
-    /// Whether this member refuses writes because the disk of the store or of the log is full.
+    /// Checks whether this member refuses writes because the store's or the WAL's disk is full.
     pub fn is_out_of_space(&self) -> bool {
         self.disk_full() || self.wal_full.load(Ordering::Acquire)
     }
 
-    /// Why this member is unfit to lead.
+    /// Returns the disk fault that makes this member avoid leadership, if any.
     pub(crate) fn disk_fault(&self) -> Option<DiskFault> {
         self.health.fault()
     }
 
-    /// Called once a second by another thread, because a loop that waits for its disk cannot judge its own health.
+    /// Updates the health verdict while the loop is blocked on its disk and cannot do so itself. Another thread calls
+    /// this once a second, with the leader that it found by polling peers.
     pub(crate) fn check_stalled_loop(&self, leader: Option<RemoteLeader>) {
         let leader = leader.filter(|leader| leader.term >= self.status().term);
         self.polled_leader.store(leader.map_or(0, |leader| leader.id.0), Ordering::Release);
@@ -336,7 +342,7 @@ impl Progress {
             return;
         }
         self.health.update(self.now(), self.applied().index, |record| {
-            // The loop may have learned this since its last tick.
+            // Refresh the learner flag, which may have changed since the loop's last tick.
             record.facts.is_learner = self.is_learner.load(Ordering::Acquire);
             let disks = &mut record.facts.disks;
             let is_in_store = self.applies_directly.load(Ordering::Relaxed);
@@ -354,12 +360,13 @@ impl Progress {
         }
     }
 
-    /// Whether another member would hand the leadership back at once. Only a leader knows that.
+    /// Checks whether `member` reports being degraded, and so would immediately transfer leadership away again. Only a
+    /// leader receives these reports.
     pub(crate) fn is_degraded(&self, member: MemberId) -> bool {
         self.reported_disk_health.lock().get(&member).is_some_and(|disk_health| disk_health.is_degraded())
     }
 
-    /// Whether this leader is so new that another member may not have had time to report its fitness.
+    /// Checks whether this leader is so new that `member` may not have had time to report its disk health.
     pub(crate) fn awaits_report_from(&self, member: MemberId) -> bool {
         let is_new = self.leader_since.lock().is_some_and(|since| self.now() < since + FIRST_REPORT_TIMEOUT);
         is_new && !self.reported_disk_health.lock().contains_key(&member)
@@ -388,12 +395,12 @@ impl Progress {
         self.failed_reads.load(Ordering::Relaxed)
     }
 
-    /// Linearizable reads whose barrier took long.
+    /// Returns the number of linearizable reads whose barrier took longer than 500 ms.
     pub fn slow_reads(&self) -> u64 {
         self.slow_reads.load(Ordering::Relaxed)
     }
 
-    /// Leaders seen since the start.
+    /// Returns the number of leader changes seen since startup.
     pub fn leader_changes(&self) -> u64 {
         self.leader_changes.load(Ordering::Relaxed)
     }
@@ -407,12 +414,13 @@ impl Progress {
         self.failed_heartbeats.fetch_add(count, Ordering::Relaxed);
     }
 
-    /// Bytes written to the raft log since the start.
+    /// Returns the bytes written to the WAL since startup.
     pub fn log_bytes(&self) -> u64 {
         self.log_bytes.load(Ordering::Relaxed)
     }
 
-    /// The status. While the loop stalls, it reports no leader, because the others have probably elected a new one.
+    /// Returns the raft status. While the loop is stalled, reports no leader, because the peers have probably elected a
+    /// new one.
     pub fn status(&self) -> Status {
         let stalls = self.stall_detector.stalled_for().is_some();
         let leader = if stalls { 0 } else { self.leader.load(Ordering::Acquire) };

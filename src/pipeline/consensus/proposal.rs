@@ -1,5 +1,5 @@
-//! Proposals, the batches that they form, and the replies to their callers. Owns the encoding of a batch. The data of
-//! an entry is a `command::Batch`, made of commands that are already encoded.
+//! Proposals, their batching into raft entries, and the replies to their callers. An entry's data is an encoded
+//! `command::Batch`, which this module assembles from commands that are already encoded.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message as _;
@@ -11,30 +11,30 @@ use crate::base::ids::MemberId;
 use crate::base::reply_queue::{Outbox, ReplyQueue};
 use crate::state::command::{Command, CommandResult, Outcome};
 
-/// An entry with this many bytes of commands is full, and the next one begins.
+/// A batch is full once it has this many bytes of commands. Further commands go into the next entry.
 const MAX_BATCH_BYTES: usize = 1 << 20;
 
-/// The most bytes of an entry's data in addition to its commands.
+/// The maximum bytes of an entry's data in addition to its commands.
 const BATCH_HEADER_BYTES: usize = 24;
 
-/// A command that waits for the log.
+/// A command that is waiting to be added to the raft log, with the reply channel to its caller.
 #[derive(Debug)]
 pub struct Proposal {
     /// The encoded `command::Command`.
     pub command: Bytes,
-    /// See `command::allowed_when_full`.
+    /// Whether the command is accepted on a full disk. See `command::allowed_when_full`.
     pub allowed_when_full: bool,
     pub reply: oneshot::Sender<Result<Outcome, ConsensusError>>,
-    /// The way to the thread on which the caller waits.
+    /// The queue that delivers the reply on the caller's thread.
     pub reply_queue: ReplyQueue,
 }
 
 impl Proposal {
-    /// Whether the caller has given up, so that the command must not reach the log any more. The client may have repeated
-    /// it at another member long ago, and a late Unlock, for example, would then release a newer lock.
+    /// Checks whether the caller has stopped waiting, in which case the command must not reach the raft log. The client
+    /// may have retried on another member long ago, and a late Unlock, for example, would then release a newer lock.
     ///
-    /// The leader's checkpoints and expiries, which are bound to its term, are never abandoned. The lease table counts
-    /// each proposed checkpoint until it is applied.
+    /// The leader's lease checkpoints and expiries, which set `only_in_term`, are never abandoned. The lease table
+    /// counts each proposed checkpoint until it is applied.
     pub(super) fn is_abandoned(&self) -> bool {
         self.reply.is_closed()
             && Command::decode(self.command.clone()).ok().is_none_or(|command| command.only_in_term == 0)
@@ -45,19 +45,19 @@ impl Proposal {
     }
 }
 
-/// The callers of one entry's commands, in the order of the commands.
+/// The reply channels for one entry's commands, in the order of the commands.
 #[derive(Debug, Default)]
 pub struct Replies(Vec<(oneshot::Sender<Result<Outcome, ConsensusError>>, ReplyQueue)>);
 
 impl Replies {
-    /// Puts the replies to all callers into the outbox. Replies to callers that are gone have no effect.
+    /// Queues each caller's outcome in `outbox`. Replies to callers that have stopped waiting have no effect.
     pub fn answer(self, outcomes: Vec<CommandResult>, outbox: &mut Outbox) {
         for ((reply, reply_queue), outcome) in self.0.into_iter().zip(outcomes) {
             outbox.push(&reply_queue, move || drop(reply.send(outcome.map_err(ConsensusError::Rejected))));
         }
     }
 
-    /// Whether no caller waits any longer.
+    /// Checks whether all callers have stopped waiting.
     pub(crate) fn are_closed(&self) -> bool {
         self.0.iter().all(|(reply, _)| reply.is_closed())
     }
@@ -90,7 +90,7 @@ impl ProposalBatch {
         self.bytes >= MAX_BATCH_BYTES
     }
 
-    /// The most bytes that the entry's data can have.
+    /// Returns an upper bound on the size of the entry's data.
     pub fn bytes(&self) -> usize {
         self.bytes + BATCH_HEADER_BYTES
     }
@@ -100,8 +100,8 @@ impl ProposalBatch {
         self.proposals.push(proposal);
     }
 
-    /// Whether a proposal may join this entry. A leader with a full disk refuses whole entries, so commands that free
-    /// space get entries of their own.
+    /// Checks whether a proposal may join this batch. A leader with a full disk refuses forwarded entries as a whole,
+    /// so commands that free space must not share an entry with other commands.
     pub fn may_join(&self, proposal: &Proposal) -> bool {
         self.proposals.first().is_none_or(|first| first.allowed_when_full == proposal.allowed_when_full)
     }
@@ -120,7 +120,7 @@ impl ProposalBatch {
         self.proposals.into_iter().for_each(|proposal| proposal.fail(error));
     }
 
-    /// Returns the data of the entry, and the replies to its callers.
+    /// Encodes the batch as entry data, and returns it with the callers' reply channels.
     pub fn finish(self, proposer: MemberId, sequence: u64) -> (Bytes, Replies) {
         let mut data = BytesMut::with_capacity(self.bytes());
         encode_key(1, WireType::Varint, &mut data);

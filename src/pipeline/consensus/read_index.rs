@@ -1,12 +1,14 @@
-//! Linearizable reads. A reader waits for a ReadIndex round that begins after its request, because an earlier round may
-//! have missed a write that was acknowledged since. Then it waits until this member has applied the round's index.
+//! The bookkeeping for linearizable reads. A *round* is one ReadIndex exchange, in which a majority confirms the
+//! leader. A reader waits for a round that starts after its request, because an earlier round may have missed a write
+//! that was acknowledged since. The reader is then *granted* the round's index, and waits until this member has applied
+//! it.
 //!
-//! One round at a time serves all waiting readers. On the leader it also serves the requests of other members, each of
-//! which would otherwise cost a heartbeat to all. If members are far apart, a reader would wait for the running round
-//! and then for its own. So the next round may begin as soon as the leader's running one is late. No round is delayed
-//! to collect more readers, because the cores would idle and throughput would fall.
+//! One round at a time serves all waiting readers. On the leader, it also serves the requests of peers, each of which
+//! would otherwise cost a heartbeat to every member. If members are far apart, a reader would wait for the running
+//! round and then for its own, so the next round may start as soon as the leader's running round is late. No round is
+//! delayed to collect more readers, because the cores would idle and throughput would fall.
 //!
-//! Owns the numbers of the rounds. Each is used once, and becomes invalid when the leader or the term changes.
+//! This module numbers the rounds. Each number is used once, and becomes invalid when the leader or the term changes.
 
 use bytes::{Buf, BufMut};
 use tokio::sync::oneshot;
@@ -15,14 +17,14 @@ use super::ConsensusError;
 use crate::base::ids::{LogIndex, MemberId};
 use crate::base::reply_queue::{Outbox, ReplyQueue};
 
-/// Identifies a round by the member's id, its incarnation and the round's number. Each is a big-endian `u64`.
+/// Identifies a ReadIndex round by member ID, `ReadRounds::run_id` and round number. Each is a big-endian `u64`.
 pub(super) type RoundContext = [u8; 24];
 
-/// A waiting reader.
+/// The reply channel of a reader that is waiting for a read barrier.
 #[derive(Debug)]
 pub struct ReadReply {
     pub reply: oneshot::Sender<Result<(), ConsensusError>>,
-    /// The way to the thread on which the reader waits.
+    /// The queue that delivers the reply on the reader's thread.
     pub reply_queue: ReplyQueue,
 }
 
@@ -33,7 +35,7 @@ impl ReadReply {
     }
 }
 
-/// A ReadIndex request of another member, at the leader.
+/// A ReadIndex request that the leader has received from a peer.
 #[derive(Debug)]
 pub(super) struct ReadRequest {
     pub member: MemberId,
@@ -53,17 +55,17 @@ pub struct GrantedReads {
     pub readers: Vec<ReadReply>,
 }
 
-/// The waiting readers and the rounds.
+/// Tracks the ReadIndex rounds, and the readers and peers that are waiting for them.
 #[derive(Debug)]
 pub(super) struct ReadRounds {
     member: MemberId,
-    /// Unique for this start of the member. Responses to an earlier start are ignored.
+    /// A number that differs on each restart, so that responses to an earlier run of this member are ignored.
     run_id: u64,
     next_round: u64,
     /// The first round that is still valid. Responses to earlier ones are ignored.
     valid_from: u64,
     in_flight: Option<Round>,
-    /// Each with the number of the first round that begins after its request.
+    /// The waiting readers and peers, each with the number of the first round that starts after its request.
     waiting: Vec<(u64, Waiter)>,
 }
 
@@ -76,11 +78,11 @@ struct Round {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RoundState {
-    /// Nobody is left to ask.
+    /// The round was sent to all of its recipients from the start.
     Full,
-    /// The leader has not asked all members yet.
+    /// The leader has contacted only a majority so far.
     Partial,
-    /// The first members took too long, so the leader has asked all.
+    /// The majority that was contacted first took too long, so the leader has contacted all members.
     Late,
 }
 
@@ -93,7 +95,7 @@ impl ReadRounds {
         self.wait(Waiter::Reader(reader));
     }
 
-    /// Adds the request of another member.
+    /// Adds a peer's ReadIndex request, which the next round serves.
     pub fn add_request(&mut self, request: ReadRequest) {
         self.wait(Waiter::Member(request));
     }
@@ -108,24 +110,25 @@ impl ReadRounds {
         self.waiting.len()
     }
 
-    /// Whether a reader waits that no running round serves, and a new round may begin.
+    /// Checks whether a new round should start: a request is waiting, and either no round is running, or the running
+    /// one is late and cannot serve that request.
     pub fn need_round(&self, now: u64, retry_ticks: u64) -> bool {
         let Some((first_round, _)) = self.waiting.last() else { return false };
         self.running(now, retry_ticks)
             .is_none_or(|round| round.state == RoundState::Late && round.number < *first_round)
     }
 
-    /// Whether a running round delays the next one.
+    /// Checks whether a running round prevents the next one from starting.
     pub fn has_round(&self, now: u64, retry_ticks: u64) -> bool {
         self.running(now, retry_ticks).is_some_and(|round| round.state != RoundState::Late)
     }
 
-    /// The newest round, unless it began `retry_ticks` ticks ago or earlier.
+    /// Returns the round in flight, unless it started at least `retry_ticks` ticks ago and so has timed out.
     fn running(&self, now: u64, retry_ticks: u64) -> Option<Round> {
         self.in_flight.filter(|round| now < round.started_at + retry_ticks)
     }
 
-    /// Begins a round. Returns the context for raft's request.
+    /// Starts a round, and returns the context for raft's ReadIndex request.
     pub fn start_round(&mut self, now: u64) -> RoundContext {
         let number = self.next_round;
         self.next_round += 1;
@@ -146,13 +149,13 @@ impl ReadRounds {
         self.in_flight.iter_mut().for_each(|round| round.state = RoundState::Late);
     }
 
-    /// The number of the running round, if it has not asked all members yet.
+    /// Returns the number of the running round, if that round has not contacted all members yet.
     pub fn partial_round(&self) -> Option<u64> {
         self.in_flight.filter(|round| round.state == RoundState::Partial).map(|round| round.number)
     }
 
-    /// Handles a confirmed round. Returns the readers that it grants, and the requests of other members that it
-    /// answers. `None` if the round is not valid here.
+    /// Completes a confirmed round. Returns the local readers and the peer requests that it serves, or `None` if
+    /// `context` does not identify a valid round of this process.
     pub fn complete_round(
         &mut self,
         mut context: &[u8],
@@ -181,8 +184,8 @@ impl ReadRounds {
         Some((GrantedReads { index, readers }, members))
     }
 
-    /// The leader or the term has changed. Running rounds become invalid, and their readers wait for the next one.
-    /// Other members repeat their requests to the new leader.
+    /// Invalidates the running rounds after a change of leader or term. Local readers wait for the next round. Peer
+    /// requests are dropped, because their senders repeat them to the new leader.
     pub fn drop_rounds(&mut self) {
         self.valid_from = self.next_round;
         self.in_flight = None;
@@ -247,7 +250,7 @@ mod tests {
         assert_eq!((granted.index, granted.readers.len(), reads.len()), (LogIndex(7), 1, 1));
         assert!(reads.need_round(4, 5));
         let second = reads.start_round(4);
-        // The second round is late and a third one begins. The response to the second one still counts.
+        // The second round times out and a third one starts. The response to the second still counts.
         assert!(reads.need_round(9, 5));
         let third = reads.start_round(9);
         assert_eq!(readers(reads.complete_round(&second, LogIndex(8))), Some(1));

@@ -1,7 +1,7 @@
-//! The queue of readers that wait for the loop.
+//! The queue through which linearizable readers reach the consensus loop.
 //!
-//! A running ReadIndex round cannot serve readers that arrive later. The loop checks this queue after each round. So
-//! the loop is woken only while no round is running, and only for the first reader.
+//! A running ReadIndex round cannot serve readers that arrive later, and the loop checks this queue after each round. A
+//! reader therefore wakes the loop only if no round is running and it is the first in the queue.
 
 use std::sync::Arc;
 
@@ -11,11 +11,12 @@ use super::ConsensusError;
 use super::event_loop::MAX_QUEUED_REQUESTS;
 use super::read_index::ReadReply;
 
-/// The sending end. Cheap to clone. It has a lock, because readers come from every front thread.
+/// The sending end of the read queue. Cheap to clone. It has a lock, because readers arrive from every client-facing
+/// thread.
 #[derive(Clone)]
 pub(super) struct ReadQueueSender(Arc<Mutex<WaitingReaders>>);
 
-/// The receiving end, for the loop.
+/// The receiving end of the read queue, which the consensus loop holds.
 pub(super) struct ReadQueue(Arc<Mutex<WaitingReaders>>);
 
 struct WaitingReaders {
@@ -50,23 +51,23 @@ impl ReadQueueSender {
 }
 
 impl ReadQueue {
-    /// Takes all readers. If there are none, the next reader must wake the loop. Otherwise the loop checks the queue
-    /// again by itself.
+    /// Removes and returns all readers. If there were none, the next reader must wake the loop. If there were some, the
+    /// loop checks the queue again without being woken.
     pub fn drain(&self) -> Vec<ReadReply> {
         let mut state = self.0.lock();
         state.must_wake_loop = state.readers.is_empty();
         std::mem::take(&mut state.readers)
     }
 
-    /// Leaves the readers in the queue. New ones need not wake the loop, because it checks the queue after the running
-    /// round.
+    /// Stops new readers from waking the loop, which checks the queue anyway after the running ReadIndex round. Queued
+    /// readers stay in the queue.
     pub fn disable_wakeup(&self) {
         self.0.lock().must_wake_loop = false;
     }
 }
 
 impl Drop for ReadQueue {
-    /// The loop has ended. The waiting readers get an error, because their channels close.
+    /// Closes the queue when the loop exits. Waiting readers get an error, because their channels close.
     fn drop(&mut self) {
         let mut state = self.0.lock();
         state.is_closed = true;

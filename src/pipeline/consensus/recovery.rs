@@ -1,6 +1,6 @@
-//! Recovery of a log while raft is not running. It tells which snapshot can replace a lost store, and continues the log
-//! after that snapshot.
-//! Owns no state. Every change is one record of the log.
+//! Repairs the WAL while raft is not running. Determines which snapshot can replace a lost store, continues the log
+//! after that snapshot, and forces a new single-member cluster. This module holds no state, and writes each change as
+//! one WAL record.
 
 use std::collections::BTreeSet;
 
@@ -16,19 +16,21 @@ use crate::storage::wal::{HardState, Wal, WalContent, WalEntry};
 use crate::wire::log::auth_change;
 use crate::wire::log::member_change::Kind as Change;
 
-/// The kind of an entry that changes members.
+/// The WAL entry kind of a membership change.
 pub(super) const CHANGE: u8 = 2;
 
-/// The snapshot that a log needs before its first entry.
+/// The requirements for a snapshot that can replace a lost store, so that the WAL can continue after it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NeededSnapshot {
-    /// The snapshot must contain this entry. The log has the entries after it.
+    /// The snapshot must include the entry at this index. The WAL has the entries after it.
     pub at_least: LogIndex,
-    /// The log does not tell which entries it had. So the snapshot must contain everything that was ever acknowledged.
+    /// The WAL does not show which entries it once had, so the snapshot must include every write that was ever
+    /// acknowledged.
     pub confirmed: bool,
 }
 
-/// Returns the snapshot that a log needs. `None` for the log of a member that has never had an entry.
+/// Returns the requirements for a snapshot from which this WAL can continue, or `None` if the member has never had an
+/// entry.
 pub fn needed_snapshot(content: &WalContent) -> Option<NeededSnapshot> {
     let exactly = |at_least| Some(NeededSnapshot { at_least, confirmed: false });
     if let Some(first) = content.entries.first() {
@@ -41,12 +43,12 @@ pub fn needed_snapshot(content: &WalContent) -> Option<NeededSnapshot> {
     (commit > BEGINNING.index).then_some(NeededSnapshot { at_least: commit, confirmed: true })
 }
 
-/// Continues the log after a snapshot of `position`. The log's later entries stay, because this member has acknowledged
-/// them. If the log ends earlier, or has another uncommitted entry at `position`, it begins anew after the snapshot.
-/// Then `decide` is called before the write, which is durable when the function returns.
+/// Continues the log after a snapshot at `position`. Later entries are kept, because this member has acknowledged them.
+/// If the log ends earlier, or has a different uncommitted entry at `position`, it is durably reset to start after the
+/// snapshot. `before_reset` is called only in that case, just before the write.
 ///
 /// # Errors
-/// `Damaged` when the snapshot contradicts an entry that this member knows to be committed. Faults of the disk.
+/// `Damaged` if the snapshot contradicts an entry that this member knows to be committed, and disk errors.
 pub fn restart_after(
     wal: &mut Wal,
     content: &mut WalContent,
@@ -70,14 +72,14 @@ pub fn restart_after(
     begin_after(wal, content, position)
 }
 
-/// Drops all entries, because the store has the state after `position`. That is durable when the function returns.
+/// Durably discards all entries, and records that the log starts after `position`, which the store already contains.
 pub(crate) fn begin_after(
     wal: &mut Wal,
     content: &mut WalContent,
     position: LogPosition,
 ) -> Result<(), Error> {
     let HardState { term, vote, .. } = content.hard_state;
-    // This member has not voted in a term that is new to it.
+    // Clear the vote if the term advances, because this member has not voted in the new term.
     let vote = if position.term.0 > term { 0 } else { vote };
     let hard_state = HardState { term: term.max(position.term.0), vote, commit: position.index.0 };
     wal.begin_after(hard_state, position)?;
@@ -99,13 +101,13 @@ fn term_of(content: &WalContent, index: LogIndex) -> Option<Term> {
     content.entries.get(offset).map(|entry| Term(entry.term))
 }
 
-/// Makes `own` the only member of its cluster. All entries in the log count as committed. Membership changes that
-/// remove the others are appended, in a new term that this member leads. They are one record, so a crash leaves all of
-/// them or none. Does nothing if `own` is already the only member.
+/// Makes `local_id` the only member of its cluster, treating all entries in the log as committed. Appends membership
+/// changes that remove the other members, in a new term that this member leads. They form one WAL record, so a crash
+/// leaves all of them or none. Does nothing if `local_id` is already the only member.
 ///
 /// # Errors
-/// `NotAMember` when `own` has no data or was removed. `Log` when log and store contradict each other, and for faults
-/// of the disk.
+/// `NotAMember` if `local_id` has no data or was removed. `Log` if the WAL and the store contradict each other, and for
+/// disk errors.
 pub fn force_new_cluster(
     wal: &mut Wal,
     content: &mut WalContent,
@@ -117,8 +119,9 @@ pub fn force_new_cluster(
     append_removals(wal, content, applied, members, local_id, Vec::new())
 }
 
-/// Like `force_new_cluster`, but a removal of `own` has no effect unless it is known to be committed. The leader may
-/// have been lost during that removal, and `own` may have the only data that is left.
+/// Makes `local_id` the only member of its cluster. Unlike `force_new_cluster`, ignores a removal of `local_id` that is
+/// not known to be committed. The leader may have been lost during that removal, and this member may hold the only
+/// remaining data.
 pub(crate) fn continue_alone(
     wal: &mut Wal,
     content: &mut WalContent,
@@ -140,7 +143,8 @@ pub(crate) fn continue_alone(
     append_removals(wal, content, applied, members, local_id, tail)
 }
 
-/// `tail` follows the entries of `content`, and is written again in the new term.
+/// Appends and commits, in a new term, the changes that leave `local_id` as the only member and a voter. `tail` holds
+/// entries that follow those in `content`, and that are first rewritten in the new term.
 fn append_removals(
     wal: &mut Wal,
     content: &mut WalContent,
@@ -165,8 +169,8 @@ fn append_removals(
     }
     let (last, newest) =
         tail.last().or(content.entries.last()).map_or((applied.index.0, 0), |last| (last.index, last.term));
-    // The dropped members may have other entries at these indexes. A term above all that this member knows keeps the
-    // new entries apart from those of its last leader.
+    // The removed members may have different entries at these indexes. A term above any that this member knows
+    // distinguishes the new entries from those of its last leader.
     let term = 1 + content.hard_state.term.max(applied.term.0).max(newest);
     let entry = |(index, kind): (u64, Change)| WalEntry {
         index,
@@ -186,8 +190,8 @@ fn append_removals(
     Ok(())
 }
 
-/// The members that committed entries after `applied` remove. `members` is the membership at `applied`. These members
-/// are gone, although the store still lists them.
+/// Returns the members that committed entries after `applied` remove, although the store still lists them. `members` is
+/// the membership at `applied`.
 ///
 /// # Errors
 /// `Damaged` for an entry that cannot be decoded.
@@ -203,7 +207,8 @@ pub fn removed_after(
     Ok(after.removed().filter(|id| !members.is_removed(*id)).collect())
 }
 
-/// The members after the committed entries, and after all. `members` is the membership at `applied`.
+/// Returns two memberships: as of the last committed entry, and as of the last entry in the WAL. `members` is the
+/// membership at `applied`.
 pub(crate) fn memberships_in_wal(
     content: &WalContent,
     applied: LogIndex,
@@ -213,7 +218,7 @@ pub(crate) fn memberships_in_wal(
     Ok([with_changes(members.clone(), committed), with_changes(members, changes_after(content, applied)?)])
 }
 
-/// As in consensus and apply, a refused change has no effect.
+/// Returns `members` after applying `changes`. As in consensus and `apply`, a rejected change has no effect.
 fn with_changes(mut members: Membership, changes: Vec<MemberChange>) -> Membership {
     for change in changes {
         if let Err(rejection) = members.apply(&change) {
@@ -223,7 +228,8 @@ fn with_changes(mut members: Membership, changes: Vec<MemberChange>) -> Membersh
     members
 }
 
-/// The last entry that may have a client's change of keys, leases or users. A cluster writes other entries by itself.
+/// Returns the position of the last entry that may hold a client's change to keys, leases or users, ignoring entries
+/// that the cluster writes by itself. Falls back to the start of the log.
 pub(crate) fn last_client_write(content: &WalContent, applied: LogPosition) -> LogPosition {
     let is_client_write = |command: &Command| match &command.kind {
         Some(Kind::Put(_) | Kind::DeleteRange(_) | Kind::Txn(_) | Kind::LeaseGrant(_)) | None => true,

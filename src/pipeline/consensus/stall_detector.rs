@@ -1,19 +1,20 @@
-//! Detects stalls of the event loop. A flush to a stalled disk blocks raft. Meanwhile the status must not report that
-//! this member leads or knows the leader.
+//! Detects stalls of the event loop. An fsync on a stalled disk blocks raft, and meanwhile the status must not claim
+//! that this member is the leader or knows the leader.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::base::clock::Clock;
 
-/// Measures the iterations of the loop. The loop writes it, and all threads read it.
+/// Measures how long the current iteration of the consensus loop has been running. The loop writes it, and all threads
+/// read it.
 #[derive(Debug)]
 pub struct StallDetector {
     clock: Clock,
     created: Instant,
-    /// The start of the present iteration, as `milliseconds` has it. 0 between iterations.
+    /// The start of the current iteration, as encoded by `Self::milliseconds`, or 0 between iterations.
     started: AtomicU64,
-    /// A longer iteration is a stall. In milliseconds. 0: none is.
+    /// The duration in milliseconds above which an iteration is a stall, or 0 if detection is disabled.
     threshold: AtomicU64,
 }
 
@@ -32,14 +33,15 @@ impl StallDetector {
         &self.clock
     }
 
-    /// A longer iteration is a stall. `None` for a single voter: no other member could lead.
+    /// Sets the duration above which an iteration is a stall. `None` disables detection, which suits a sole voter,
+    /// because no other member could become leader.
     pub(super) fn set_threshold(&self, threshold: Option<Duration>) {
         let threshold =
             threshold.map_or(0, |threshold| u64::try_from(threshold.as_millis()).unwrap_or(u64::MAX));
         self.threshold.store(threshold, Ordering::Relaxed);
     }
 
-    /// Begins an iteration.
+    /// Records the start of a loop iteration.
     pub(super) fn start(&self, now: Instant) {
         self.started.store(self.milliseconds(now), Ordering::Release);
     }
@@ -51,7 +53,7 @@ impl StallDetector {
         stalled
     }
 
-    /// The length of the present iteration so far, also for a single voter.
+    /// Returns how long the current iteration has been running, even if stall detection is disabled.
     pub(super) fn busy_for(&self) -> Duration {
         match self.started.load(Ordering::Acquire) {
             0 => Duration::ZERO,
@@ -59,13 +61,13 @@ impl StallDetector {
         }
     }
 
-    /// The length of the present iteration so far, if it is a stall.
+    /// Returns how long the current iteration has been running, if that exceeds the stall threshold.
     pub fn stalled_for(&self) -> Option<Duration> {
         let threshold = Some(self.threshold.load(Ordering::Relaxed)).filter(|threshold| *threshold > 0)?;
         Some(self.busy_for()).filter(|took| *took > Duration::from_millis(threshold))
     }
 
-    /// A time as a number that is never 0.
+    /// Encodes a time as the milliseconds since this detector was created, plus 1, so that the result is never 0.
     fn milliseconds(&self, time: Instant) -> u64 {
         u64::try_from((time - self.created).as_millis()).unwrap_or(u64::MAX - 1) + 1
     }

@@ -1,4 +1,4 @@
-//! The state of `--standby` that the stages share. Raft treats a standby as an ordinary learner.
+//! The `--standby` state that the pipeline stages share. Raft treats a standby as an ordinary learner.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,29 +11,30 @@ use crate::base::ids::MemberId;
 
 #[derive(Debug, Default)]
 pub(crate) struct StandbyState {
-    /// This member, if it has the flag.
+    /// This member's ID. Set only if it runs with `--standby`.
     pub(super) member: OnceLock<MemberId>,
     has_diverged: AtomicBool,
-    /// How the voters' log contradicts this member's, once consensus has found that.
+    /// A description of how the voters' raft log contradicts this member's, once consensus has detected that.
     conflict: watch::Sender<Option<String>>,
-    /// Behind a lock, which is taken around each barrier and once per scrape.
+    /// The timings of read barriers. Locked before and after each barrier, and once per metrics scrape.
     barriers: Mutex<BarrierTimes>,
 }
 
 #[derive(Debug, Default)]
 struct BarrierTimes {
     last_took: Duration,
-    /// The start of the first barrier since the last successful one.
+    /// When the first read barrier after the last successful one started.
     waiting_since: Option<Instant>,
 }
 
 impl StandbyState {
-    /// Called once, before the stages run.
+    /// Marks this member as a standby. Called once, before the pipeline stages run.
     pub fn enable(&self, local_id: MemberId) {
         self.member.get_or_init(|| local_id);
     }
 
-    /// Whether a majority of the voters has other data. This lasts until the member is wiped.
+    /// Checks whether this standby's data differs from that of a majority of voters. The condition lasts until the
+    /// member is wiped.
     pub fn has_diverged(&self) -> bool {
         self.has_diverged.load(Ordering::Acquire)
     }
@@ -48,7 +49,8 @@ impl StandbyState {
         }
     }
 
-    /// Waits until consensus has given up on the voters, and returns why. No read barrier succeeds after that.
+    /// Waits until consensus detects that the voters' raft log contradicts this standby's, and returns the description.
+    /// No read barrier succeeds after that.
     pub async fn conflict(&self) -> String {
         let mut conflicts = self.conflict.subscribe();
         let found = conflicts.wait_for(Option::is_some).await.expect("this state holds the sender");
@@ -63,8 +65,9 @@ impl StandbyState {
         *self.barriers.lock() = BarrierTimes { last_took: took, waiting_since: None };
     }
 
-    /// How long the last read barrier took, or how long none has succeeded. Heartbeats cannot show the lag, because a
-    /// leader only announces the commit index that the receiver already has.
+    /// Returns the standby's lag: the duration of the last read barrier, or the time spent waiting for one to succeed,
+    /// whichever is longer. Heartbeats cannot show the lag, because a leader announces only a commit index that the
+    /// recipient already has.
     pub fn lag(&self, now: Instant) -> Duration {
         let BarrierTimes { last_took, waiting_since } = *self.barriers.lock();
         last_took.max(now.saturating_duration_since(waiting_since.unwrap_or(now)))

@@ -1,4 +1,4 @@
-//! The loop's timer. It may fire too early, but never too late.
+//! The consensus loop's timer. It may fire early, but never late.
 
 use std::pin::Pin;
 use std::time::Instant;
@@ -10,7 +10,7 @@ use crate::base::system::SystemTimer;
 /// One reusable timer. Arming it costs a system call, so it is rearmed only when it has fired or must fire earlier.
 pub(super) struct Timer {
     source: Source,
-    /// `None` after it has fired.
+    /// The time for which the timer is armed, or `None` if it is not armed.
     deadline: Option<Instant>,
 }
 
@@ -33,17 +33,17 @@ impl Timer {
         }
     }
 
-    /// Sets the timer, also to a later time.
+    /// Arms the timer for `at`, even if that is later than the current deadline.
     pub fn set(&mut self, at: Instant) {
         self.deadline = Some(at);
         match &self.source {
             Source::System(timer) if timer.set(at.saturating_duration_since(Instant::now())).is_ok() => {}
-            // After a reset of the old timer, tokio would still wake at the old time.
+            // Create a new tokio timer, because tokio would still wake at the old time after a reset.
             _ => self.source = Source::runtime(at),
         }
     }
 
-    /// Waits until `at` or less.
+    /// Waits until `at`. Returns sooner if the timer is already armed for an earlier time.
     pub async fn wait_until(&mut self, at: Instant) {
         if self.deadline.is_none_or(|deadline| deadline > at) {
             self.set(at);

@@ -1,15 +1,17 @@
-//! Hands committed entries to `apply`: through its queue, or in a quiet moment by running its turn on this thread.
+//! Delivers committed entries to `apply`: normally through its queue, or, on an idle sole voter, by applying them on
+//! the consensus thread.
 
 use std::sync::atomic::Ordering;
 
 use super::super::node::CommittedEntry;
 use super::{Committed, Loop};
 
-/// A larger entry is worth the wake-up, because the next flush can run meanwhile.
+/// The largest entry that is applied on the consensus thread. A larger one is worth waking the apply thread for,
+/// because the next fsync can run in parallel.
 const MAX_DIRECT_BYTES: usize = 32 << 10;
 
-/// Applies entries on the calling thread, if `apply` is idle. Returns the batch for `apply`'s queue: the same entries,
-/// or an empty batch that only wakes it.
+/// Applies entries on the calling thread if the apply thread is idle. Returns the batch, if any, that must still be
+/// queued for `apply`: the unapplied entries, or an empty batch that only wakes the thread.
 pub(crate) type DirectApply = Box<dyn FnMut(Vec<CommittedEntry>) -> Option<Vec<CommittedEntry>> + Send>;
 
 impl Loop {
@@ -17,8 +19,9 @@ impl Loop {
         self.direct_apply = Some(apply);
     }
 
-    /// Applying a lone small entry here saves waking the apply thread. Only a single voter does so: `apply` may wait
-    /// for the disk, and other voters would start an election when the heartbeats stop meanwhile.
+    /// Queues committed entries for `apply`, or applies a single small entry on this thread to save a wakeup. Only a
+    /// sole voter applies directly: `apply` may block on the disk, and other voters would start an election when the
+    /// heartbeats stop.
     pub(super) fn deliver_to_apply(&mut self, entries: Vec<CommittedEntry>) {
         let is_small = matches!(&entries[..], [entry] if entry.data.len() <= MAX_DIRECT_BYTES);
         let is_idle =
@@ -39,7 +42,8 @@ impl Loop {
         while self.committed.has_room()
             && let Some(batch) = self.backlog.pop_front()
         {
-            // This fails only when apply has ended. Apply has logged the reason, and the process is stopping.
+            // The send fails only if `apply` has exited. It has then logged the reason, and the process is shutting
+            // down.
             if self.committed.try_send(batch).is_err() {
                 break;
             }

@@ -1,4 +1,4 @@
-//! The loop as a task: it waits for events and for its timer, and calls `Loop::turn`.
+//! Runs the event loop as an async task, which waits for events or the timer and then calls `Loop::run_iteration`.
 
 use std::time::{Duration, Instant};
 
@@ -10,16 +10,17 @@ use super::super::timer::Timer;
 use super::Loop;
 use crate::base::inbox::WaitResult;
 
-/// With this many events at once, more are likely to follow. Then the thread yields its core once.
+/// The minimum number of events, dequeued together, that counts as a burst. More events are then likely to follow, so
+/// the thread yields its core once before handling them.
 pub(super) const BURST_EVENTS: usize = 8;
-/// The average time between these events must also be shorter than this.
+/// Events count as a burst only if the average interval between them is shorter than this.
 const BURST_INTERVAL: Duration = Duration::from_micros(100);
 
 impl Loop {
     /// Runs until `LoopEvent::Stop`.
     ///
     /// # Errors
-    /// A fault after which nothing may be acknowledged. The process must stop.
+    /// Any fatal fault. No write may be acknowledged afterwards, and the process must exit.
     pub async fn run(&mut self) -> Result<(), Error> {
         let result = self.run_iterations().await.and_then(|()| self.node.close());
         let error = if result.is_ok() { ConsensusError::Stopped } else { ConsensusError::Timeout };
@@ -43,10 +44,10 @@ impl Loop {
         Ok(())
     }
 
-    /// Waits until `taken` has events, or until the given time.
+    /// Waits until `dequeued` holds events, or until the time `until`.
     pub(super) async fn wait_for_events(&mut self, until: Instant, timer: &mut Timer) -> WaitResult {
         if !self.dequeued.is_empty() || !self.events.is_empty() {
-            // The tasks that read the messages of other members run now.
+            // Yield, so that the tasks that read peer messages on this thread can run.
             yield_now().await;
         }
         if !self.dequeued.is_empty() {
@@ -60,7 +61,7 @@ impl Loop {
         };
         self.events.take_now(&mut self.dequeued);
         if timed_out && self.dequeued.is_empty() {
-            // A heartbeat may lie unread in a socket. It is read before the tick, which might start an election.
+            // Read the sockets before the tick, which might start an election although a heartbeat has arrived.
             yield_now().await;
             self.events.take_now(&mut self.dequeued);
         }
@@ -68,8 +69,8 @@ impl Loop {
             return if timed_out { WaitResult::TimedOut } else { WaitResult::Closed };
         }
         let count = u32::try_from(self.dequeued.len()).unwrap_or(u32::MAX);
-        // In a burst, threads that wait for this core probably have more requests. A yield lets those share the next
-        // flush. At other times it is too expensive, because the core may not come back for milliseconds.
+        // In a burst, threads waiting for this core probably have more requests, and yielding lets those share the next
+        // fsync. Outside a burst, yielding costs too much, because the core may not return for milliseconds.
         if self.dequeued.len() >= BURST_EVENTS && self.emptied_at.elapsed() / count < BURST_INTERVAL {
             crate::base::yielding::yield_without_sleep();
             self.events.take_now(&mut self.dequeued);

@@ -1,6 +1,6 @@
-//! The loop's part in `consensus/health`. It gathers the facts at each tick, exchanges reports with the other members,
-//! and acts on the verdict: an unfit leader hands over, and an unfit follower lets the others campaign first. A
-//! leader with `--avoid-leading` hands over, too.
+//! Connects the event loop to the rules in `consensus/health`. On each tick, the loop gathers the facts, exchanges
+//! reports with its peers, and acts on the verdict: a degraded leader transfers leadership, and a degraded follower
+//! lets other members campaign first. A leader with `--avoid-leading` also transfers leadership.
 
 use std::time::Instant;
 
@@ -15,7 +15,8 @@ use crate::base::ids::{LogIndex, MemberId};
 use crate::storage::HangDetector;
 use crate::storage::wal::Shortage;
 
-/// The election timeouts between two attempts to hand over. Deletions, too, wait during each attempt.
+/// The minimum number of election timeouts between two leadership transfer attempts. Each attempt blocks all writes,
+/// including the deletions that would free space.
 const RETRY_TIMEOUTS: u32 = 2;
 
 #[derive(Default)]
@@ -25,15 +26,17 @@ pub(super) struct LoopHealth {
     apply: HangDetector,
     next_attempt: Option<Instant>,
     avoid_leading: AvoidLeading,
-    /// What this member had applied at the last tick, and the followers that it could do without as the leader.
+    /// This member's applied index at the last tick, which its heartbeats report.
     applied: LogIndex,
+    /// The degraded followers that this leader's quorum did not need at the last tick.
     dispensable: Vec<MemberId>,
     /// The leader's report, if one has arrived since the last tick.
     leader_report: Option<LeaderReport>,
     leader_commit: LogIndex,
 }
 
-/// Adds the reports to heartbeats and their responses, counts refusals, and holds back the campaign of an unfit member.
+/// Wraps the transport to add health reports to heartbeats and their responses, count refused proposals, and suppress
+/// the pre-votes of a degraded member.
 pub(super) struct ReportingNetwork<'a> {
     pub transport: &'a mut dyn Transport,
     pub health: &'a LoopHealth,
@@ -48,7 +51,7 @@ impl Network for ReportingNetwork<'_> {
         let LoopHealth { verdict, applied, dispensable, .. } = self.health;
         match message.get_msg_type() {
             MessageType::MsgHeartbeatResponse if !self.refusals.count(&message) => {
-                // The verdict is older than this turn, whose flush may have taken long.
+                // Report at least `Slow` if this iteration has stalled, because the verdict predates its fsync.
                 let best = self.stall_detector.stalled_for().map_or(DiskHealth::Good, |_| DiskHealth::Slow);
                 let (disk_health, avoids_leading) = (verdict.disk_health.max(best), self.avoids_leading);
                 FollowerReport { disk_health, disks: self.disks, avoids_leading }.add_to(&mut message);
@@ -62,7 +65,8 @@ impl Network for ReportingNetwork<'_> {
                 let peers_have_quorum = dispensable.contains(&MemberId(message.to));
                 LeaderReport { progress, peers_have_quorum }.add_to(&mut message);
             }
-            // Raft still gives up its leader, so that it votes for the others at once.
+            // Drop a degraded member's pre-vote request. Raft has still forgotten its leader, so this member votes for
+            // another candidate immediately.
             MessageType::MsgRequestPreVote if verdict.defers_campaign => return,
             _ => {}
         }
@@ -75,8 +79,9 @@ impl Network for ReportingNetwork<'_> {
 }
 
 impl Loop {
-    /// Called for each message, also for the appends that this member drops. Raft caps the commit index in a heartbeat
-    /// at what the follower has, so only an append shows how far behind this member is.
+    /// Records the leader's commit index and health report from a message. Must see every message, including appends
+    /// that this member drops: raft caps a heartbeat's commit index at what the follower has, so only appends show how
+    /// far behind this member is.
     pub(super) fn observe_leader_message(&mut self, message: &Message) {
         if message.from == self.node.leader().0 {
             self.health.leader_commit = self.health.leader_commit.max(LogIndex(message.commit));
@@ -86,7 +91,8 @@ impl Loop {
         }
     }
 
-    /// Called at each tick. After a long turn, the waiting messages come first: they may name another leader.
+    /// Updates the health verdict on each tick, and transfers leadership if the verdict calls for it. After a stalled
+    /// iteration, waiting messages are handled first, because they may announce a new leader.
     pub(super) fn check_health(&mut self, now: Instant) {
         let (disks, leader_report, applied) =
             (self.disk_facts(), self.take_report(), self.progress.applied().index);
@@ -103,8 +109,8 @@ impl Loop {
                 record.record_leader_report(applied, peers_have_quorum);
             }
         });
-        // Only after the first of several waits in a row. Otherwise a leader whose every flush is slow would never
-        // believe a report.
+        // Distrust the followers' reports only after the first of consecutive stalls. A leader whose every fsync is
+        // slow would otherwise never trust a report, and never find a successor.
         if disks.loop_stalled && !self.health.verdict.should_transfer {
             self.node.mark_reports_slow();
         }
@@ -121,7 +127,8 @@ impl Loop {
         }
     }
 
-    /// Called at each tick. A running transfer is left alone, because `move-leader` may wait for it.
+    /// Transfers leadership if this leader has `--avoid-leading` and a successor qualifies. Runs on each tick. Does not
+    /// interrupt a transfer in progress, because `move-leader` may be waiting for it.
     pub(super) fn check_avoid_leading(&mut self, now: Instant) {
         if !self.node.avoids_leading() || !self.node.is_leader() {
             return;
@@ -137,8 +144,9 @@ impl Loop {
         }
     }
 
-    /// Every handover because of a disk or of reluctance begins here, with one of `ready_successors`. Returns `false`
-    /// during the pause after the previous attempt.
+    /// Starts a leadership transfer to `to`, which must be one of `ready_successors`. All transfers caused by a disk or
+    /// by `--avoid-leading` start here. Returns `false`, without starting one, during the cooldown after the previous
+    /// attempt.
     pub(super) fn try_transfer(&mut self, to: MemberId, now: Instant) -> bool {
         let is_due = self.health.next_attempt <= Some(now);
         if is_due {
@@ -148,20 +156,22 @@ impl Loop {
         is_due
     }
 
-    /// What a leader that goes on has applied, and whether the others are a majority without this member.
+    /// Consumes the leader's latest report. Returns the leader's applied index, and whether the other voters form a
+    /// majority without this member. Returns `None` if there is no new report or the leader is blocked.
     fn take_report(&mut self) -> Option<(LogIndex, bool)> {
         let (report, commit) = (self.health.leader_report.take()?, self.health.leader_commit);
         match report.progress {
             LeaderProgress::Applied(applied) => Some((applied, report.peers_have_quorum)),
             LeaderProgress::Blocked => None,
-            // An entry that is committed, and is not in this log, proves both.
+            // Without a report, the commit index stands in for the applied index. A committed entry that this member
+            // lacks also proves that its peers form a majority.
             LeaderProgress::Unreported => Some((commit, commit > self.node.last_entry().index)),
         }
     }
 
     fn disk_facts(&mut self) -> DiskFacts {
         let (progress, health) = (&self.progress, &mut self.health);
-        // The store's thread waits for writes, and `apply` for reads.
+        // Watch both threads for stalls: the store thread blocks on disk writes, and `apply` on disk reads.
         let awaited = self.intake.awaited_after(progress.applied().index).map(|index| index.0);
         let writing = health.store.tick(&progress.store_thread, progress.store_thread.current_task());
         let applying = health.apply.tick(&progress.apply_thread, awaited);

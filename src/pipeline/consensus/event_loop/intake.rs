@@ -1,4 +1,5 @@
-//! Decides which entries of other members the loop takes, while the disk is full or `apply` is far behind.
+//! Admission control for peer messages: decides which appends and forwarded proposals the loop accepts while a disk is
+//! full or `apply` is far behind.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
@@ -11,17 +12,18 @@ use crate::base::ids::{LogIndex, MemberId};
 use crate::base::memory;
 use crate::state::command;
 
-/// Bytes of entries in memory above which a follower accepts no more while the disk is full.
+/// While the store's disk is full, a follower stops accepting entries once this many bytes of them are in memory.
 const MAX_BYTES_WHEN_FULL: usize = 64 << 20;
-/// With more bytes of committed entries that are not applied, `apply` is behind.
+/// `apply` counts as behind when committed but unapplied entries exceed this many bytes.
 const MAX_UNAPPLIED_BYTES: usize = 64 << 20;
-/// The most bytes of other members' proposals that wait for `apply`. Further ones are refused.
+/// The maximum bytes of forwarded proposals that are deferred while `apply` is behind. Further proposals are refused.
 const MAX_DEFERRED_BYTES: usize = 256 << 20;
 
-/// The entries that wait for `apply`, and the proposals that wait because of them.
+/// Tracks the committed entries that are not yet applied, and the forwarded proposals that are deferred until `apply`
+/// catches up.
 #[derive(Default)]
 pub(super) struct Intake {
-    /// The last index and the bytes of each batch.
+    /// The last index and the size in bytes of each batch that is not yet applied.
     unapplied: VecDeque<(LogIndex, usize)>,
     unapplied_bytes: usize,
     deferred: Vec<Message>,
@@ -39,19 +41,20 @@ impl Intake {
         self.unapplied_bytes > memory::part(32, MAX_UNAPPLIED_BYTES)
     }
 
-    /// Whether the loop must look at `apply` again soon.
+    /// Checks whether the loop is waiting for `apply` to catch up, and so must poll it again soon.
     pub fn is_waiting(&self) -> bool {
         self.is_behind() || !self.deferred.is_empty()
     }
 
-    /// `applied`, if later entries wait for `apply`.
+    /// Returns `applied` if entries after that index are waiting for `apply`, or `None` if there are none.
     pub fn awaited_after(&self, applied: LogIndex) -> Option<LogIndex> {
         self.unapplied.back().filter(|(last, _)| *last > applied).map(|_| applied)
     }
 }
 
 impl Loop {
-    /// Publishes whether `apply` is behind. When it has caught up, the deferred proposals continue.
+    /// Publishes whether `apply` is behind, and resumes the deferred proposals once it has caught up or they may no
+    /// longer wait.
     pub(super) fn check_apply(&mut self) -> Result<(), Error> {
         let may_defer = self.may_defer();
         let (intake, applied) = (&mut self.intake, self.progress.applied().index);
@@ -69,7 +72,7 @@ impl Loop {
             return Ok(());
         }
         let mut bytes = 0;
-        // One record of the log must hold them, so the others wait for the next iteration.
+        // Resume only as many deferred proposals as fit in one WAL record. The remainder waits for the next iteration.
         let fits = |message: &&Message| {
             let fits = bytes < super::MAX_ITERATION_BYTES;
             bytes += if fits { bytes_of(message) } else { 0 };
@@ -86,7 +89,7 @@ impl Loop {
             self.observe_leader_message(&message);
             match message.get_msg_type() {
                 MessageType::MsgPropose => self.handle_forwarded_proposal(message)?,
-                // The entries would pile up in memory. To raft this is a lost message, which the leader repeats.
+                // Drop entries that would pile up in memory. Raft sees a lost message, and the leader resends it.
                 MessageType::MsgAppend if !message.entries.is_empty() && !self.accepts_entries() => {}
                 _ if is_vote(&message) => {
                     self.record_vote(&message);
@@ -98,16 +101,17 @@ impl Loop {
         Ok(())
     }
 
-    /// Remembers the last term in which the sender voted. If it later starts from an old copy of its directory, it
-    /// could vote in that term again. This member's report then tells it that its log is outdated.
+    /// Records the latest term in which the sender voted. If the sender later starts from an old copy of its data
+    /// directory, it could vote twice in that term. This member's startup report then shows the sender that its WAL is
+    /// outdated.
     fn record_vote(&self, vote: &Message) {
         let mut votes = self.progress.votes.lock();
         votes.entry(vote.from).and_modify(|term| *term = vote.term.max(*term)).or_insert(vote.term);
         votes.retain(|id, _| self.node.members().contains(MemberId(*id)));
     }
 
-    /// While only commands that free space are accepted, the error for all other commands. It applies to local clients
-    /// and to other members.
+    /// Returns the error for ordinary writes while only commands that free space are accepted, or `None` if all writes
+    /// are accepted. Applies to both local and forwarded proposals.
     pub(super) fn error_for_writes(&self) -> Option<ConsensusError> {
         if self.progress.disk_full() || self.node.needs_full_follower() {
             return Some(self.node.error_for_space());
@@ -115,8 +119,9 @@ impl Loop {
         if !self.node.followers_with_space_lag() {
             return None;
         }
-        // `Handle` retries until the lagging follower has caught up, or has been silent for too long to count. That is
-        // futile if the quorum needs a follower that reports a fault of its own.
+        // A follower with free space lags. On `TooManyRequests`, `Handle` retries until that follower has caught up or
+        // has been silent too long to count. Retrying is futile if the quorum needs a follower that itself reports a
+        // disk fault.
         let has_other_fault =
             self.node.reported_disk_health().any(|(_, disk_health)| disk_health == DiskHealth::Degraded);
         let is_futile = has_other_fault && self.node.dispensable_followers().is_empty();
@@ -151,14 +156,16 @@ impl Loop {
         Ok(())
     }
 
-    /// Whether forwarded proposals may wait here for `apply`. A follower cannot take them, and an unfit leader is about
-    /// to hand over. Both refuse at once, so that the proposer can try the next leader.
+    /// Checks whether forwarded proposals may be deferred until `apply` catches up. A follower cannot append them, and
+    /// a degraded leader is about to transfer leadership. Either refuses immediately, so that the proposer can try the
+    /// next leader.
     fn may_defer(&self) -> bool {
         self.node.is_leader() && !self.health.verdict.disk_health.is_degraded()
     }
 
-    /// Whether this follower accepts more entries. A full store is no reason to stop, because the deletion that frees
-    /// space comes through the log, too. But the log is not cut while the store cannot write, so memory sets a limit.
+    /// Checks whether this follower accepts more entries. It continues with a full store, because the deletions that
+    /// free space also arrive through the raft log. The log is not truncated while the store cannot write, however, so
+    /// a memory limit applies.
     fn accepts_entries(&self) -> bool {
         let fits = || self.node.log().bytes() < memory::part(8, MAX_BYTES_WHEN_FULL);
         !self.intake.is_behind() && (!self.progress.disk_full() || fits())

@@ -1,4 +1,5 @@
-//! The loop's part in the log that is kept on disk for lagging members: its limit, and the thread that reads it.
+//! The event loop's part in retaining WAL segments for lagging members: it sets the retention limit, and runs the
+//! thread that reads the segments.
 
 use std::sync::atomic::Ordering;
 use std::thread;
@@ -9,22 +10,23 @@ use super::super::log::{FinishedLogRead, LogRead};
 use super::super::node::{Error, KeptLogLimit};
 use super::{Loop, LoopOptions};
 
-/// The limit for a small store. For a larger one it is the size of the store, because more entries than that cost more
-/// than a snapshot.
+/// The minimum retention limit, in bytes. For a larger store, the limit is the store's size, because sending more
+/// entries than that costs more than a snapshot.
 const MIN_KEPT_BYTES: u64 = 256 << 20;
-/// The default of `--snapshot-catchup-entries`. An operator who sets less wants absent members to get a snapshot soon.
+/// The default of `--snapshot-catchup-entries`. A lower setting is taken to mean that unreachable members should get a
+/// snapshot, so no WAL segments are retained for them.
 const DEFAULT_CATCH_UP_ENTRIES: u64 = 5000;
 
-/// How much of the log stays on disk, and for whom.
+/// How much of the WAL is retained for lagging members, and whether that includes unreachable ones.
 pub(super) struct KeptLogRule {
     pub min_bytes: u64,
     pub serves_absent_members: bool,
 }
 
-/// Starts a read and returns at once. Dropping the sender reports that the read has failed.
+/// Starts a background read of a WAL segment and returns immediately. Dropping the sender reports that the read failed.
 pub(crate) type StartRead = Box<dyn FnMut(LogRead, oneshot::Sender<FinishedLogRead>) + Send>;
 
-/// Runs the reads for lagging members outside the loop, so that heartbeats and commits never wait for them.
+/// Reads WAL segments for lagging members outside the loop, so that heartbeats and commits never wait for these reads.
 pub(super) struct LogReader {
     start: StartRead,
     result: Option<oneshot::Receiver<FinishedLogRead>>,
@@ -54,7 +56,7 @@ impl LogReader {
 }
 
 impl Loop {
-    /// Removes the entries that neither the store nor another member needs.
+    /// Truncates the raft log, removing the entries that neither the store nor another member needs.
     pub(super) fn cut_log(&mut self) -> Result<(), Error> {
         let (progress, catch_up) = (&self.progress, self.options.catch_up_entries);
         let bytes =
@@ -68,7 +70,7 @@ impl Loop {
         Ok(())
     }
 
-    /// Starts the read that a lagging member waits for.
+    /// Starts reading a WAL segment if a lagging member is waiting for one.
     pub(super) fn start_log_read(&mut self) {
         let Some(read) = self.node.take_log_read() else { return };
         let (sender, result) = oneshot::channel();
@@ -89,7 +91,7 @@ impl Loop {
 }
 
 fn read_on_a_thread(read: LogRead, result: oneshot::Sender<FinishedLogRead>) {
-    // The loop may have ended before the read.
+    // Ignore a failed send: the loop may have exited before the read finished.
     let run = move || drop(result.send(read.run()));
     if let Err(error) = thread::Builder::new().name("log-reader".to_owned()).spawn(run) {
         tracing::warn!(%error, "cannot start a thread to read the WAL for a lagging member");

@@ -1,14 +1,16 @@
-//! A leader whose disk is much slower than a follower's hands over, because every write waits for it.
+//! Transfers leadership away from a leader whose disk is much slower than a follower's, because every write waits for
+//! the leader's disk.
 //!
-//! All members write the same data, so their times can be compared. They do that over periods of one election timeout.
+//! All members write the same data, so their latencies are comparable. They are compared once per *period*, which lasts
+//! one election timeout.
 //!
-//! | disk | the leader's time | the follower's time |
+//! | disk | measured on the leader | measured on the follower |
 //! | --- | --- | --- |
-//! | log | a mean flush | the same |
-//! | store | how long `apply` waits for the store | how long the store works |
+//! | WAL | mean fsync duration | mean fsync duration |
+//! | store | how long `apply` waits for the store | how long the store is busy |
 //!
-//! That `apply` is behind proves nothing: a saturated leader is behind, and slows the writes until its followers are
-//! not. But their stores then work about as long as its own, so it keeps leading.
+//! A backlog in `apply` does not prove a slow disk: a saturated leader has one too, and throttles writes until its
+//! followers have none. In that case, the followers' stores are about as busy as the leader's, so it remains leader.
 
 use std::time::{Duration, Instant};
 
@@ -17,34 +19,34 @@ use super::super::extensions::DiskLatencies;
 use super::super::health::DiskHealth;
 use super::Loop;
 
-/// The leader's time must be this many times the follower's, and `MIN_DIFFERENCE` more.
+/// The leader is slow if its latency is at least this multiple of the follower's, and at least `MIN_DIFFERENCE` higher.
 const SLOWDOWN_FACTOR: u32 = 4;
 const MIN_DIFFERENCE: Duration = Duration::from_millis(20);
-/// A store works in bursts, so its times are moving averages for one second, over about this many ticks.
+/// The store writes in bursts, so its busy and wait times per second are moving averages over about this many ticks.
 const AVERAGED_TICKS: u32 = 50;
-/// A leader's store is slow only if `apply` waits for this much of each second.
+/// A leader's store counts as slow only if `apply` waits for it at least this long per second.
 const MIN_STORE_WAIT: Duration = Duration::from_millis(500);
-/// The leader must be slow in this many periods in a row. Periods without a flush do not count.
+/// The leader must be slow for this many consecutive periods. Periods without an fsync are ignored.
 const SLOW_PERIODS: u32 = 10;
-/// Periods until a member may hand over again. Without this pause, a load that slows any leader would cause endless
-/// changes.
+/// The number of periods before a member may again transfer leadership because of a slow disk. Without this cooldown, a
+/// load that slows any leader would cause endless transfers.
 const COOLDOWN_PERIODS: u32 = 600;
-/// The same after a transfer that has failed. Writes wait during each attempt.
+/// The number of periods before a failed leadership transfer is retried. Each attempt blocks writes.
 const RETRY_PERIODS: u32 = 30;
 
 #[derive(Default)]
 pub(super) struct DiskComparison {
-    /// When the period began, with the number of flushes and their seconds until then.
+    /// The start of the current period, with the total number and seconds of WAL fsyncs up to that time.
     period: Option<(Instant, u64, f64)>,
-    /// The flush is that of the last period with one.
+    /// This member's latencies. The fsync latency is from the last period that had an fsync.
     pub local: DiskLatencies,
     store_wait: Duration,
-    /// Why this member has handed over, and the time of its successor.
+    /// The slow disk that caused this member's last leadership transfer, and the successor's latency for that disk.
     successor: Option<(DiskFault, Duration)>,
     policy: TransferPolicy,
 }
 
-/// Decides when a slow leader hands over. It is called once per period.
+/// Decides when a slow leader transfers leadership. Updated once per comparison period.
 #[derive(Default)]
 struct TransferPolicy {
     slow_periods: u32,
@@ -59,12 +61,14 @@ impl DiskLatencies {
 }
 
 impl DiskComparison {
-    /// The fault for which this member has handed over, if that disk is still as slow.
+    /// Returns the fault that made this member transfer leadership, while the cooldown lasts and the disk is still
+    /// slow.
     pub(super) fn fault(&self) -> Option<DiskFault> {
         self.successor.filter(|_| self.policy.cooldown_periods > 0).map(|(fault, _)| fault)
     }
 
-    /// Called at each tick. `apply_waits` if it has entries, but has slept since the previous tick.
+    /// Updates the store's moving averages on each tick. `apply_waits` means that `apply` has entries but has been
+    /// blocked since the previous tick.
     pub(super) fn sample_store(&mut self, store_is_busy: bool, apply_waits: bool) {
         let average = |before: Duration, is_active: bool| {
             (before * (AVERAGED_TICKS - 1) + Duration::from_secs(is_active.into())) / AVERAGED_TICKS
@@ -81,7 +85,8 @@ impl TransferPolicy {
         *self = Self { cooldown_periods: cooldown, ..Self::default() };
     }
 
-    /// Whether to hand over now. `times` are those of the leader and of the fastest follower, if the period has both.
+    /// Records a period as leader, and returns whether to transfer leadership now. `times` holds the latencies of the
+    /// leader and the fastest follower, if both are known for this period.
     fn period_as_leader(&mut self, times: Option<(Duration, Duration)>) -> bool {
         self.cooldown_periods = self.cooldown_periods.saturating_sub(1);
         self.has_tried &= self.cooldown_periods > 0;
@@ -97,7 +102,8 @@ impl TransferPolicy {
 }
 
 impl Loop {
-    /// Called at each tick.
+    /// Compares this leader's disk latencies with its followers', and transfers leadership if it is persistently
+    /// slower. Called on each tick, but acts only once per election timeout.
     pub(super) fn compare_disks(&mut self, now: Instant) {
         if self.disks.period.is_some_and(|(started, ..)| now < started + self.options.election_timeout) {
             return;
@@ -105,7 +111,7 @@ impl Loop {
         let (count, seconds) = self.node.log().flushes();
         let (_, count_before, seconds_before) = self.disks.period.unwrap_or((now, count, seconds));
         self.disks.period = Some((now, count, seconds));
-        // Without a flush, this is no number.
+        // In a period without an fsync, the division gives NaN, so `mean` is `None`.
         let mean =
             Duration::try_from_secs_f64((seconds - seconds_before) / (count - count_before) as f64).ok();
         let disks = &mut self.disks;
@@ -115,7 +121,7 @@ impl Loop {
             return disks.policy.period_as_follower();
         }
         let mut candidates = self.node.ready_successors(DiskHealth::Good);
-        // A reluctant member may be distant, so its fast disk counts only if there is no other choice.
+        // A member with `--avoid-leading` may be far away, so its fast disk counts only if there is no other candidate.
         if candidates.iter().any(|(id, _)| !self.node.peer_avoids_leading(*id)) {
             candidates.retain(|(id, _)| !self.node.peer_avoids_leading(*id));
         }
@@ -150,7 +156,8 @@ fn is_much_slower(local: Duration, other: Duration) -> bool {
 mod tests {
     use super::*;
 
-    /// The number of periods with these milliseconds until the leader hands over.
+    /// Returns the number of periods until the leader transfers leadership, given its own and the fastest follower's
+    /// latency in milliseconds.
     fn periods(policy: &mut TransferPolicy, local: u64, fastest: u64) -> Option<u32> {
         let times = (Duration::from_millis(local), Duration::from_millis(fastest));
         (1..1000).find(|_| policy.period_as_leader(Some(times)))

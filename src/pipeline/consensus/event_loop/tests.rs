@@ -1,4 +1,4 @@
-//! The limits of the loop's queues, which hold for local clients and for other members, and its decisions over time.
+//! Tests the event loop's queue limits, for both local clients and peers, and its time-dependent decisions.
 
 mod health;
 mod manual;
@@ -22,7 +22,7 @@ use crate::telemetry::metrics::Metrics;
 use crate::wire::etcdserverpb as pb;
 use crate::wire::log::member_change::Kind as Change;
 
-/// Other members that never respond.
+/// A transport that drops all messages, so peers never respond.
 struct NoTransport;
 
 impl Network for NoTransport {
@@ -35,7 +35,7 @@ impl Transport for NoTransport {
     fn stopped_leading(&mut self) {}
 }
 
-/// An idle loop of member 1 in a cluster with this number of voters.
+/// Creates an idle loop for member 1 in a cluster of `voters` voters.
 fn loop_of(voters: u64) -> (Loop, LoopParts) {
     loop_on(Arc::default(), WalOptions { segment_bytes: 4096 }, voters)
 }
@@ -45,7 +45,7 @@ fn loop_on(disk: Arc<MemoryDisk>, options: WalOptions, voters: u64) -> (Loop, Lo
     idle_loop(disk, options, &Membership::new(members.collect()), &Metrics::new(false))
 }
 
-/// An idle loop of member 1 in a cluster of these members. Tests of other modules use it, too.
+/// Creates an idle loop for member 1 in a cluster of `members`. Also used by the tests of other modules.
 pub(crate) fn idle_loop(
     disk: Arc<MemoryDisk>,
     options: WalOptions,
@@ -147,7 +147,8 @@ async fn queued_proposals_are_bounded_by_their_bytes() {
     }
 }
 
-/// Prevents this bug: until the next tick, raft took an applied change for a pending one, and dropped the next.
+/// Regression test: until the next tick, raft treated an applied membership change as pending, and dropped the next
+/// change.
 #[test]
 fn a_change_from_etcd_can_directly_follow_an_applied_one() {
     let (mut consensus, _parts) = loop_of(1);
@@ -199,8 +200,8 @@ async fn only_essential_proposals_pass_while_apply_is_behind() {
     assert_eq!(consensus.progress.pending_proposals(), 1, "the client's proposal continues");
 }
 
-/// While events of the last iteration are left, new requests stay in the inbox, which has a limit. Prevents this bug:
-/// messages of other members stayed there, too, but nothing can be committed without them.
+/// While events from the last iteration remain, new requests stay in the bounded inbox. Regression test: peer messages
+/// also stayed there, although nothing can be committed without them.
 #[tokio::test]
 async fn only_messages_are_taken_while_events_are_left() {
     let (mut consensus, parts) = loop_of(3);
@@ -290,7 +291,8 @@ fn a_lost_leader_is_replaced_before_the_election_timeout() {
     let has_no_leader = |node: &Node| node.leader() == MemberId(0);
     node.receive(heartbeat_of(2)).expect("accepted");
     assert_eq!(node.leader(), MemberId(2));
-    // The link to another member broke. Then the link to the leader breaks, but its heartbeats still arrive.
+    // First the connection to a follower breaks. Then the connection to the leader breaks, but its heartbeats still
+    // arrive. Neither may start an election.
     node.unreachable(MemberId(3));
     node.tick();
     node.tick();
@@ -308,7 +310,7 @@ fn a_lost_leader_is_replaced_before_the_election_timeout() {
     assert_eq!(node.term().0, 2, "the pre-vote comes before a new term");
 }
 
-/// Member 2 responds to everything that member 1 has sent. Member 1 has flushed all of it.
+/// Delivers a response from member 2 that acknowledges member 1's entire fsynced log.
 fn receive_response(consensus: &mut Loop, kind: MessageType, term: u64) {
     let mut message = Message::default();
     message.set_msg_type(kind);
@@ -324,8 +326,8 @@ fn proposal_of(kind: Kind) -> Proposal {
     Proposal { command, allowed_when_full: false, reply, reply_queue: ReplyQueue::current() }
 }
 
-/// Prevents this bug: another member acknowledged a write and left the cluster. The remaining member then read without
-/// a round, although it had not applied that write.
+/// Regression test: a peer acknowledged a write to a client and then left the cluster. The remaining member served
+/// reads without a ReadIndex round before it had applied that write.
 #[test]
 fn the_last_voter_applies_acknowledged_entries_before_reads() {
     let (mut consensus, _parts) = loop_of(2);

@@ -1,20 +1,22 @@
-//! Raft's clock, and the times at which the loop wakes without an event.
+//! Drives raft's ticks, and decides when the loop wakes without an event.
 //!
-//! A follower that has just heard its leader does not wake for its next ticks, because they would only count. It makes
-//! up for them before it handles the next event, which is normally a heartbeat. So raft sees ticks and messages in their
-//! true order, and an election begins at the same time.
+//! A follower that has just received a message from its leader *defers* its next ticks instead of waking for them,
+//! because they would only advance counters. It runs them before it handles the next event, which is normally a
+//! heartbeat. Raft therefore sees ticks and messages in their true order, and deferral does not change when an election
+//! starts.
 
 use std::time::Instant;
 
 use super::super::node::Error;
 use super::{APPLY_RETRY_INTERVAL, Loop, PARTIAL_ROUND_TIMEOUT};
 
-/// The ticks that such a follower may sleep through. An election timeout has at least five.
+/// The number of ticks that a follower may sleep through after a message from its leader. An election timeout is at
+/// least five ticks.
 const DEFERRED_TICKS: u32 = 2;
 
 impl Loop {
     pub(super) fn wake_at(&self) -> Instant {
-        // `apply` and the reader of the log do not wake the loop, so it polls while it waits for one of them.
+        // Neither `apply` nor the WAL reader thread wakes the loop, so the loop polls while it waits for either.
         let awaits_read_shortcut = self.node.is_only_member() && !self.progress.reads_need_no_round();
         let must_poll = !self.backlog.is_empty()
             || self.intake.is_waiting()
@@ -37,7 +39,7 @@ impl Loop {
         now >= self.next_tick && self.node.has_fresh_leader_contact()
     }
 
-    /// Called in each turn, before the events are handled.
+    /// Runs the ticks that a follower slept through. Called in each iteration, before the events are handled.
     pub(super) fn tick_deferred(&mut self, now: Instant) -> Result<(), Error> {
         if !self.has_deferred_ticks(now) {
             return Ok(());

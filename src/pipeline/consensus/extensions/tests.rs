@@ -1,4 +1,4 @@
-//! The numbers here are those that released members send and expect.
+//! Pins the encoding of the raft message extensions to the values that released versions send and expect.
 
 use super::*;
 use crate::pipeline::consensus::to_wire;

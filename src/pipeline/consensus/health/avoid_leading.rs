@@ -1,29 +1,29 @@
-//! Decides when a *reluctant* leader, which has `--avoid-leading`, hands over. It has no clock and sends nothing.
+//! Decides when a leader with `--avoid-leading` transfers leadership. This module reads no clock and sends no messages.
 //!
-//! Writes wait during each attempt. So a successor must have been ready for a while, and attempts are rare, even if
-//! that successor keeps crashing. Elections are not affected, because a reluctant member may be the only one that has
-//! all entries.
+//! Each attempt blocks writes. A successor must therefore have been ready for a while, and attempts are rare even if
+//! that successor keeps crashing. The flag does not affect elections, because its member may be the only one with all
+//! entries.
 
 use std::time::{Duration, Instant};
 
 use crate::base::ids::{MemberId, Term};
 
-/// A successor must be ready in this many checks in a row. There is one check per election timeout.
+/// A successor must be ready in this many consecutive checks. One check runs per election timeout.
 const READY_CHECKS: u32 = 10;
-/// The election timeouts after an attempt, successful or not, in which this member makes no other.
+/// The number of election timeouts after a transfer attempt, successful or not, before this member makes another.
 const COOLDOWN_TIMEOUTS: u32 = 600;
 
 #[derive(Default)]
 pub(crate) struct AvoidLeading {
     term: Term,
-    /// The successors of the last check, each with the number of checks in a row that it has passed in `term`.
+    /// The successors that were ready at the last check, each with its number of consecutive passed checks in `term`.
     streaks: Vec<(MemberId, u32)>,
     next_check: Option<Instant>,
     cooldown_until: Option<Instant>,
 }
 
 impl AvoidLeading {
-    /// The member to hand over to now. `ready` has the preferred successors, with the best first.
+    /// Returns the member to transfer leadership to now, if any. `ready` lists the preferred successors, best first.
     pub fn choose(
         &mut self,
         ready: &[MemberId],
@@ -42,7 +42,7 @@ impl AvoidLeading {
         (self.cooldown_until <= Some(now)).then_some(*successor)
     }
 
-    /// Called after an attempt. The pause outlasts the term.
+    /// Starts the cooldown after a transfer attempt. The cooldown continues across term changes.
     pub fn start_cooldown(&mut self, now: Instant, election_timeout: Duration) {
         self.cooldown_until = Some(now + COOLDOWN_TIMEOUTS * election_timeout);
     }

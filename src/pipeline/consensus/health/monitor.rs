@@ -1,5 +1,6 @@
-//! Keeps the facts of health, and publishes the verdict. The loop brings new facts at each tick. While it waits for its
-//! disk, it can neither do that nor hear a leader, so another thread does both.
+//! Holds the inputs to the health rules, and publishes the verdict. The event loop updates the inputs on each tick.
+//! While the loop is blocked on its disk, it can neither update them nor receive heartbeats, so another thread updates
+//! them and polls for a leader.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -12,12 +13,12 @@ use crate::base::ids::{LogIndex, MemberId, Term};
 
 #[derive(Debug, Default)]
 pub(crate) struct Health {
-    /// Behind a lock, which is taken once per tick and once per probe.
+    /// The facts and the last verdict. The lock is taken once per tick and once per health probe.
     record: Mutex<Record>,
     is_unhealthy: watch::Sender<bool>,
 }
 
-/// Another member that says that it leads.
+/// A peer that reports being the leader.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RemoteLeader {
     pub id: MemberId,
@@ -30,15 +31,17 @@ pub(in crate::pipeline::consensus) struct Record {
     pub facts: Facts,
     verdict: Verdict,
     updated: Option<Instant>,
-    /// What leaders had applied and this member has not, with the time at which it heard that. The oldest is first.
+    /// Applied indexes that leaders have reported and this member has not reached, each with its time of receipt.
+    /// Oldest first.
     unapplied_reports: VecDeque<(Duration, LogIndex)>,
-    /// What a leader has said counts until these times.
+    /// When the leader's last report stops counting as evidence.
     report_expiry: Duration,
+    /// When the leader's last confirmation of a quorum without this member stops counting.
     quorum_expiry: Duration,
 }
 
 impl Health {
-    /// Called once, at the start.
+    /// Sets the timeouts that the health rules use. Called once, at startup.
     pub fn set_timeouts(&self, election_timeout: Duration, request_timeout: Duration) {
         self.record.lock().facts = Facts { election_timeout, request_timeout, ..Facts::default() };
     }
@@ -47,7 +50,7 @@ impl Health {
         *self.is_unhealthy.borrow()
     }
 
-    /// Its value is `is_sick`.
+    /// Returns a receiver that follows the value of `is_unhealthy`.
     pub fn subscribe(&self) -> watch::Receiver<bool> {
         self.is_unhealthy.subscribe()
     }
@@ -56,12 +59,13 @@ impl Health {
         self.record.lock().verdict.fault
     }
 
-    /// Why this member is sick, for people.
+    /// Returns a human-readable reason why this member is unhealthy.
     pub fn unhealthy_reason(&self) -> String {
         self.fault().map_or_else(|| "this member is behind the leader".to_owned(), |fault| fault.to_string())
     }
 
-    /// Lets `observe` change the record, and judges it. This member has applied the entries through `applied`.
+    /// Lets `observe` update the record, then evaluates the health rules and publishes the verdict. `applied` is this
+    /// member's applied index.
     pub(in crate::pipeline::consensus) fn update(
         &self,
         now: Instant,
@@ -97,8 +101,9 @@ impl Health {
 }
 
 impl Record {
-    /// Another member leads and goes on, and has applied this index. That counts for half the request timeout, which
-    /// outlasts an election. If all disks begin to hang, it has ended before any member's lag makes it sick.
+    /// Records that another member leads, is making progress, and has applied `applied`. The report counts for half the
+    /// request timeout, which outlasts an election. If all disks stall, it expires before any member's lag is high
+    /// enough to make that member unhealthy.
     pub fn record_leader_report(&mut self, applied: LogIndex, peers_have_quorum: bool) {
         let Facts { now, request_timeout, .. } = self.facts;
         self.report_expiry = now + request_timeout / 2;
@@ -110,12 +115,13 @@ impl Record {
         }
     }
 
-    /// This member leads, so what earlier leaders have said no longer counts.
+    /// Discards the reports of earlier leaders. Called while this member is the leader.
     pub fn forget_leader(&mut self) {
         (self.report_expiry, self.quorum_expiry) = (Duration::ZERO, Duration::ZERO);
     }
 
-    /// The clock leaves out most of a long gap between updates, so that a paused process does not wake up sick.
+    /// Advances the monitor's clock, skipping most of any long gap between updates, so that a paused process does not
+    /// resume as unhealthy.
     fn advance_clock(&mut self, now: Instant) {
         let before = self.updated.unwrap_or(now);
         self.updated = Some(before.max(now));
@@ -128,7 +134,7 @@ impl Record {
         while self.unapplied_reports.front().is_some_and(|(_, index)| !has_report || *index <= applied) {
             self.unapplied_reports.pop_front();
         }
-        // One figure beyond the request timeout is enough, which bounds the list.
+        // Keep only one report older than the request timeout. One proves the lag, and this bounds the list.
         while self.unapplied_reports.get(1).is_some_and(|(received, _)| now - *received >= request_timeout) {
             self.unapplied_reports.pop_front();
         }

@@ -1,4 +1,4 @@
-//! Stories of one member, with one character for each second.
+//! Tests the health rules on one member, using traces with one character per second.
 
 use std::time::Instant;
 
@@ -25,7 +25,8 @@ impl Member {
         self.health.update(self.now, LogIndex(applied), observe)
     }
 
-    /// `at` gives for each second what this member has applied, and what a working leader has. `S` means sick.
+    /// Returns one character per simulated second: `S` if the member is unhealthy, and `.` if not. `at` gives, for each
+    /// second, the applied indexes of this member and of a working leader.
     fn trace(&mut self, seconds: u64, at: impl Fn(u64) -> (u64, Option<u64>)) -> String {
         let second = |(local, leader): (u64, Option<u64>)| {
             let report = |record: &mut Record| {
@@ -117,7 +118,8 @@ fn a_leader_that_should_transfer_never_has_good_disk_health() {
     (5..15).for_each(|seconds| assert_eq!(stall(seconds), (DiskHealth::Degraded, true)));
 }
 
-/// Prevents this bug: a member with a slow store counted as fit between two flushes, and was chosen as the next leader.
+/// Regression test: a member with a slow store reported good disk health between two flushes, and was chosen as the
+/// next leader.
 #[test]
 fn a_member_stays_slow_after_a_wait_for_its_store() {
     let mut member = Member::new();

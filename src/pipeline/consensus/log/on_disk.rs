@@ -1,5 +1,6 @@
-//! Committed entries that have left memory, but that a lagging member still gets from the disk. Raft never waits for
-//! the disk here: it hears that the entries are unavailable for the moment, and another thread reads their segment.
+//! Serves lagging members with committed entries that are no longer in memory but are retained in WAL segments. Raft
+//! never blocks on the disk here: it is told that the entries are temporarily unavailable, while another thread reads
+//! their segment.
 
 use std::cell::Cell;
 
@@ -11,20 +12,20 @@ use crate::base::ids::LogIndex;
 use crate::storage::Error;
 use crate::storage::wal::{Retention, SegmentRead, WalEntry};
 
-/// About this many entries stay in memory, for members that lag a little.
+/// The typical number of entries that stay in memory for members that lag slightly.
 const USUAL_ENTRIES: usize = 5000;
 
 #[derive(Default)]
 pub(super) struct EntriesOnDisk {
-    /// The oldest entry that is offered, if it is older than the entries in memory. Raft gets only its term.
+    /// The oldest entry that raft can see, if it precedes the entries in memory. Raft gets only its term.
     oldest: Option<LogIndex>,
-    /// The entries of the segments that members are being sent. Each part is without gaps, and not empty.
+    /// The entries of the segments that are being sent to members. Each inner list is contiguous and not empty.
     loaded: Vec<Vec<WalEntry>>,
     /// Raft has asked for an entry that is not loaded. In a cell, because raft asks through a shared reference.
     has_missed: Cell<bool>,
 }
 
-/// A read of the log for a lagging member. It may run on any thread.
+/// A pending read of one WAL segment for a lagging member. It may run on any thread.
 pub struct LogRead(SegmentRead);
 
 /// The result of a [`LogRead`].
@@ -34,7 +35,7 @@ pub struct FinishedLogRead {
 }
 
 impl LogRead {
-    /// Blocks while it reads one segment.
+    /// Reads the segment, blocking the calling thread.
     pub fn run(self) -> FinishedLogRead {
         FinishedLogRead { entries: self.0.run(), read: self.0 }
     }
@@ -54,7 +55,8 @@ impl EntriesOnDisk {
         self.from(index).map_or(0, |entries| entries[0].term)
     }
 
-    /// Entries from `low` on, of about `max_bytes`. An append also needs the term of the entry before them.
+    /// Returns about `max_bytes` of entries, starting at `low`. Entry `low - 1` must also be loaded, because an append
+    /// carries its term.
     pub fn entries(&self, low: u64, high: u64, max_bytes: Option<u64>) -> raft::Result<Vec<Entry>> {
         let Some(loaded) = self.from(low - 1).and(self.from(low)) else {
             self.has_missed.set(true);
@@ -75,30 +77,32 @@ impl EntriesOnDisk {
 }
 
 impl RaftLog {
-    /// A member that has this entry, or a later one, needs no snapshot.
+    /// Returns the index just before the first entry that raft can send. A member whose log reaches this index needs no
+    /// snapshot.
     pub(in super::super) fn oldest_offered(&self) -> LogIndex {
         self.on_disk.oldest.unwrap_or(self.base.index)
     }
 
-    /// The lowest value that `oldest_offered` can get.
+    /// Returns the lowest value that `oldest_offered` could take, given the segments on disk.
     pub(in super::super) fn oldest_available(&self) -> LogIndex {
         self.wal.oldest_entry().map_or(self.base.index, |oldest| oldest.min(self.base.index))
     }
 
-    /// The entry before the first one in memory.
+    /// Returns the index just before the first entry in memory.
     pub(in super::super) fn base(&self) -> LogIndex {
         self.base.index
     }
 
-    /// Bytes of the segments that only lagging members need.
+    /// Returns the size of the WAL segments that are retained only for lagging members.
     pub(crate) fn kept_bytes(&self) -> u64 {
         self.wal.kept_bytes()
     }
 
-    /// Cuts the disk, except for what `retention` asks for. The entries in memory may begin after `through`: a received
-    /// snapshot replaces them at once, but its mark on disk is needed until the store has switched to it.
+    /// Truncates the WAL through `through`, except for the segments that `retention` keeps. The entries in memory may
+    /// start after `through`: a received snapshot replaces them immediately, but its marker in the WAL must remain
+    /// until the store has switched to that snapshot.
     pub(super) fn cut_disk(&mut self, through: LogIndex, retention: Option<Retention>) -> Result<(), Error> {
-        // A start or a catch-up may have loaded a hundred times as many entries as usually stay.
+        // Release excess capacity: startup or a catch-up may have loaded a hundred times the usual number of entries.
         if self.entries.capacity() > 4 * self.entries.len().max(USUAL_ENTRIES) {
             self.entries.shrink_to(2 * self.entries.len());
         }
@@ -108,12 +112,12 @@ impl RaftLog {
         Ok(())
     }
 
-    /// Whether raft has asked for an entry that is not loaded, since the last call.
+    /// Returns whether raft has requested an entry that is not loaded since the last call, and clears that flag.
     pub(in super::super) fn take_miss(&mut self) -> bool {
         self.on_disk.has_missed.take()
     }
 
-    /// The read that is missing for an append that begins with entry `next`.
+    /// Returns the segment read that is needed before an append can start at entry `next`, if any.
     pub(in super::super) fn read_for(&self, next: LogIndex) -> Option<LogRead> {
         if next <= self.oldest_offered() || next > self.base.index {
             return None;
@@ -125,7 +129,8 @@ impl RaftLog {
     pub(in super::super) fn finish_read(&mut self, finished: FinishedLogRead) {
         match finished.entries {
             Ok(entries) => {
-                // The newest segment is read again when more of its entries have left memory.
+                // Replace any earlier copy of this segment. The newest segment is read again when more of its entries
+                // have left memory.
                 let first = entries.first().map(|first| first.index);
                 self.on_disk.loaded.retain(|segment| segment.first().map(|first| first.index) != first);
                 self.on_disk.loaded.push(entries);
@@ -144,7 +149,7 @@ impl RaftLog {
         !self.on_disk.loaded.is_empty()
     }
 
-    /// Frees the loaded segments that `is_needed` refuses. It gets their first and last index.
+    /// Frees each loaded segment for which `is_needed`, given the segment's first and last index, returns `false`.
     pub(in super::super) fn unload(&mut self, is_needed: impl Fn(u64, u64) -> bool) {
         self.on_disk.loaded.retain(|segment| is_needed(segment[0].index, segment[segment.len() - 1].index));
     }

@@ -1,12 +1,12 @@
-//! How the log that a start has found fits to the store.
+//! Reconciles the WAL found at startup with the store's applied position.
 
 use super::BEGINNING;
 use crate::base::ids::{LogIndex, LogPosition, Term};
 use crate::storage::Error;
 use crate::storage::wal::WalContent;
 
-/// Checks that log and store match. The store may be behind the log, but not ahead of it, and no entry may be missing
-/// between them.
+/// Checks that the WAL is consistent with a store that has applied `applied`. The store may be behind the WAL but not
+/// ahead of it, and no entry may be missing between the two.
 pub(crate) fn check_wal_matches_store(content: &WalContent, applied: LogPosition) -> Result<(), Error> {
     let damaged = |detail: String| Err(Error::Damaged { place: "the raft log".to_owned(), detail });
     let LogPosition { index: LogIndex(applied), term: Term(applied_term) } = applied;
@@ -46,9 +46,9 @@ pub(crate) fn check_wal_matches_store(content: &WalContent, applied: LogPosition
     Ok(())
 }
 
-/// The entry before the first one in memory. Lagging members can use entries before `applied`, so these are loaded,
-/// too. Raft needs the term of the result. If the term before the log's first entry is unknown, that first entry
-/// becomes the base.
+/// Returns the log's base: the position just before the first entry to load into memory. Entries before `applied` are
+/// also loaded, because lagging members can use them. Raft needs the base's term, so if the term before the WAL's first
+/// entry is unknown, that first entry becomes the base.
 pub(crate) fn base_of(content: &WalContent, applied: LogPosition) -> LogPosition {
     let Some(first) = content.entries.first().filter(|first| first.index <= applied.index.0) else {
         return applied;

@@ -1,4 +1,4 @@
-//! Disk space for the log: reservations for new entries, and the state of a full disk.
+//! Reserves WAL space for new entries, and reports when the WAL's disk is full.
 
 use super::{RaftLog, size_of};
 use crate::base::ids::LogIndex;
@@ -6,20 +6,20 @@ use crate::storage::Error;
 use crate::storage::wal::Shortage;
 
 impl RaftLog {
-    /// Reserves space for an entry of `bytes`. Raft cannot take an entry back, so a write that fails later stops the
-    /// process. A full disk that is noticed here only refuses the proposal.
+    /// Reserves WAL space for an entry of `bytes`. Raft cannot retract an entry, so a later write failure terminates
+    /// the process, whereas a full disk detected here only refuses the proposal.
     ///
     /// # Errors
-    /// `Full`, which changes nothing. A fault of the disk.
+    /// `Full`, which changes nothing, or another disk error.
     pub fn reserve(&mut self, bytes: usize) -> Result<(), Error> {
         self.wal.reserve(bytes)
     }
 
-    /// The same for an entry that frees space, or that other members have. It may use the space that is kept for a full
-    /// disk.
+    /// Reserves WAL space for an entry that frees space or that other members already have. Unlike `reserve`, may use
+    /// the spare segment that is kept for a full disk.
     ///
     /// # Errors
-    /// `Full`, which changes nothing. A fault of the disk.
+    /// `Full`, which changes nothing, or another disk error.
     pub fn reserve_with_spares(&mut self, bytes: usize) -> Result<(), Error> {
         self.wal.reserve_with_spares(bytes)
     }
@@ -28,12 +28,12 @@ impl RaftLog {
         self.wal.reserved_bytes()
     }
 
-    /// See `Wal::release`.
+    /// Releases all unused WAL reservations. See `Wal::release`.
     pub(in super::super) fn release(&mut self) -> Result<(), Error> {
         self.wal.release()
     }
 
-    /// See `Wal::full_disk_reserve_bytes`.
+    /// Returns the size of the spare WAL segment that is kept for entries that free space on a full disk.
     pub(in super::super) fn full_disk_reserve_bytes(&self) -> u64 {
         self.wal.full_disk_reserve_bytes()
     }
@@ -45,12 +45,12 @@ impl RaftLog {
         index < self.base.index || bytes_left.is_none()
     }
 
-    /// Whether the log has recently refused an entry for lack of space.
+    /// Checks whether the WAL has recently refused an entry for lack of space.
     pub fn is_full(&self) -> bool {
         self.wal.is_full()
     }
 
-    /// See `Wal::shortage`.
+    /// Returns why the WAL is refusing entries, if it is. See `Wal::shortage`.
     pub(in super::super) fn shortage(&mut self) -> Option<Shortage> {
         self.wal.shortage()
     }

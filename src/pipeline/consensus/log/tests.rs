@@ -1,6 +1,5 @@
-//! Compares the log with raft's own storage in memory, which is simple. The tests cover appends that replace
-//! conflicting entries, cuts, and all reads of raft. In raft-rs #428 a storage kept conflicting entries and appended
-//! after them.
+//! Compares `RaftLog` with raft's simple `MemStorage`. The tests cover appends that replace conflicting entries,
+//! truncation, and all of raft's reads. In raft-rs #428, a storage kept conflicting entries and appended after them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -67,7 +66,8 @@ proptest! {
         model.wl().apply_snapshot(snapshot_of(BEGINNING, &Membership::default())).expect("taken");
         let mut term = 1;
         let mut terms = BTreeMap::from([(BEGINNING.index.0, BEGINNING.term.0)]);
-        // A restart loads entries again that were cut from memory but are still on the disk, until the next cut.
+        // A restart reloads entries that were truncated from memory but are still on disk. They stay until the next
+        // truncation.
         let mut has_reloaded_entries = false;
         for step in steps {
             let (first, last) = (model.first_index().expect("known"), model.last_index().expect("known"));
@@ -135,12 +135,12 @@ fn a_log_that_contradicts_the_store_is_refused() {
             assert_eq!(result.is_ok(), term == expected_term, "entry {index} of term {term}: {result:?}");
         }
     }
-    // The entry itself was cut, so its term is unknown.
+    // The applied entry has been truncated from the WAL, so its term cannot be compared.
     assert!(check_wal_matches_store(&content, applied(3, 1)).is_ok());
 }
 
-/// Prevents a bug that other users of raft had, too: a snapshot was installed before the log had durably recorded it. Then a
-/// crash left log and store in contradiction.
+/// Regression test for a bug that other users of raft also had: a snapshot was installed before the WAL had durably
+/// recorded it, so a crash left the WAL and the store inconsistent.
 #[test]
 fn the_snapshot_marker_is_durable_immediately() {
     let position = LogPosition { index: LogIndex(50), term: Term(3) };
@@ -154,7 +154,8 @@ fn the_snapshot_marker_is_durable_immediately() {
     }
 }
 
-/// Prevents this bug: the segment with the mark of a received snapshot was removed before the store had switched to it.
+/// Regression test: the WAL segment with a received snapshot's marker was removed before the store had switched to that
+/// snapshot.
 #[test]
 fn the_snapshot_marker_stays_until_the_store_has_the_snapshot() {
     let (disk, options) = (MemoryDisk::default(), WalOptions { segment_bytes: 512 });

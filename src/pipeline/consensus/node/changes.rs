@@ -1,4 +1,4 @@
-//! The node's part in membership changes and in snapshots. Raft takes one membership change at a time.
+//! The node's handling of membership changes, which raft accepts one at a time, and of snapshot transfers.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -17,17 +17,17 @@ use crate::state::command::{self, Kind, MemberChange};
 use crate::state::members::Membership;
 use crate::wire::log::member_change::Kind as Change;
 
-/// A snapshot that is not sent after this many ticks may be made again.
+/// If a requested snapshot has not been sent after this many ticks, another may be created.
 const SNAPSHOT_TIMEOUT_TICKS: u64 = 100;
-/// Ticks to wait before another snapshot is made for a member that the last one did not help. Each further one doubles
-/// them, because a cause such as a lack of space lasts, and each attempt reads megabytes.
+/// The initial backoff, in ticks, before another snapshot is created for a member that made no progress after the last
+/// one. It doubles with each attempt, because causes such as a full disk persist, and each attempt reads megabytes.
 pub(super) const SNAPSHOT_RETRY_TICKS: u64 = 10;
 const MAX_SNAPSHOT_RETRY_TICKS: u64 = 300;
-/// The log stops keeping entries for a member that makes no progress for this many ticks.
+/// The log stops retaining entries for a member that makes no progress for this many ticks after its snapshot.
 pub(super) const CATCH_UP_TIMEOUT_TICKS: u64 = 600;
 
-/// A member that receives or installs a snapshot. The log keeps the entries after `through` until the member has caught
-/// up. Otherwise it would need one snapshot after another.
+/// Tracks a member that is receiving or installing a snapshot. The log retains the entries after `through` until the
+/// member has caught up, because it would otherwise need one snapshot after another.
 pub(super) struct CatchUp {
     /// The newest entry that the member has, or will have with the snapshot.
     pub through: LogIndex,
@@ -35,17 +35,17 @@ pub(super) struct CatchUp {
     last_progress: u64,
 }
 
-/// The ticks at which a leader makes no snapshot.
+/// Limits how often a leader creates snapshots for its peers.
 #[derive(Default)]
 pub(super) struct SnapshotBackoffs {
     /// The first tick at which another snapshot may be made.
     next: u64,
-    /// The pause after each member's last transfer. It also follows a complete transfer, because the member may still
-    /// refuse the snapshot, for example if its WAL is full.
+    /// The backoff after each member's last snapshot transfer. It also follows a successful transfer, because the
+    /// member may still refuse the snapshot, for example if its WAL is full.
     pub members: BTreeMap<MemberId, SnapshotBackoff>,
 }
 
-/// A pause that applies until the member makes progress.
+/// A range of ticks in which no snapshot is created for one member, unless that member makes progress.
 pub(super) struct SnapshotBackoff {
     ticks: Range<u64>,
     /// The last entry that the member had accepted when the transfer ended.
@@ -53,8 +53,8 @@ pub(super) struct SnapshotBackoff {
 }
 
 impl Node {
-    /// Queues a membership change behind the earlier ones. It fails when this member does not lead, unless etcd's
-    /// form can carry it to the leader.
+    /// Queues a membership change behind earlier ones. If this member is not the leader, the change fails, unless the
+    /// cluster is mixed and the change can be forwarded in etcd's entry format.
     pub fn propose_change(&mut self, proposal: Proposal) {
         if !self.is_leader() {
             let has_etcd_form = |change: MemberChange| !matches!(change.kind, Some(Change::Mixed(_)));
@@ -66,9 +66,9 @@ impl Node {
         self.changes.push_back(proposal);
     }
 
-    /// Proposes the next membership change. Raft accepts it when the one before is applied. A leader does not remove
-    /// itself: it transfers its leadership, and the next leader removes it. Otherwise the others might not learn that
-    /// they no longer need its vote.
+    /// Proposes the next queued membership change, once the previous one is applied. A leader asked to remove itself
+    /// transfers leadership if it has a successor, and the next leader removes it. Otherwise the remaining members
+    /// might not learn that they no longer need its vote.
     pub(super) fn propose_next_change(&mut self) {
         if !self.is_leader() {
             self.changes.drain(..).for_each(|proposal| proposal.fail(&ConsensusError::NotLeader));
@@ -112,8 +112,8 @@ impl Node {
         }
     }
 
-    /// Applies a committed membership change, unless the rules refuse it. They depend only on the log, so all members
-    /// decide the same. Returns whether the membership has changed.
+    /// Applies a committed membership change, unless the membership rules reject it. Those rules depend only on the
+    /// log, so all members reach the same decision. Returns whether the membership has changed.
     pub(super) fn change_members(&mut self, at: LogPosition, data: &Bytes) -> Result<bool, Error> {
         let invalid = |detail: String| Error::Change { index: at.index.0, detail };
         let batch = command::decode(at.index.0, data).map_err(|error| invalid(error.to_string()))?;
@@ -145,8 +145,8 @@ impl Node {
         }
     }
 
-    /// A leader that has removed itself steps down (raft thesis, 4.2.2). Raft would panic when such a leader flushes
-    /// its next entry.
+    /// Steps down if this leader has removed itself (raft thesis, 4.2.2). Raft would otherwise panic when the removed
+    /// leader persists its next entry.
     pub(super) fn step_down_if_removed(&mut self) {
         if !self.is_leader() || self.raw.raft.prs().get(self.id.0).is_some() {
             return;
@@ -157,8 +157,8 @@ impl Node {
         self.raw.raft.become_follower(self.raw.raft.term, raft::INVALID_ID);
     }
 
-    /// The change in raft's form. Raft has no update of a member. So the member is added again with its present role,
-    /// which changes nothing.
+    /// Converts a membership change to raft's form. Raft has no operation that updates a member, so an update adds the
+    /// member again in its current role, which changes nothing.
     pub(super) fn to_raft(&self, change: &MemberChange) -> ConfChangeV2 {
         let role = |is_learner: bool| match is_learner {
             true => ConfChangeType::AddLearnerNode,
@@ -172,7 +172,7 @@ impl Node {
                 let known = self.members.get(MemberId(member.id));
                 (role(known.is_some_and(|known| known.is_learner)), member.id)
             }
-            // Raft skips a change of the id 0.
+            // This change affects no member, so use ID 0, which raft skips.
             Some(Change::Mixed(_)) => (ConfChangeType::AddNode, raft::INVALID_ID),
             None => (ConfChangeType::AddNode, self.id.0),
         };
@@ -184,15 +184,15 @@ impl Node {
         change
     }
 
-    /// The percentage of the leader's log that a member has. `None` when this member does not lead, or does not know
-    /// the other one.
+    /// Returns the percentage of the leader's log that `member` has replicated, or `None` if this member is not the
+    /// leader or does not know `member`.
     pub fn percent_of_log(&self, member: MemberId) -> Option<u64> {
         let progress = self.raw.raft.prs();
         let matched = progress.get(member.0).filter(|_| self.is_leader())?.matched;
         Some(matched.saturating_mul(100) / self.raw.raft.raft_log.last_index().max(1))
     }
 
-    /// See `Progress::lags`.
+    /// Returns the number of committed entries that each peer lacks. Empty unless this member is the leader.
     pub(crate) fn lags(&self) -> Vec<(MemberId, u64)> {
         let raft = &self.raw.raft;
         // An election resets `matched` to 0, so a member's lag is unknown until it accepts an append from this leader.
@@ -205,9 +205,11 @@ impl Node {
             .collect()
     }
 
-    /// A member that needs a snapshot, because the log no longer has its next entry. One snapshot is made at a time.
+    /// Returns a member that needs a snapshot because the log no longer has its next entry. Only one snapshot is
+    /// created at a time.
     pub fn take_snapshot_request(&mut self) -> Option<MemberId> {
-        // All requests are taken, so that a member in its pause hides no other. Raft repeats those that remain open.
+        // Drain all requests, so that a member in its backoff does not hide another. Raft repeats the requests that
+        // remain unserved.
         let requests: Vec<u64> =
             std::iter::from_fn(|| self.raw.mut_store().take_snapshot_request()).collect();
         let is_due = |id: &u64| !self.snapshot_backoff(MemberId(*id)).contains(&self.ticks);
@@ -220,7 +222,8 @@ impl Node {
         Some(MemberId(wanted))
     }
 
-    /// A snapshot of `position` is ready. Raft sends its message now, or when it next has something for the member.
+    /// Offers raft a snapshot at `position` for member `to`. Raft sends it now, or when it next has something for that
+    /// member.
     pub fn offer_snapshot(&mut self, to: MemberId, position: LogPosition, members: &Membership) {
         self.catching_up.entry(to).or_insert(CatchUp { through: position.index, last_progress: self.ticks });
         self.raw.mut_store().offer(to.0, position, members);
@@ -229,7 +232,8 @@ impl Node {
         }
     }
 
-    /// The transfer of a snapshot has ended. `arrived` tells whether it succeeded.
+    /// Records the end of a snapshot transfer to `to`, and starts that member's backoff. `arrived` is whether the
+    /// transfer succeeded.
     pub fn snapshot_sent(&mut self, to: MemberId, arrived: bool) {
         self.raw.mut_store().withdraw();
         let (previous, matched) = (self.snapshot_backoff(to), self.matched(to));
@@ -246,7 +250,8 @@ impl Node {
         self.raw.report_snapshot(to.0, status);
     }
 
-    /// The ticks of the pause after a member's last snapshot. It is empty if the member has made progress since.
+    /// Returns the ticks during which no new snapshot is created for `member`. The range is empty if the member has
+    /// made progress since its last snapshot.
     fn snapshot_backoff(&self, member: MemberId) -> Range<u64> {
         let backoff = self.snapshot_backoffs.members.get(&member);
         backoff
@@ -259,9 +264,9 @@ impl Node {
         self.raw.raft.prs().get(member.0).map_or(0, |progress| progress.matched)
     }
 
-    /// Ends the special care for members that were sent a snapshot. It ends once a member has reached `cut`, because
-    /// the entries in memory then suffice. It is also useless if the member makes no progress, or if it needs entries
-    /// before `available`, where the log begins.
+    /// Stops retaining entries for members that no longer need them after a snapshot. That is the case once a member
+    /// has reached the truncation point `cut`, because the entries in memory then suffice. Retention also stops if the
+    /// member makes no progress, or needs entries before `available`, the start of the log on disk.
     pub(super) fn forget_caught_up(&mut self, cut: LogIndex, available: LogIndex) {
         let (is_leader, progress, now) = (self.is_leader(), self.raw.raft.prs(), self.ticks);
         self.catching_up.retain(|member, catching_up| {
@@ -275,7 +280,7 @@ impl Node {
         });
     }
 
-    /// Handles a complete snapshot with the leader's message for it. Raft accepts it only if this member needs it.
+    /// Passes a fully received snapshot to raft, which accepts it only if this member needs it.
     pub fn receive_snapshot(&mut self, received: LeaderSnapshot) {
         if self.is_standby_ahead_of(received.position.index.0) {
             return tracing::info!(index = received.position.index.0, "this standby needs no snapshot");
@@ -283,7 +288,8 @@ impl Node {
         let is_for_this_member = self.has_valid_addresses(&received.message)
             && !self.is_disputed(&received.message)
             && received.members.contains(self.id);
-        // Reserved before raft accepts the snapshot. The log needs space for the record of its new beginning.
+        // Reserve WAL space for the snapshot's marker first, because raft cannot retract a snapshot that it has
+        // accepted.
         let has_space = self.raw.mut_store().reserve_with_spares(0).is_ok();
         if !is_for_this_member || !has_space {
             tracing::warn!(
@@ -316,8 +322,9 @@ impl Node {
             let detail = "raft installs a snapshot that was not received".to_owned();
             return Err(Error::Change { index: position.index.0, detail });
         };
-        // Once the log begins after the snapshot, the old store no longer fits to it. So the received files must
-        // survive a stop from here on. The snapshot does not tell which pending proposals it contains, so all fail.
+        // Once the WAL starts after the snapshot, the old store no longer matches it, so from here on the received
+        // files must survive a shutdown. All pending proposals fail, because the snapshot does not show which of them
+        // it contains.
         received.snapshot.keep_files();
         self.raw.mut_store().begin_after(position, &received.members)?;
         self.pending.fail_all(&ConsensusError::LeaderChanged);

@@ -1,5 +1,5 @@
-//! Checks of received messages before raft gets them. Raft panics on messages that it considers impossible. It also
-//! trusts that no member loses what it has acknowledged.
+//! Validates received messages before raft sees them. Raft panics on messages that it considers impossible, and assumes
+//! that no member loses entries that it has acknowledged.
 
 use raft::eraftpb::{Message, MessageType};
 use raft::{INVALID_ID, ProgressState};
@@ -9,14 +9,14 @@ use super::{Error, Node};
 use crate::base::ids::{LogIndex, MemberId};
 
 impl Node {
-    /// Whether a message is for this member and its sender is not removed. A removed member may not know of its
-    /// removal.
+    /// Checks that a message is addressed to this member and comes from a peer that has not been removed. A removed
+    /// member may keep sending, because it may not know of its removal.
     pub(super) fn has_valid_addresses(&self, message: &Message) -> bool {
         let is_from_peer = message.from != self.id.0 && message.from != INVALID_ID;
         message.to == self.id.0 && is_from_peer && !self.members.is_removed(MemberId(message.from))
     }
 
-    /// Whether raft may get the message. It must be consistent with the log.
+    /// Checks whether the message is consistent with this member's log, and so may be passed to raft.
     ///
     /// # Errors
     /// `LostEntries`: this member cannot continue.
@@ -24,7 +24,8 @@ impl Node {
         let last = self.raw.raft.raft_log.last_index();
         let is_current = message.term >= self.raw.raft.term;
         match message.get_msg_type() {
-            // A heartbeat commits only what this member has acknowledged. So its log was once longer than it is now.
+            // A heartbeat commits only entries that this member has acknowledged, so a commit index beyond the log
+            // proves that entries were lost.
             MessageType::MsgHeartbeat if is_current && message.commit > last => {
                 Err(Error::LostEntries { announced: message.commit, last })
             }
@@ -32,7 +33,7 @@ impl Node {
                 tracing::debug!(from = message.from, index = message.index, last, "response beyond the log");
                 Ok(false)
             }
-            // Raft ignores the appends of an older leader.
+            // Check only appends from the current term or later, because raft ignores older ones.
             MessageType::MsgAppend if is_current => match self.first_contradiction(message) {
                 Some(index) => {
                     self.start_dispute(message, index);
@@ -44,20 +45,21 @@ impl Node {
         }
     }
 
-    /// The first entry that differs from the leader's, although it is committed here or both have the same term. Raft
-    /// guarantees that there is none while no member loses data. A member that forgot a term may lead in it again. Then
-    /// different entries have the same index and term.
+    /// Returns the index of the first local entry that differs from the leader's even though it is committed here or
+    /// has the same term. Raft rules this out as long as no member loses data. A member that forgot a term, however,
+    /// may lead in it again and write different entries with the same index and term.
     fn first_contradiction(&self, message: &Message) -> Option<u64> {
         let (log, last) = (&self.raw.raft.raft_log, self.raw.raft.raft_log.last_index());
-        // The term of a cut entry is unknown.
+        // The term of a truncated entry is unknown, which does not count as a difference.
         let has_other_term = |index, term| log.term(index).is_ok_and(|known| known != 0 && known != term);
         let is_committed = |index| index <= log.committed;
-        // First, the entry that the append follows.
+        // First, compare the entry that precedes the append.
         if is_committed(message.index) && has_other_term(message.index, message.log_term) {
             return Some(message.index);
         }
-        // Then the checksum in a probe. An uncommitted entry may differ, because the leader will overwrite it. But if
-        // index and term match, raft takes both logs for equal up to there, and would leave the difference in place.
+        // Next, compare the checksum in a probe. An uncommitted entry may differ, because the leader will overwrite it.
+        // If the index and term match, however, raft considers the logs equal up to that point, and would never repair
+        // the difference.
         if let Some(checksum) = EntryChecksum::in_probe(message)
             && (is_committed(checksum.index.0) || log.match_term(message.index, message.log_term))
             && self
@@ -67,7 +69,7 @@ impl Node {
         {
             return Some(checksum.index.0);
         }
-        // Last, the entries of the append that overlap this member's log.
+        // Finally, compare the append's entries that overlap this member's log.
         let overlapping = message.entries.iter().take_while(|entry| entry.index <= last);
         let differs = |entry: &&raft::eraftpb::Entry| match self.log().entry(LogIndex(entry.index)) {
             Some(local) if local.term == entry.term => {
@@ -78,8 +80,8 @@ impl Node {
         overlapping.into_iter().find(differs).map(|entry| entry.index)
     }
 
-    /// Adds the checksum of an entry to each probe. A probe goes to a member whose log the leader does not know yet.
-    /// The member compares the checksum with that of its own entry. Heartbeats get the oldest entry to keep.
+    /// Adds a `RetentionHint` to each heartbeat, and an entry's checksum to each probe. A probe is an append to a
+    /// member whose log the leader does not know yet. That member compares the checksum with that of its own entry.
     pub(super) fn with_extensions(&self, mut messages: Vec<Message>) -> Vec<Message> {
         let is_probe = |message: &Message| {
             let progress = self.raw.raft.prs().get(message.to);

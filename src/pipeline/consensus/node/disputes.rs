@@ -1,28 +1,28 @@
-//! A leader whose log contradicts this member's. That happens only after some member was started with an old copy of
-//! its data. Either side may have the majority. So this member first ignores that leader, and takes part in the
-//! election of another one. It stops only if none is elected. A standby then keeps running, and reports the conflict.
+//! Handles a *dispute*: the leader's log contradicts this member's. This happens only after some member was started
+//! from an old copy of its data. Either side may have the majority, so this member first ignores that leader and helps
+//! to elect another. It stops only if none is elected. A standby keeps running instead, and reports the conflict.
 
 use raft::INVALID_ID;
 use raft::eraftpb::{Message, MessageType};
 
 use super::{Error, Node};
 
-/// The members have this many election timeouts to elect another leader.
+/// The number of election timeouts that a member waits for a leader with a contradicting log to be replaced.
 pub(super) const DISPUTE_TIMEOUTS: usize = 10;
 
-/// The leadership that this member ignores, and until when.
+/// A leader that this member ignores in one term, because their logs contradict each other.
 #[derive(Clone, Copy)]
 pub(super) struct Dispute {
     leader: u64,
     term: u64,
-    /// The first entry that differs.
+    /// The index of the first entry that differs from the leader's.
     index: u64,
-    /// The tick from which this member gives up.
+    /// The tick at which this member stops waiting for another leader.
     deadline: u64,
 }
 
 impl Node {
-    /// Begins to ignore the sender of an append, whose entry `index` differs.
+    /// Starts ignoring the leader that sent `append`, because its entry at `index` contradicts this member's.
     pub(super) fn start_dispute(&mut self, append: &Message, index: u64) {
         let (leader, term) = (append.from, append.term);
         tracing::error!(
@@ -39,9 +39,9 @@ impl Node {
         }
     }
 
-    /// Whether a message must be ignored: the disputed leader has sent it in the disputed term or before, or campaigns
-    /// again. Its other messages of later terms count, because it may by then follow a new leader. A standby
-    /// that has given up on its voters ignores them all.
+    /// Checks whether a message must be ignored because it comes from the disputed leader, and is either a vote request
+    /// or from the disputed term or earlier. That member's other messages from later terms are accepted, because it may
+    /// by then follow a new leader. A standby that has detected divergence ignores all messages.
     pub(super) fn is_disputed(&self, message: &Message) -> bool {
         let campaigns =
             matches!(message.get_msg_type(), MessageType::MsgRequestVote | MessageType::MsgRequestPreVote);
@@ -50,6 +50,8 @@ impl Node {
         self.dispute.is_some_and(is_from_leader) || self.standby_conflict().is_some()
     }
 
+    /// Fails once the deadline for replacing the disputed leader has passed. A standby records the conflict instead.
+    ///
     /// # Errors
     /// `OtherHistory` if no other leader was elected in time.
     pub(super) fn check_dispute(&mut self) -> Result<(), Error> {
@@ -65,7 +67,7 @@ impl Node {
         Ok(())
     }
 
-    /// Ends the dispute when another leadership has replaced the disputed one.
+    /// Ends the dispute once there is a different leader, or a leader in a later term.
     pub(super) fn settle_dispute(&mut self) {
         let (term, leader) = (self.raw.raft.term, self.raw.raft.leader_id);
         self.dispute.take_if(|dispute| {

@@ -1,4 +1,4 @@
-//! Campaigns that do not wait for raft's election timeout, and transfers of leadership.
+//! Early campaigns, which do not wait for raft's election timeout, and leadership transfers.
 
 use raft::eraftpb::{Message, MessageType};
 use raft::{INVALID_ID, StateRole};
@@ -6,17 +6,17 @@ use raft::{INVALID_ID, StateRole};
 use super::{Error, Node};
 use crate::base::ids::MemberId;
 
-/// The first voter campaigns after this many ticks without a message from a leader whose link broke.
+/// The first voter campaigns after this many ticks without a message from a leader whose connection broke.
 const LOST_LEADER_TICKS: u64 = 2;
-/// Voters campaign in the order of their ids, which avoids split votes. The ticks of different members are not
-/// synchronized, so a distance of two ticks is needed to leave at least one tick between two campaigns.
+/// The ticks between the early campaigns of successive voters, which campaign in ID order to avoid split votes.
+/// Members' ticks are not synchronized, so two ticks are needed to guarantee at least one tick between campaigns.
 const CAMPAIGN_SPACING_TICKS: u64 = 2;
 
 impl Node {
     /// Campaigns at once if this member is the only voter.
     ///
     /// # Errors
-    /// When raft refuses to campaign.
+    /// Fails if raft refuses to campaign.
     pub fn campaign_if_alone(&mut self) -> Result<(), Error> {
         if self.is_only_voter() && !self.is_leader() {
             self.raw.campaign()?;
@@ -32,7 +32,7 @@ impl Node {
         }
     }
 
-    /// Whether this member follows a leader, and has heard it since the last tick.
+    /// Checks whether this member is a follower that has received a message from its leader since the last tick.
     pub(crate) fn has_fresh_leader_contact(&self) -> bool {
         let raft = &self.raw.raft;
         raft.state == StateRole::Follower
@@ -41,12 +41,13 @@ impl Node {
             && self.leader_lost_since.is_none()
     }
 
-    /// Called at each tick. Campaigns before the election timeout, in one of two cases. The link to the leader broke and
-    /// no message followed, or leaderless members can reach each other again. Pre-vote makes this harmless: members that
-    /// hear a leader refuse.
+    /// Campaigns before the election timeout if the connection to the leader broke and no message followed, or if
+    /// leaderless members can reach each other again. Runs on each tick. Pre-vote makes a false alarm harmless, because
+    /// members that still reach a leader reject the request.
     ///
-    /// During an election nobody hears a leader yet, so a pre-vote would pass and depose the winner. A new term therefore
-    /// gets a whole election timeout to find its leader.
+    /// During an election, no member knows a leader yet, so a pre-vote would succeed and depose the winner. Early
+    /// campaigns are therefore suppressed for one election timeout after a new term starts, unless its leader is known
+    /// sooner.
     pub(super) fn campaign_early(&mut self) {
         let raft = &self.raw.raft;
         let due = if raft.leader_id == INVALID_ID {
@@ -65,9 +66,10 @@ impl Node {
         }
     }
 
-    /// Raft ignores a pre-vote for an election timeout after the leader's last message. If the link to that leader has
-    /// broken here, too, this voter forgets the leader and answers at once. It keeps its own turn to campaign, because
-    /// the candidate's log may be too short to win.
+    /// Forgets the leader when a pre-vote request arrives and this voter's connection to that leader has also broken.
+    /// The voter then responds immediately, whereas raft would ignore pre-votes for an election timeout after the
+    /// leader's last message. Its own early campaign stays scheduled, because the candidate's log may be too short to
+    /// win.
     pub(super) fn forget_lost_leader(&mut self, message: &Message) {
         let raft = &self.raw.raft;
         if message.get_msg_type() == MessageType::MsgRequestPreVote
@@ -80,8 +82,9 @@ impl Node {
         }
     }
 
-    /// A learner never campaigns, so raft would name its last leader for ever. A standby must report the loss of its
-    /// voters, so it forgets a leader that has been silent for two election timeouts. The next heartbeat undoes that.
+    /// Makes a learner forget a leader that has been silent for two election timeouts, until the next heartbeat. A
+    /// learner never campaigns, so raft would report its last leader forever, but a standby must report the loss of its
+    /// voters.
     pub(crate) fn forget_silent_leader(&mut self) {
         if self.is_learner() && self.raw.raft.election_elapsed >= 2 * self.election_ticks {
             self.raw.raft.leader_id = INVALID_ID;
@@ -89,22 +92,23 @@ impl Node {
         }
     }
 
-    /// The tick at which this voter campaigns, if the link to its leader has broken.
+    /// Returns the tick at which this voter campaigns, if its connection to the leader has broken.
     fn campaign_tick_after_lost_leader(&self) -> Option<u64> {
         Some(self.leader_lost_since? + LOST_LEADER_TICKS + self.campaign_delay(self.leader())?)
     }
 
-    /// The ticks that this voter leaves to those before it, of which `skipped` will not campaign. `None` for a learner.
+    /// Returns the ticks that this voter waits so that voters with lower IDs, other than `skipped`, campaign first.
+    /// Returns `None` for a learner.
     fn campaign_delay(&self, skipped: MemberId) -> Option<u64> {
         let voters = self.members.voters();
         let before = voters.iter().filter(|id| **id < self.id.0 && **id != skipped.0).count();
         voters.contains(&self.id.0).then_some(CAMPAIGN_SPACING_TICKS * before as u64)
     }
 
-    /// A peer is reachable again. If there is no leader, the voters campaign one after the other.
+    /// Reports that a peer is reachable again. If there is no leader, the voters then campaign one after another.
     pub fn reachable(&mut self, peer: MemberId) {
-        // A snapshot for this peer may have failed for lack of space. It may have restarted with more, so its pause
-        // ends.
+        // End the peer's snapshot backoff. Its last snapshot may have failed for lack of space, and it may have
+        // restarted with more.
         self.snapshot_backoffs.members.remove(&peer);
         if self.members.voters().contains(&peer.0)
             && let Some(delay) = self.campaign_delay(MemberId(INVALID_ID))
@@ -113,7 +117,7 @@ impl Node {
         }
     }
 
-    /// Transfers the leadership, if this member leads.
+    /// Starts a leadership transfer to `to`, if this member is the leader.
     pub fn transfer_leadership(&mut self, to: MemberId) {
         if self.is_leader() {
             self.raw.transfer_leader(to.0);

@@ -1,8 +1,8 @@
-//! Members that lack entries which have left memory. Owns the decision how much of the log stays on disk for them, and
-//! which segment is read next.
+//! Serves members that lack entries which are no longer in memory. Decides how much of the WAL is retained for them,
+//! and which segment is read next.
 //!
-//! Any member may lead next, so followers keep these entries, too. Only the leader knows who lags. Its heartbeats name
-//! the oldest entry that is needed, so a cluster whose members are in sync keeps nothing.
+//! Any member may become leader, so followers also retain these entries. Only the leader knows which members lag, so
+//! its heartbeats carry the oldest entry that is still needed. A cluster whose members are in sync retains nothing.
 
 use raft::ProgressState;
 use raft::eraftpb::Message;
@@ -13,14 +13,15 @@ use super::{Error, Node};
 use crate::base::ids::{LogIndex, MemberId};
 use crate::storage::wal::Retention;
 
-/// A member that receives a snapshot and catches up after it may need this many times the usual bytes. Otherwise it
-/// could need one snapshot after another.
+/// The retention limit is multiplied by this factor while a member receives a snapshot and catches up after it. Without
+/// the extra entries, that member could need one snapshot after another.
 const SNAPSHOT_FACTOR: u64 = 4;
-/// Loaded segments are freed this often, so that a member that has gone away holds no memory.
+/// The interval, in ticks, at which all loaded WAL segments are freed, so that none stays in memory for a member that
+/// has gone away.
 const UNLOAD_TICKS: u64 = 600;
 const NOTHING_NEEDED: LogIndex = LogIndex(u64::MAX);
 
-/// How much of the log a member keeps on disk for lagging members.
+/// How much of the WAL a member retains on disk for lagging members.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct KeptLogLimit {
@@ -29,12 +30,12 @@ pub struct KeptLogLimit {
 }
 
 impl KeptLogLimit {
-    /// Up to `max_bytes`, for every member that lags.
+    /// Retains up to `max_bytes` for any lagging member.
     pub fn for_all(max_bytes: u64) -> Self {
         Self { max_bytes, serves_absent_members: true }
     }
 
-    /// Only the entries that are written while a member receives a snapshot and catches up after it.
+    /// Retains only the entries that are written while a member receives a snapshot and catches up after it.
     pub fn for_snapshots(max_bytes: u64) -> Self {
         Self { max_bytes, serves_absent_members: false }
     }
@@ -44,27 +45,30 @@ impl KeptLogLimit {
 #[derive(Default)]
 pub(super) struct KeptLog {
     limit: Option<KeptLogLimit>,
-    /// The oldest entry that a member needs, by this member's last count as the leader, or by the last heartbeat. It is
-    /// 0 after a start, which keeps everything until a leader knows better.
+    /// The oldest entry that any member needs, as computed by this member as leader or received in the last heartbeat.
+    /// It is 0 after startup, which retains everything until a leader reports a value.
     needed: LogIndex,
-    /// The members that need a snapshot anyway, from the same source.
+    /// The members that need a snapshot regardless of what is retained, as computed by this member as leader or
+    /// received in the last heartbeat.
     needs_snapshot: Vec<MemberId>,
     is_reading: bool,
 }
 
 impl Node {
-    /// Lets lagging members catch up from the disk. From now on, the caller must run the reads of `take_log_read`.
+    /// Enables WAL retention, so that lagging members can catch up from disk. The caller must then run the reads that
+    /// `take_log_read` returns.
     pub fn keep_log(&mut self, limit: KeptLogLimit) {
         self.retention.limit = Some(limit);
     }
 
-    /// The read that a lagging member waits for. One runs at a time, and ends with `finish_log_read`.
+    /// Returns the WAL segment read that a lagging member is waiting for, if any. Only one read runs at a time, and the
+    /// caller must complete it with `finish_log_read`.
     pub fn take_log_read(&mut self) -> Option<LogRead> {
         if self.retention.is_reading || !self.raw.mut_store().take_miss() {
             return None;
         }
         self.unload_sent_segments();
-        // The member that lags least goes first, because it is the first to count for a quorum again.
+        // Serve the member with the least lag first, because it will be the first to count towards a quorum again.
         let mut waiting: Vec<LogIndex> =
             self.members_served_from_disk().into_iter().map(|(_, next)| next).collect();
         waiting.sort_unstable();
@@ -84,7 +88,7 @@ impl Node {
         }
     }
 
-    /// The members that respond and whose next entry is not in memory, with that entry.
+    /// Returns the responsive members whose next entry is no longer in memory, each with that entry's index.
     fn members_served_from_disk(&self) -> Vec<(MemberId, LogIndex)> {
         let lags = |peer: &raft::Progress| {
             peer.recent_active
@@ -93,18 +97,19 @@ impl Node {
         };
         let lagging = self.followers().filter(|(_, progress)| lags(progress));
         let mut lagging: Vec<_> = lagging.map(|(id, progress)| (id, LogIndex(progress.next_idx))).collect();
-        // Raft's map has no order, and simulations must be repeatable.
+        // Sort, because raft's progress map is unordered and simulations must be repeatable.
         lagging.sort_unstable();
         lagging
     }
 
-    /// The other members, while this one leads.
+    /// Returns every other member with its replication progress. Empty unless this member is the leader.
     fn followers(&self) -> impl Iterator<Item = (MemberId, &raft::Progress)> {
         let followers = self.raw.raft.prs().iter().filter(|(id, _)| self.is_leader() && **id != self.id.0);
         followers.map(|(id, progress)| (MemberId(*id), progress))
     }
 
-    /// A segment stays loaded until the members have acknowledged it, because lost appends are sent again.
+    /// Frees the loaded WAL segments that no member is still receiving. A segment stays loaded until it is
+    /// acknowledged, because lost appends are sent again.
     fn unload_sent_segments(&mut self) {
         let in_flight: Vec<_> = self.followers().map(|(_, peer)| (peer.matched, peer.next_idx)).collect();
         let is_needed =
@@ -112,11 +117,11 @@ impl Node {
         self.raw.mut_store().unload(is_needed);
     }
 
-    /// Entries through `applied` have taken effect, and the store holds those through `flushed`. The log is cut there,
-    /// except for `catch_up` entries in memory, and those that `keep_log` leaves on disk.
+    /// Truncates the raft log up to the lower of `applied` and `flushed`, the index through which the store is durable.
+    /// Keeps `catch_up` entries in memory, and retains entries on disk as configured by `keep_log`.
     ///
     /// # Errors
-    /// A fault of the disk.
+    /// Disk errors.
     pub fn cut_log(&mut self, applied: LogIndex, flushed: LogIndex, catch_up: u64) -> Result<(), Error> {
         self.applied(applied);
         let catch_up = if self.raw.raft.prs().iter().count() == 1 { 0 } else { catch_up };
@@ -125,7 +130,7 @@ impl Node {
         self.cut_keeping(cut)
     }
 
-    /// Cuts the log in memory at `through`, and on disk as far as the other members allow.
+    /// Truncates the log in memory at `through`, and on disk as far as the needs of lagging members allow.
     fn cut_keeping(&mut self, through: LogIndex) -> Result<(), Error> {
         let Some(limit) = self.retention.limit else {
             return Ok(self.raw.mut_store().cut(through)?);
@@ -150,8 +155,8 @@ impl Node {
         Ok(())
     }
 
-    /// The members that need a snapshot, because they lack entries before `available`. A new leader knows nothing of a
-    /// member that has not answered it yet (`matched` is 0), so it keeps the previous leader's verdict.
+    /// Returns the members that need a snapshot because they lack entries before `available`. A new leader knows
+    /// nothing about a member that has not responded yet (`matched` is 0), so it keeps the previous leader's decision.
     fn members_needing_snapshot(&self, available: LogIndex) -> Vec<MemberId> {
         let members_needing_snapshot = self.followers().filter(|(id, progress)| match progress.matched {
             0 => self.retention.needs_snapshot.contains(id),
@@ -160,8 +165,9 @@ impl Node {
         members_needing_snapshot.map(|(id, _)| id).collect()
     }
 
-    /// The members with their bits in a heartbeat. During a membership change, leader and follower may number them
-    /// differently. The bits only decide what is kept on disk, so a wrong one costs at most a snapshot.
+    /// Returns each member with its bit in a heartbeat's `RetentionHint`. During a membership change, the leader and a
+    /// follower may assign the bits differently. The bits only decide what is retained, so a wrong one costs at most a
+    /// snapshot.
     fn member_bits(&self) -> impl Iterator<Item = (MemberId, u64)> + use<> {
         let mut ids: Vec<_> = self.raw.raft.prs().iter().map(|(id, _)| MemberId(*id)).collect();
         ids.sort_unstable();
@@ -172,14 +178,15 @@ impl Node {
         let needs = self.followers().filter_map(|(id, progress)| match self.catching_up.get(&id) {
             Some(catching_up) => Some(catching_up.through),
             None if !limit.serves_absent_members || self.retention.needs_snapshot.contains(&id) => None,
-            // The member has not answered this leader. It has at least what the previous leader knew of.
+            // The member has not responded to this leader yet, but has at least the entries that the previous leader
+            // knew of.
             None if progress.matched == 0 => Some(self.retention.needed.min(self.log().base())),
             None => Some(LogIndex(progress.matched)),
         });
         needs.min().unwrap_or(NOTHING_NEEDED)
     }
 
-    /// Warns of each member whose next entry was available before the cut, and is gone now.
+    /// Logs a warning for each member whose next entry was removed by the last truncation.
     fn warn_about_new_snapshot_needs(&self, available_before: LogIndex) {
         let removed = available_before.0..self.log().oldest_available().0;
         for (member, progress) in self.followers().filter(|(_, progress)| removed.contains(&progress.matched))
@@ -200,7 +207,7 @@ impl Node {
         }
     }
 
-    /// Tells a follower which entries it should keep.
+    /// Adds a hint to a heartbeat that tells the follower which entries to retain.
     pub(super) fn add_retention_hint(&self, heartbeat: &mut Message) {
         let oldest = Some(self.retention.needed)
             .filter(|needed| self.retention.limit.is_some() && *needed != NOTHING_NEEDED);
@@ -212,7 +219,7 @@ impl Node {
         RetentionHint { oldest, needs_snapshot }.add_to(heartbeat);
     }
 
-    /// Called for each heartbeat of the present leader.
+    /// Adopts the retention hint from a heartbeat of the current leader.
     pub(super) fn apply_retention_hint(&mut self, hint: RetentionHint) {
         self.retention.needed = hint.oldest.unwrap_or(NOTHING_NEEDED);
         self.retention.needs_snapshot = match hint.needs_snapshot {

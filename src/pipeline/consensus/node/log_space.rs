@@ -1,5 +1,5 @@
-//! Reserves space in the log before raft takes an entry, and refuses entries that do not fit. Also protects the space
-//! that a follower with a full disk needs for deletions.
+//! Reserves WAL space before raft accepts an entry, and refuses entries that do not fit. Also protects the reserve that
+//! a follower with a full disk needs for deletions.
 
 use raft::StateRole;
 use raft::eraftpb::{Entry, Message, MessageType};
@@ -12,30 +12,30 @@ use crate::state::command;
 use crate::storage;
 use crate::storage::wal::Shortage;
 
-/// The most bytes that the log needs for an entry in addition to its data.
+/// The maximum bytes that the WAL needs for an entry in addition to its data.
 const ENTRY_OVERHEAD: usize = 64;
-/// The log may run ahead of the followers with space by this fraction of a full follower's reserve. The last step
-/// can add another half, and the rest remains for deletions.
+/// The leader's log may run ahead of the followers that have free space by a full follower's reserve divided by this
+/// number. The last step can add another half of the reserve, and the remainder is left for deletions.
 const LAG_DIVISOR: u64 = 4;
 
 impl Node {
-    /// See `Wal::shortage`.
+    /// Returns why the WAL is refusing entries, if it is. See `Wal::shortage`.
     pub(crate) fn log_shortage(&mut self) -> Option<Shortage> {
         self.raw.mut_store().shortage()
     }
 
-    /// Called when raft has nothing left to write. Any space that is still reserved then belongs to an entry or a
-    /// snapshot that raft has refused, for example during a leadership transfer. Retries would otherwise add up, and
-    /// fill the disk with spare segments.
+    /// Releases unused WAL reservations. Called when raft has nothing left to write, so any remaining reservation
+    /// belongs to an entry or snapshot that raft refused, for example during a leadership transfer. The reservations of
+    /// retries would otherwise accumulate, and fill the disk with spare segments.
     ///
     /// # Errors
-    /// A fault of the disk.
+    /// Disk errors.
     pub(crate) fn release_log_space(&mut self) -> Result<(), Error> {
         Ok(self.raw.mut_store().release()?)
     }
 
-    /// Reserves space for the entries of a message. On an error the caller drops the message, and a leader sends its
-    /// entries again.
+    /// Reserves WAL space for the entries of a message. On an error, the caller drops the message. If it was an append,
+    /// the leader sends the entries again.
     pub(super) fn reserve_for(&mut self, message: &Message) -> Result<(), storage::Error> {
         let allowed_when_full =
             || message.entries.iter().all(|entry| command::batch_allowed_when_full(&entry.data));
@@ -55,8 +55,8 @@ impl Node {
         }
     }
 
-    /// The entries of a leader's message that raft will append. Messages of an older term, entries after a gap and
-    /// known entries are left out.
+    /// Returns the entries of a leader's message that raft will append. Excludes messages from an older term, entries
+    /// after a gap, and entries that are already in the log.
     fn entries_to_append<'a>(&self, message: &'a Message) -> &'a [Entry] {
         let log = &self.raw.raft.raft_log;
         let is_refused = message.term < self.raw.raft.term
@@ -70,8 +70,8 @@ impl Node {
         first.and_then(|first| message.entries.get(first..)).unwrap_or_default()
     }
 
-    /// Reserves space for proposals in this leader's log. On a full disk it fails those that free no space, and returns
-    /// the others.
+    /// Reserves space for a batch in this leader's WAL, and returns the proposals that may proceed. On a full disk,
+    /// only those that free space may proceed, and the remainder fail.
     pub(super) fn reserve_for_batch(&mut self, batch: ProposalBatch) -> ProposalBatch {
         let Err(fault) = self.raw.mut_store().reserve(batch.bytes()) else {
             return batch;
@@ -86,15 +86,15 @@ impl Node {
         ProposalBatch::default()
     }
 
-    /// Whether each majority includes a follower with a full store. Further writes would use up its reserve, and then
-    /// not even a deletion could be committed.
+    /// Checks whether every majority includes a follower with a full store. Further writes would use up that follower's
+    /// reserve, after which not even a deletion could be committed.
     pub(crate) fn needs_full_follower(&self) -> bool {
         self.has_full_voter() && self.last_entry_of_majority_with_space().is_none()
     }
 
-    /// Whether the voters with space are a majority, but so far behind that a full follower commits the writes instead.
-    /// This happens when one of them freezes. Its last report counts for an election timeout, which is long enough for
-    /// large writes to use up the full follower's reserve.
+    /// Checks whether the voters with free space form a majority, but lag so far that writes are being committed
+    /// through a full follower instead. This happens when one of those voters freezes. Its last report counts for an
+    /// election timeout, which is long enough for large writes to use up the full follower's reserve.
     pub(crate) fn followers_with_space_lag(&self) -> bool {
         let max_lag = self.log().full_disk_reserve_bytes() / LAG_DIVISOR;
         let lags = |index| self.log().exceeds_after(index, max_lag);
@@ -107,10 +107,11 @@ impl Node {
             .any(|(id, disk_health)| disk_health == DiskHealth::DegradedAndFull && is_voter(id))
     }
 
-    /// The commit index that the voters with space would reach on their own. `None` if they are not a majority.
+    /// Returns the commit index that the voters with free space would reach on their own, or `None` if they are not a
+    /// majority.
     fn last_entry_of_majority_with_space(&self) -> Option<LogIndex> {
-        // A member that has not reported cannot be counted on for a majority. But a new leader has no reports yet, so
-        // for one election timeout it assumes that such a member has space.
+        // A member that has not reported its disk health does not count towards the majority. A new leader has no
+        // reports yet, however, so for one election timeout it assumes that such members have space.
         let is_new = self.ticks <= self.followed_until + self.election_ticks as u64;
         let has_space = |id: &&u64| match self.reports.get(&MemberId(**id)) {
             Some((report, _)) => report.disk_health != DiskHealth::DegradedAndFull,

@@ -1,5 +1,5 @@
-//! Proposals in a mixed cluster. Each command gets an entry of its own, in etcd's form. As in etcd, any member may
-//! propose a membership change.
+//! Handles proposals in a mixed cluster, which may contain etcd members. Each command gets a separate entry in etcd's
+//! format. As in etcd, any member may propose a membership change.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -15,16 +15,16 @@ impl Node {
         self.members.mixed().is_some()
     }
 
-    /// The data of an entry in the form of this cluster, and the replies to its callers. etcd has no command that ends
-    /// a mixed cluster, so that one keeps Decklog's form.
+    /// Encodes a batch as entry data, in etcd's format if the cluster is mixed. Also returns the callers' reply
+    /// channels. The command that ends mixed mode has no etcd equivalent, so it keeps Decklog's format.
     pub(super) fn entry_of(&self, batch: ProposalBatch, sequence: u64) -> (Bytes, Replies) {
         let as_etcd = self.only_command(&batch).and_then(|command| etcd::encode_entry(command, sequence));
         let (native, replies) = batch.finish(self.id, sequence);
         (as_etcd.unwrap_or(native), replies)
     }
 
-    /// Whether a command is bound to a term in which this member does not lead. An entry of etcd cannot name a term, so
-    /// this is checked before the log.
+    /// Checks whether the batch's command sets `only_in_term` to a term in which this member is not currently the
+    /// leader. etcd's entry format cannot carry that condition, so it is checked before the command is proposed.
     pub(super) fn is_of_other_term(&self, batch: &ProposalBatch) -> bool {
         let term = self.only_command(batch).map_or(0, |command| command.only_in_term);
         term != 0 && !(self.is_leader() && term == self.raw.raft.term)
@@ -34,8 +34,8 @@ impl Node {
         Command::decode(batch.only_command().filter(|_| self.is_mixed())?.clone()).ok()
     }
 
-    /// Takes a forwarded membership change, and returns whether the message was one. As in etcd, it is dropped while
-    /// another change is pending.
+    /// Returns whether the message is a forwarded membership change, and if so, proposes it on the leader of a mixed
+    /// cluster. As in etcd, the change is dropped while another is pending.
     pub(super) fn receive_change(&mut self, message: &Message) -> bool {
         let is_change = |data| matches!(etcd::unwrap(data), Some((EtcdEntryKind::ConfChange, _)));
         let is_proposal = message.get_msg_type() == MessageType::MsgPropose;

@@ -8,7 +8,7 @@ use super::{MAX_QUEUED, MAX_STEP_BYTES, Node};
 use crate::base::memory;
 use crate::state::command::Rejection;
 
-/// The most bytes of proposals that wait for a leader, unless a single one is larger.
+/// The maximum bytes of proposals that wait for a leader, unless a single one is larger.
 const MAX_QUEUED_BYTES: usize = 64 << 20;
 
 impl Node {
@@ -17,14 +17,14 @@ impl Node {
         self.raw.raft.leader_id != INVALID_ID && self.leader_lost_since.is_none() && !self.is_transferring()
     }
 
-    /// Puts proposals into log entries, here or through the leader. Without a leader they wait. A proposal that raft
-    /// refuses gets an error.
+    /// Batches proposals into entries, and appends them or forwards them to the leader. Queues them while no leader is
+    /// available. A proposal that raft refuses fails with an error.
     pub fn propose(&mut self, proposals: impl IntoIterator<Item = Proposal>) {
         if !self.can_propose() || !self.queued.is_empty() {
             let mut bytes: usize = self.queued.iter().map(|proposal| proposal.command.len()).sum();
             for proposal in proposals {
                 bytes += proposal.command.len();
-                // A single larger proposal may wait alone.
+                // An empty queue accepts one proposal even if it exceeds the byte limit.
                 let has_capacity =
                     self.queued.len() < MAX_QUEUED && bytes <= memory::part(16, MAX_QUEUED_BYTES);
                 if has_capacity || self.queued.is_empty() {
@@ -54,7 +54,7 @@ impl Node {
         }
     }
 
-    /// Proposes the queued proposals that the next step has room for. The others follow after that step.
+    /// Proposes as many queued proposals as fit in the next step. The remainder is proposed after that step.
     pub(super) fn propose_queued(&mut self) {
         if self.queued.is_empty() || !self.can_propose() {
             return;
@@ -88,7 +88,7 @@ impl Node {
 
     fn propose_entry(&mut self, mut batch: ProposalBatch) {
         let is_leader = self.is_leader();
-        // Space is reserved first. An entry that raft has taken can no longer be refused.
+        // Reserve WAL space first, because an entry that raft has accepted can no longer be refused.
         if is_leader && !batch.is_empty() {
             batch = self.reserve_for_batch(batch);
         }

@@ -1,4 +1,5 @@
-//! ReadIndex rounds: each serves the readers of this member and, on the leader, those of other members.
+//! Runs ReadIndex rounds, in which a majority confirms the leader. Each round serves this member's readers and, on the
+//! leader, the ReadIndex requests of its peers.
 
 use bytes::Bytes;
 use raft::INVALID_ID;
@@ -10,12 +11,12 @@ use super::super::read_index::{GrantedReads, ReadReply, ReadRequest, RoundContex
 use super::{MAX_QUEUED, Node};
 use crate::base::ids::{LogIndex, MemberId};
 
-/// Ticks without a response after which another round starts. With a heartbeat of 100 ms this happens as often as in
-/// etcd.
+/// The ticks without a response after which a new ReadIndex round starts. With a heartbeat interval of 100 ms, this
+/// matches etcd's retry interval.
 const READ_RETRY_TICKS: u64 = 5;
 
 impl Node {
-    /// Adds a reader that waits for the next round.
+    /// Adds a reader that waits for the next ReadIndex round.
     pub fn read(&mut self, reader: ReadReply) {
         if self.reads.len() < MAX_QUEUED {
             self.reads.add(reader);
@@ -24,12 +25,12 @@ impl Node {
         }
     }
 
-    /// Whether a round is running. New readers wait for the next one.
+    /// Checks whether a ReadIndex round is running, in which case new readers wait for the next one.
     pub fn has_round(&self) -> bool {
         self.reads.has_round(self.ticks, READ_RETRY_TICKS)
     }
 
-    /// Handles the ReadIndex request of another member on the leader. If the request is dropped, its sender repeats it.
+    /// Handles a peer's ReadIndex request on the leader. If the request is dropped, the peer repeats it.
     pub(super) fn receive_read_request(&mut self, message: &Message) {
         let context = message.entries.first().map(|entry| RoundContext::try_from(&entry.data[..]));
         let Some(Ok(context)) = context else {
@@ -44,9 +45,9 @@ impl Node {
         }
     }
 
-    /// Whether the leader can answer a ReadIndex request without a round. The sender was still in the leader's term
-    /// when it asked, and so is the leader now. If both are a quorum, no newer leader existed when the readers came.
-    /// Any two of three voters are a quorum.
+    /// Checks whether the leader can respond to a ReadIndex request without a round of heartbeats. If the sender was in
+    /// the leader's current term when it sent the request, and the two form a quorum, no newer leader existed when the
+    /// readers arrived. Any two of three voters form a quorum.
     fn is_quorum_with_sender(&self, message: &Message) -> bool {
         let raft = &self.raw.raft;
         let mut both = std::collections::HashSet::default();
@@ -56,7 +57,7 @@ impl Node {
             && raft.prs().has_quorum(&both)
     }
 
-    /// Starts a round for the waiting readers, if there is a leader that can answer it.
+    /// Starts a ReadIndex round for the waiting readers, if there is a leader that can serve it.
     pub(super) fn start_round(&mut self) {
         let raft = &self.raw.raft;
         // Until a new leader has committed an entry of its term, its commit index may be below its predecessor's (raft
@@ -71,14 +72,14 @@ impl Node {
             if self.is_leader() {
                 self.limit_round_to_quorum(&context);
             }
-            // The leader needs this member's term for `is_quorum_with_sender`.
+            // Attach this member's term, which the leader needs for `is_quorum_with_sender`.
             let term = ReaderTerm(self.term());
             if let Some(request) = self.raw.raft.msgs.last_mut()
                 && request.get_msg_type() == MessageType::MsgReadIndex
             {
                 term.add_to(request);
             }
-            // A single voter has confirmed the round already.
+            // A sole voter has already confirmed the round.
             self.complete_rounds();
         }
     }
@@ -91,16 +92,16 @@ impl Node {
         }
     }
 
-    /// Keeps only as many of the round's heartbeats as the leader needs for a quorum. They go to the voters with the
-    /// most recent messages. These respond soonest, and other messages for them leave in the same batch. The loop calls
-    /// `ask_all` when this takes too long.
+    /// Drops all of a ReadIndex round's heartbeats except those that the leader needs for a quorum. Keeps those to the
+    /// most recently active voters, which respond soonest and have other messages leaving in the same batch. The loop
+    /// calls `ask_all` if their responses are late.
     fn limit_round_to_quorum(&mut self, context: &RoundContext) {
         let raft = &mut self.raw.raft;
         let mut contacted = std::collections::HashSet::default();
         contacted.insert(self.id.0);
         let mut recent_voters = self.recent_voters.iter().rev();
         while !raft.prs().has_quorum(&contacted) {
-            // If too few voters have been heard yet, all heartbeats stay.
+            // If too few voters have sent a message yet, keep all heartbeats.
             let Some(member) = recent_voters.next() else { return };
             contacted.insert(*member);
         }
@@ -111,12 +112,13 @@ impl Node {
         }
     }
 
-    /// The number of the leader's round, if it has not asked all members yet.
+    /// Returns the number of the leader's running ReadIndex round, if that round has not contacted all members yet.
     pub fn partial_round(&self) -> Option<u64> {
         self.reads.partial_round()
     }
 
-    /// Asks all members to confirm the round. New readers need not wait for its end.
+    /// Sends the running ReadIndex round to all members, and marks it as late, so that new readers need not wait for it
+    /// to end.
     pub fn ask_all(&mut self) {
         if self.is_leader() {
             self.raw.raft.bcast_heartbeat();
@@ -124,8 +126,8 @@ impl Node {
         self.reads.set_late();
     }
 
-    /// Takes the readers whose round is complete. The loop does this before it sends messages, so that the request of
-    /// the next round leaves with them.
+    /// Removes and returns the readers whose ReadIndex round is complete. The loop calls this before it sends messages,
+    /// so that the next round's request leaves in the same batch.
     pub fn take_granted(&mut self) -> Vec<GrantedReads> {
         std::mem::take(&mut self.granted)
     }
@@ -134,8 +136,8 @@ impl Node {
         !self.granted.is_empty()
     }
 
-    /// Completes the rounds that raft has confirmed. Their readers are granted, and other members that waited for them
-    /// get a response.
+    /// Completes the ReadIndex rounds that raft has confirmed: grants the read index to local readers, and responds to
+    /// the peers that waited for those rounds.
     pub(super) fn complete_rounds(&mut self) {
         for state in std::mem::take(&mut self.raw.raft.read_states) {
             if !self.accepts_read_index(&state) {

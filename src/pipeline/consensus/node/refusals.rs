@@ -1,6 +1,8 @@
-//! Tells a follower that its proposal did not reach the log. Otherwise its callers would wait until they time out.
+//! Notifies a follower that a proposal it forwarded was not added to the raft log. Raft drops such proposals silently,
+//! so their callers would otherwise wait until they time out.
 //!
-//! etcd has no such message, so its callers time out, and only the log of the refusing member has the cause.
+//! etcd has no such message, so its callers do time out, and the cause appears only in the refusing member's log
+//! output.
 
 use std::time::{Duration, Instant};
 
@@ -23,7 +25,8 @@ pub(crate) struct ProposalOrigin {
 }
 
 impl ProposalOrigin {
-    /// `None` for other messages. Raft forwards each entry in a message of its own.
+    /// Returns the origin of a forwarded proposal, or `None` if `message` is not one. Raft forwards each entry in a
+    /// separate message.
     pub fn of(message: &Message) -> Option<Self> {
         let entry = message.entries.first().filter(|_| message.get_msg_type() == MessageType::MsgPropose)?;
         let member = MemberId(message.from);
@@ -31,7 +34,7 @@ impl ProposalOrigin {
     }
 }
 
-/// Counts the refusals that are sent, and logs them now and then.
+/// Counts the forwarded proposals that this member refuses, and logs the counts at most once per `LOG_INTERVAL`.
 #[derive(Default)]
 pub(crate) struct RefusalLog {
     try_again: u64,
@@ -40,7 +43,7 @@ pub(crate) struct RefusalLog {
 }
 
 impl RefusalLog {
-    /// Returns `false` for other messages.
+    /// Counts `message` if it is a refusal, and returns whether it is one.
     pub fn count(&mut self, message: &Message) -> bool {
         let Some(refusal) = Refusal::of(message) else { return false };
         match refusal.cause {
@@ -67,27 +70,29 @@ impl RefusalLog {
 }
 
 impl Node {
-    /// Refuses a proposal that this member or the next leader may take soon.
+    /// Refuses a forwarded proposal and asks its proposer to retry, because this member or the next leader may accept
+    /// it soon.
     pub(crate) fn refuse_temporarily(&mut self, proposal: &Message) {
         self.ask_to_try_again(ProposalOrigin::of(proposal));
     }
 
-    /// The error for a proposal that finds no space. A full leader hands over if it can, and the next one may have
-    /// space. So the callers get `TooManyRequests`, which `Handle` retries, unless no other leader would help.
+    /// Returns the error for a proposal that is refused for lack of space. A full leader transfers leadership if it
+    /// can, and the next leader may have space. The error is therefore `TooManyRequests`, which `Handle` retries,
+    /// unless no other leader would help.
     pub(crate) fn error_for_space(&self) -> ConsensusError {
         let is_final = self.is_leader()
             && (self.needs_full_follower() || self.ready_successors(DiskHealth::Unknown).is_empty());
         if is_final { ConsensusError::NoSpace } else { ConsensusError::TooManyRequests }
     }
 
-    /// Refuses a proposal. After any error other than `NoSpace`, the proposer tries again.
+    /// Refuses a forwarded proposal. The proposer retries unless `error` is `NoSpace`.
     pub(crate) fn refuse_with(&mut self, proposal: &Message, error: &ConsensusError) {
         let is_final = *error == ConsensusError::NoSpace;
         let cause = if is_final { RefusalCause::NoSpace } else { RefusalCause::TryAgain };
         self.refuse(ProposalOrigin::of(proposal), cause);
     }
 
-    /// Refuses a proposal that a full queue has dropped, on its way from this member or to it.
+    /// Refuses a forwarded proposal that a full queue has dropped, whether this member was its sender or its recipient.
     pub(crate) fn refuse_dropped(&mut self, origin: ProposalOrigin) {
         if origin.member == self.id {
             self.pending.refused(origin.sequence, &ConsensusError::TooManyRequests);

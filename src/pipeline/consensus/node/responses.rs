@@ -1,7 +1,8 @@
-//! Leaves out responses that tell the leader nothing new. In a quiet cluster, they are two of a write's eight messages.
+//! Omits append responses that tell the leader nothing new. In a lightly loaded cluster, they are two of a write's
+//! eight messages.
 //!
-//! To raft they are lost messages. If the first response was lost too, the leader repeats its append after a heartbeat.
-//! That append brings no new commit index, so it gets a response.
+//! Raft treats an omitted response as a lost message. If the first response was also lost, the leader repeats its
+//! append after a heartbeat. The repeated append carries no new commit index, so it gets a response.
 
 use raft::eraftpb::{Message, MessageType};
 
@@ -9,8 +10,9 @@ use super::Node;
 use crate::base::ids::LogIndex;
 
 impl Node {
-    /// Whether a message only raises the commit index, so that the leader needs no response. The commit of a membership
-    /// change does not count: a leader that removes itself stays until the responses show that the others know it.
+    /// Checks whether a message only raises the commit index, so that the leader needs no response. Excludes the commit
+    /// of a membership change, because a leader that removes itself stays until responses show that its peers know of
+    /// the commit.
     pub(super) fn only_advances_commit(&self, message: &Message) -> bool {
         message.get_msg_type() == MessageType::MsgAppend
             && message.entries.is_empty()
@@ -18,7 +20,8 @@ impl Node {
             && !self.raw.store().commits_change(LogIndex(message.commit), &[])
     }
 
-    /// Called after raft has handled an append.
+    /// Drops the response to the append that raft has just handled, if that append only raised the commit index and the
+    /// response repeats the previous one.
     pub(super) fn drop_repeated_response(&mut self, only_advanced_commit: bool) {
         let messages = &mut self.raw.raft.msgs;
         let accepts = |last: &&Message| last.get_msg_type() == MessageType::MsgAppendResponse && !last.reject;

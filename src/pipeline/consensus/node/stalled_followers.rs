@@ -1,6 +1,6 @@
 //! Limits how often a leader resends entries to a follower that cannot store them.
 //!
-//! A follower with a full disk drops appends, and raft resends them after every heartbeat response. That would take
+//! A follower with a full disk drops appends, and raft resends them after every heartbeat response. That would cost
 //! megabytes per second for as long as the disk stays full. If a follower reports a disk fault and has accepted nothing
 //! for an election timeout, the leader therefore pauses between attempts.
 //!
@@ -12,9 +12,10 @@ use raft::eraftpb::{Message, MessageType};
 use super::Node;
 use crate::base::ids::MemberId;
 
-/// The longest pause for a follower that the quorum does not need.
+/// The longest pause between attempts to send entries to a degraded follower that the quorum does not need.
 const MAX_PAUSE_TICKS: u64 = 100;
-/// The longest pause for a follower that the quorum needs. All writes wait for its recovery.
+/// The longest pause between attempts for a degraded follower that the quorum needs. It is short, because all writes
+/// wait for that follower's recovery.
 const MAX_QUORUM_PAUSE_TICKS: u64 = 10;
 
 /// The attempts to send entries to a follower since it last accepted one.
@@ -22,13 +23,13 @@ const MAX_QUORUM_PAUSE_TICKS: u64 = 10;
 pub(super) struct Stall {
     /// The last entry that the follower has accepted.
     matched: u64,
-    /// The ticks of the first and the latest attempt.
+    /// The tick of the first attempt since the follower last accepted an entry.
     first_attempt: u64,
     last_attempt: u64,
 }
 
 impl Node {
-    /// Removes the entries from appends that fall into a pause.
+    /// Removes the entries from appends to degraded followers, if the next attempt to send entries is not yet due.
     pub(super) fn pace_stalled_followers(&mut self, messages: &mut [Message]) {
         for message in messages {
             let to = MemberId(message.to);
@@ -39,7 +40,7 @@ impl Node {
         }
     }
 
-    /// Called at each tick. Forgets the followers that no longer report a fault.
+    /// Forgets the stalls of followers that no longer report a disk fault. Runs on each tick.
     pub(super) fn forget_ended_stalls(&mut self) {
         let mut stalls = std::mem::take(&mut self.stalls);
         stalls.retain(|id, _| self.reports_degraded(*id));
@@ -50,14 +51,15 @@ impl Node {
         self.reports.get(&follower).is_some_and(|(report, _)| report.disk_health.is_degraded())
     }
 
-    /// Records an attempt to send entries to an unfit follower. Returns `false` instead during a pause.
+    /// Checks whether another attempt to send entries to a degraded follower is due, and records the attempt if so.
     fn try_start_attempt(&mut self, follower: MemberId) -> bool {
         let (matched, now) = (self.matched(follower), self.ticks);
         let stall = match self.stalls.get(&follower) {
             Some(stall) if stall.matched == matched => *stall,
             _ => Stall { matched, first_attempt: now, last_attempt: now },
         };
-        // A pause is as long as the stall before it, so it doubles with each attempt.
+        // The pause lasts as long as the follower had been stalled at the last attempt, so it doubles with each
+        // attempt.
         let stalled = stall.last_attempt - stall.first_attempt;
         let pause =
             if stalled < self.election_ticks as u64 { 0 } else { stalled.min(self.max_pause(follower)) };

@@ -1,6 +1,6 @@
-//! The checks by which a standby notices that its voters have lost committed entries, as happens when they all start
-//! from old copies of their data. Raft assumes that this is impossible. The standby would acknowledge entries that the
-//! leader lacks, and every read barrier would succeed at once on the abandoned data.
+//! The checks by which a standby detects that its voters have lost committed entries, as happens when they all start
+//! from old copies of their data. Raft assumes that this is impossible. Without these checks, the standby would
+//! acknowledge entries that the leader lacks, and every read barrier would succeed immediately on the abandoned data.
 
 use std::collections::VecDeque;
 
@@ -11,23 +11,25 @@ use super::super::read_index::RoundContext;
 use super::Node;
 use super::disputes::DISPUTE_TIMEOUTS;
 
-/// The newest ReadIndex rounds whose responses count. The readers of an older one have timed out.
+/// The number of recent ReadIndex rounds for which a standby accepts responses. The readers of older rounds have timed
+/// out.
 const MAX_ROUNDS: usize = 128;
 
 #[derive(Default)]
 pub(super) struct StandbyChecks {
     /// This member has `--standby`.
     is_enabled: bool,
-    /// The rounds under the present leader, each with this member's commit index at its start.
+    /// The ReadIndex rounds under the current leader, each with this member's commit index when the round started.
     rounds: VecDeque<(RoundContext, u64)>,
-    /// The tick since which all read indexes of the present leader were too low.
+    /// The tick since which every read index from the current leader has been below this member's commit index.
     too_low_since: Option<u64>,
-    /// How the voters' history contradicts this member's. From then on, it ignores all messages.
+    /// A description of how the voters' history contradicts this member's. Once it is set, this member ignores all raft
+    /// messages.
     conflict: Option<String>,
 }
 
 impl StandbyChecks {
-    /// The leader or the term has changed.
+    /// Forgets the recorded rounds and restarts the divergence timer. Called when the leader or the term changes.
     pub fn drop_rounds(&mut self) {
         self.rounds.clear();
         self.too_low_since = None;
@@ -35,17 +37,18 @@ impl StandbyChecks {
 }
 
 impl Node {
-    /// Called before the first message, if this member has `--standby`.
+    /// Enables divergence detection. Called before the first message if this member has `--standby`.
     pub(crate) fn enable_standby_checks(&mut self) {
         self.standby.is_enabled = true;
     }
 
-    /// The message for the operator, once this standby has given up on its voters.
+    /// Returns the message for the operator, once this standby has detected that its history diverges from the voters'.
     pub(crate) fn standby_conflict(&self) -> Option<&str> {
         self.standby.conflict.as_deref()
     }
 
-    /// A promoted standby may be needed for the quorum, so it behaves like any voter.
+    /// Checks whether this member has `--standby` and is not a voter. A promoted standby may be needed for quorum, so
+    /// it behaves like any other voter.
     pub(super) fn is_standby(&self) -> bool {
         self.standby.is_enabled && !self.raw.raft.prs().conf().voters().contains(self.id.0)
     }
@@ -60,9 +63,9 @@ impl Node {
         });
     }
 
-    /// Whether a standby must ignore an append or a snapshot that shows the leader's log only through `index`. Raft
-    /// would acknowledge its own commit index. If the leader lacks that entry, etcd panics, or sends snapshots
-    /// endlessly. A leader that has it shows that in a later append.
+    /// Checks whether a standby must ignore an append or a snapshot that shows the leader's log only through `index`.
+    /// Raft would respond by acknowledging the standby's commit index, and an etcd leader that lacks that entry panics
+    /// or sends snapshots endlessly. A leader that has the entry shows it in a later append.
     pub(super) fn is_standby_ahead_of(&self, index: u64) -> bool {
         self.is_standby() && index < self.raw.raft.raft_log.committed
     }
@@ -79,10 +82,12 @@ impl Node {
         }
     }
 
-    /// Whether a read index may end its round. On a standby, it must include all that was committed before the round.
+    /// Checks whether a read index may complete its ReadIndex round. On a standby, it must be at least the local commit
+    /// index from the start of that round.
     ///
-    /// One low index proves nothing: after a crash, etcd's only voter responds before it has committed an entry of its
-    /// new term. That takes one flush, and a leader that is silent for so long is forgotten, which restarts the wait.
+    /// One low index does not prove divergence: after a crash, a sole etcd voter responds before it has committed an
+    /// entry in its new term. That commit takes one fsync. If the fsync is slow enough to matter, the standby forgets
+    /// the silent leader, which restarts the wait.
     pub(super) fn accepts_read_index(&mut self, read: &ReadState) -> bool {
         if !self.is_standby() {
             return true;

@@ -1,4 +1,4 @@
-//! One step of the node: flushes the log, sends messages, and hands out committed entries.
+//! One step of the node: persists a raft `Ready`, sends its messages, and delivers committed entries for `apply`.
 
 use raft::eraftpb::{Entry, Message};
 
@@ -16,7 +16,8 @@ impl Node {
             || self.withheld.front().is_some_and(|entry| self.may_deliver(entry))
     }
 
-    /// The lease changes among the entries that a leader's next step writes. No other member has heard of them yet.
+    /// Returns the lease grants and revocations in the entries that this leader's next step writes. No peer has
+    /// received those entries yet.
     pub(crate) fn new_lease_changes(&self) -> impl Iterator<Item = (LeaseChange, LogIndex)> {
         let entries = if self.is_leader() { self.raw.raft.raft_log.unstable_entries() } else { &[] };
         entries.iter().flat_map(|entry| {
@@ -24,26 +25,28 @@ impl Node {
         })
     }
 
-    /// Flushes what raft wants durable, then hands out the committed entries. A leader's messages leave before its own
-    /// flush, unless its term or vote is new. All other messages leave after the flush.
+    /// Persists raft's new entries and hard state, sends its messages, and returns the committed entries. A leader
+    /// sends its messages before its own fsync, unless its term or vote has changed. All other messages are sent after
+    /// the fsync.
     ///
-    /// Normally the commit index needs no flush, because a leader tells it again. The commit of a membership change is
-    /// flushed before any message announces it. The removed member may stop then, and a member that forgot the removal
-    /// in a crash would wait for its vote.
+    /// The commit index normally needs no fsync, because a leader announces it again. The commit of a membership
+    /// change, however, is fsynced before any message announces it. The removed member may stop at that point, and a
+    /// member that forgot the removal in a crash would wait for its vote.
     ///
     /// # Errors
-    /// See `Error`. Nothing may be acknowledged after it.
+    /// See `Error`. No write may be acknowledged after an error.
     pub fn step(&mut self, network: &mut dyn Network) -> Result<Step, Error> {
         let mut step = Step::default();
         let mut ready = self.raw.ready();
-        // Not the committed entries of `ready`: raft hands those out in pages, but its messages announce all at once.
+        // Use raft's commit index rather than the committed entries in `ready`. Raft returns those entries in pages,
+        // but its messages announce the whole commit index.
         let commit = LogIndex(self.raw.raft.raft_log.committed);
         let changes_members = self.raw.store().commits_change(commit, ready.entries());
         let has_new_term_or_vote = ready.hs().is_some_and(|new| self.raw.store().has_new_term_or_vote(new));
         let mut messages = self.outgoing(ready.take_messages());
         messages.append(&mut self.responses);
-        // Followers flush while the leader does (raft thesis, 10.2.1). That is safe, because raft counts the leader's
-        // own copy only after `advance_append`.
+        // Send before the local fsync, so that followers fsync in parallel (raft thesis, 10.2.1). This is safe, because
+        // raft counts the leader's own copy only after `advance_append`.
         if !changes_members && !has_new_term_or_vote {
             self.assert_durable();
             messages.drain(..).for_each(|message| network.send(message));
@@ -70,10 +73,11 @@ impl Node {
         ready.take_persisted_messages().into_iter().for_each(|message| network.send(message));
         let mut light = self.raw.advance_append(ready);
         if let Some(install) = &step.install {
-            // The log begins after the snapshot. When raft campaigns, it reads the log from its applied index on.
+            // Advance raft's applied index to the snapshot. A campaign reads the log from that index, and the earlier
+            // entries are gone.
             self.applied(install.position.index);
         }
-        // The leader's own flush may have completed a majority.
+        // The leader's own fsync may have completed a majority.
         if let Some(commit) = light.commit_index().map(LogIndex) {
             let changes_members = self.raw.store().commits_change(commit, &[]);
             self.raw.mut_store().set_commit(commit);
@@ -84,7 +88,8 @@ impl Node {
         self.outgoing(light.take_messages()).into_iter().for_each(|message| network.send(message));
         network.send_buffered();
         committed.append(&mut light.take_committed_entries());
-        // After `advance_append`: that panics if the leader that flushed entries is no longer a member.
+        // Apply membership changes only after `advance_append`, which panics if the leader that persisted the entries
+        // is no longer a member.
         self.deliver_committed(committed, &mut step)?;
         self.step_down_if_removed();
         self.after_raft_call();
@@ -98,9 +103,10 @@ impl Node {
         self.with_extensions(messages)
     }
 
-    /// Raft counts the `data` of uncommitted entries, and subtracts it when they are committed. The log drops the `data`
-    /// of a membership change, so it is subtracted here. Raft accepts a proposal above its limit only while the count is
-    /// zero, so a remainder would block such proposals for the rest of the term.
+    /// Subtracts new membership changes from raft's count of uncommitted bytes. Raft adds each entry's `data` to that
+    /// count and subtracts it on commit, but the log drops a membership change's `data` in between. Raft accepts a
+    /// proposal above its size limit only while the count is zero, so a remainder would block such proposals for the
+    /// rest of the term.
     fn discount_changes(&mut self, new_entries: &[Entry]) {
         for change in new_entries.iter().filter(|entry| is_change(entry)) {
             self.raw.raft.reduce_uncommitted_size(std::slice::from_ref(change));
@@ -134,15 +140,17 @@ impl Node {
         Ok(())
     }
 
-    /// Whether a committed entry may be handed out. The removal of this member waits until another member knows that it
-    /// is committed. Otherwise the rest could wait for this member's vote forever.
+    /// Checks whether a committed entry may be delivered to `apply`. An entry that removes this member is withheld
+    /// until a peer knows that it is committed. The remaining members could otherwise wait forever for this member's
+    /// vote.
     ///
     /// A follower waits until a leader announces the commit. A leader waits until a majority of the remaining voters
-    /// know it. If only the leader knows it and is lost, the others may still need the vote of the removed member. They
-    /// continue when the leader is back.
+    /// know of it. If only the leader knows of the commit and then fails, the remaining members may still need the
+    /// removed member's vote, and continue when the leader returns.
     fn may_deliver(&self, entry: &Entry) -> bool {
         let knows_commit = |id: &u64| {
-            // etcd does not report its commit index. It has been sent to each member that has the entry.
+            // etcd does not report its commit index. In a mixed cluster, use `matched`, because the commit index has
+            // been sent to every member that has the entry.
             let known =
                 |peer: &raft::Progress| if self.is_mixed() { peer.matched } else { peer.committed_index };
             self.raw.raft.prs().get(*id).is_some_and(|progress| known(progress) >= entry.index)

@@ -1,5 +1,5 @@
-//! The fitness of the other members as a leader knows it, and the choice of its successor. Fitness comes first.
-//! Among equally fit members, a *reluctant* one, which has `--avoid-leading`, is the second choice.
+//! Tracks the disk health that followers report to the leader, and chooses the leader's successor. Successors are
+//! ranked by disk health first. Among equals, a member with `--avoid-leading` is the second choice.
 
 use std::cmp::Reverse;
 
@@ -11,13 +11,15 @@ use super::Node;
 use crate::base::ids::MemberId;
 use crate::state::members::size::is_wanted;
 
-/// A member that is ready to take over lacks at most this many committed entries.
+/// The maximum number of committed entries that a member may lack and still be ready to become leader.
 const MAX_LAG: u64 = 100;
-/// A member whose report is older than this many ticks may just have died, so it is not preferred to a reluctant one.
+/// A member whose report is older than this many ticks may have just crashed, so it is not preferred over one with
+/// `--avoid-leading`.
 const FRESH_TICKS: u64 = 3;
 
 impl Node {
-    /// Makes this member reluctant. It is not in `NodeOptions`, because users of the library build those field by field.
+    /// Enables `--avoid-leading`. The setting is not in `NodeOptions`, because library users construct that struct
+    /// field by field, and a new field would break them.
     pub(crate) fn avoid_leading(&mut self) {
         self.avoids_leading = true;
     }
@@ -26,8 +28,8 @@ impl Node {
         self.avoids_leading
     }
 
-    /// The best voter for a transfer of leadership. If none is ready to take over, it is the one with the most log
-    /// entries. An unfit voter is then the second choice, and a silent one the last.
+    /// Returns the best voter to transfer leadership to. If no voter is ready, falls back to the one with the most
+    /// entries, ranking degraded voters second and unresponsive voters last.
     pub fn best_successor(&self) -> Option<MemberId> {
         if let Some(&(ready, _)) = self.ready_successors(DiskHealth::Slow).first() {
             return Some(ready);
@@ -38,7 +40,7 @@ impl Node {
         let any_avoids_leading = voters.iter().any(|id| self.peer_avoids_leading(MemberId(id)));
         let ranks = candidates.map(|(id, peer)| {
             let id = MemberId(*id);
-            // Raft clears `recent_active` once per election timeout.
+            // A recent report also counts as a response, because raft clears `recent_active` once per election timeout.
             let is_responsive = peer.recent_active || self.reports.contains_key(&id);
             let is_in_sync = peer.matched + MAX_LAG >= self.raw.raft.raft_log.committed;
             let is_preferred = any_avoids_leading && is_in_sync && self.is_preferred(id);
@@ -47,7 +49,7 @@ impl Node {
         ranks.max().map(|(.., id)| id)
     }
 
-    /// The voters that could take over now, and whose fitness is `worst` or better. The best comes first.
+    /// Returns the voters that could become leader now and whose disk health is `worst` or better, best first.
     pub(crate) fn ready_successors(&self, worst: DiskHealth) -> Vec<(MemberId, DiskLatencies)> {
         let rank = |(id, lag)| {
             let (member, (FollowerReport { disk_health, disks, .. }, received)) =
@@ -61,8 +63,8 @@ impl Node {
         ranks.into_iter().map(|((.., id), disks)| (id, disks)).collect()
     }
 
-    /// The voters to which a reluctant leader could hand over now. A member of etcd is never one, because its fitness is
-    /// unknown.
+    /// Returns the voters to which a leader with `--avoid-leading` could transfer leadership now. etcd members never
+    /// qualify, because their disk health is unknown.
     pub(crate) fn preferred_successors(&self) -> Vec<MemberId> {
         let ready = self.ready_successors(DiskHealth::Good).into_iter();
         ready.map(|(id, _)| id).filter(|id| self.is_preferred(*id)).collect()
@@ -83,8 +85,9 @@ impl Node {
             .collect()
     }
 
-    /// The unfit followers, if the other voters that respond are a majority with this leader. A follower trusts this
-    /// answer for a while. If it got one in advance, members whose disks fill together would all be sick.
+    /// Returns the degraded followers, provided that this leader has a majority of responsive voters without them.
+    /// Otherwise returns none. A follower trusts this result for a while, so it is never told before it is degraded:
+    /// members whose disks fill at the same time would all become unhealthy.
     pub(crate) fn dispensable_followers(&self) -> Vec<MemberId> {
         let voters = self.members.voters();
         let counts =
@@ -93,22 +96,23 @@ impl Node {
         if has_quorum { self.degraded_members() } else { Vec::new() }
     }
 
-    /// Takes the report, if this is a response to a heartbeat.
+    /// Records the follower's health report if this member is the leader and the message is a heartbeat response.
     pub(super) fn record_follower_report(&mut self, response: &Message) {
         if response.get_msg_type() == MessageType::MsgHeartbeatResponse && self.is_leader() {
             self.reports.insert(MemberId(response.from), (FollowerReport::of(response), self.ticks));
         }
     }
 
-    /// Reports age by ticks, and those stop while the loop waits for its disk. If the members share that disk, the
-    /// followers have waited, too. So each counts as slow until its next report.
+    /// Treats every follower as slow, at best, until its next report. Called after the loop has stalled on its disk:
+    /// reports age by ticks, which stop during a stall, and followers that share the disk will also have stalled.
     pub(crate) fn mark_reports_slow(&mut self) {
         for (report, _) in self.reports.values_mut() {
             report.disk_health = report.disk_health.max(DiskHealth::Slow);
         }
     }
 
-    /// A report counts for one election timeout.
+    /// Discards follower reports that are older than one election timeout, or all reports if this member is not the
+    /// leader.
     pub(super) fn expire_reports(&mut self) {
         let (is_leader, oldest) = (self.is_leader(), self.ticks.saturating_sub(self.election_ticks as u64));
         self.reports.retain(|_, (_, received)| is_leader && *received >= oldest);

@@ -1,4 +1,4 @@
-//! A single node that gets hand-made messages. The tests check the messages that it sends, and the data that is durable
+//! Tests a single node with hand-built messages. The tests check which messages it sends, and which data is durable
 //! when it sends them.
 
 mod checks;
@@ -34,7 +34,7 @@ fn open(disk: &MemoryDisk, options: WalOptions) -> (Wal, WalContent) {
     Wal::open(Arc::new(disk.clone()), owner, options).expect("opened")
 }
 
-/// Member 1 of a cluster of `members`.
+/// Creates the node for member 1 in a cluster of `members`.
 fn node_of(disk: &MemoryDisk, members: Membership, options: WalOptions) -> Node {
     let (mut wal, mut content) = open(disk, options);
     RaftLog::bootstrap(&mut wal).expect("begun");
@@ -61,7 +61,7 @@ fn removal(id: u64) -> MemberChange {
     MemberChange { kind: Some(Change::Remove(id)), ..MemberChange::default() }
 }
 
-/// A message of member 2 in term 2.
+/// Builds a message from member 2 to member 1 in term 2.
 fn message(kind: MessageType) -> Message {
     let mut message = Message::default();
     message.set_msg_type(kind);
@@ -81,7 +81,7 @@ fn append(entries: Vec<Entry>) -> Message {
     message
 }
 
-/// Records each message, with the hard state that a crash at that moment would leave.
+/// Records each sent message, with the hard state that would survive a crash at the time of sending.
 struct DurabilityRecorder<'a> {
     disk: &'a MemoryDisk,
     sent: Vec<(Message, HardState)>,
@@ -95,7 +95,7 @@ impl Network for DurabilityRecorder<'_> {
     }
 }
 
-/// Records only the messages.
+/// A network that records the sent messages.
 #[derive(Default)]
 struct MessageRecorder(Vec<Message>);
 
@@ -111,14 +111,14 @@ fn run_with(node: &mut Node, network: &mut dyn Network) {
     }
 }
 
-/// Steps until nothing is left. Returns the messages.
+/// Steps the node until it is idle, and returns the messages that it sent.
 fn run(node: &mut Node) -> Vec<Message> {
     let mut recorder = MessageRecorder::default();
     run_with(node, &mut recorder);
     recorder.0
 }
 
-/// The same, with the durable hard state for each message.
+/// Steps the node until it is idle. Returns each sent message, with the hard state that was durable when it was sent.
 fn run_on(disk: &MemoryDisk, node: &mut Node) -> Vec<(Message, HardState)> {
     let mut recorder = DurabilityRecorder { disk, sent: Vec::new() };
     run_with(node, &mut recorder);
@@ -147,7 +147,8 @@ fn proposal(command: Vec<u8>) -> Proposal {
     }
 }
 
-/// Raft hands out at most 16 MiB of committed entries at once. Here a membership change follows after them.
+/// Raft returns at most 16 MiB of committed entries per `Ready`. This test puts the membership change beyond the first
+/// such page.
 #[test]
 fn a_membership_change_is_durable_before_it_is_announced() {
     const BEFORE: u64 = 18;
@@ -186,7 +187,7 @@ fn a_membership_change_is_durable_before_it_is_announced() {
     assert!(leader.members().is_removed(MemberId(3)));
 }
 
-/// The only voter elects itself without asking other members. Its learners get messages of the new term.
+/// A sole voter elects itself without any messages, and then sends messages of the new term to its learners.
 #[test]
 fn a_new_term_is_durable_before_it_is_announced() {
     let disk = MemoryDisk::default();
@@ -199,7 +200,7 @@ fn a_new_term_is_durable_before_it_is_announced() {
     assert!(sent.iter().all(|(message, durable)| durable.term >= message.term), "{sent:?}");
 }
 
-/// Otherwise the member could vote for another candidate of the same term after a restart.
+/// A member that forgot its vote in a crash could vote for another candidate in the same term.
 #[test]
 fn a_vote_is_durable_before_it_is_sent() {
     let disk = MemoryDisk::default();
@@ -228,7 +229,8 @@ fn messages_of_removed_members_are_ignored() {
     assert_eq!((node.leader(), node.term()), (MemberId(2), Term(2)));
 }
 
-/// The member responds to such appends even on a full disk. The leader can then continue with entries that others have.
+/// A member responds to known, stale or out-of-order appends even when its disk is full. The leader can then continue
+/// with entries that other members have.
 #[test]
 fn entries_that_raft_does_not_append_need_no_space() {
     let disk = MemoryDisk::default();
@@ -265,7 +267,7 @@ fn read_request(from: u64, term: u64) -> Message {
     read_request
 }
 
-/// Returns the messages of a node without its heartbeats, and the number of heartbeats.
+/// Steps the node until it is idle. Returns the messages other than heartbeats, and the number of heartbeats.
 fn sent(node: &mut Node) -> (Vec<Message>, usize) {
     let is_heartbeat = |message: &Message| message.get_msg_type() == MessageType::MsgHeartbeat;
     let (heartbeats, others): (Vec<_>, Vec<_>) = run(node).into_iter().partition(is_heartbeat);
@@ -310,7 +312,7 @@ fn leader_with_a_snapshot_request(disk: &MemoryDisk) -> Node {
     leader
 }
 
-/// The same, with a snapshot of entry 8.
+/// Creates a leader that has offered a snapshot at entry 8 to member 3, whose next entry is no longer in the log.
 fn leader_with_a_snapshot(disk: &MemoryDisk) -> Node {
     let mut leader = leader_with_a_snapshot_request(disk);
     offer_snapshot(&mut leader);
@@ -328,7 +330,7 @@ fn commit_another(leader: &mut Node, index: u64) {
     acknowledge(leader, 2, index);
 }
 
-/// A member responds that it has the log through `index`.
+/// Delivers a response in which `member` acknowledges the log through `index`.
 fn acknowledge(leader: &mut Node, member: u64, index: u64) {
     let mut response = message(MessageType::MsgAppendResponse);
     (response.from, response.index) = (member, index);
@@ -336,7 +338,7 @@ fn acknowledge(leader: &mut Node, member: u64, index: u64) {
     run(leader);
 }
 
-/// It does not wait for the next heartbeat.
+/// The leader sends an offered snapshot without waiting for the next heartbeat.
 #[test]
 fn a_ready_snapshot_is_sent_at_once() {
     let disk = MemoryDisk::default();
@@ -346,8 +348,8 @@ fn a_ready_snapshot_is_sent_at_once() {
     assert_eq!((snapshot.get_msg_type(), snapshot.to), (MessageType::MsgSnapshot, 3));
 }
 
-/// Prevents this bug: the entries were kept only until the snapshot had arrived. If clients wrote faster than the
-/// member caught up, it needed one snapshot after another.
+/// Regression test: entries were retained only until the snapshot had arrived. If clients wrote faster than the member
+/// caught up, it needed one snapshot after another.
 #[test]
 fn entries_are_kept_until_the_member_has_caught_up() {
     let disk = MemoryDisk::default();
@@ -383,7 +385,7 @@ fn entries_are_not_kept_for_a_member_without_progress() {
     }
 }
 
-/// Prevents this bug: the entries were kept until the snapshot was sent, but raft sends none to an inactive member.
+/// Regression test: entries were retained until the snapshot was sent, but raft never sends one to an inactive member.
 #[test]
 fn entries_are_not_kept_for_an_inactive_member() {
     let disk = MemoryDisk::default();
@@ -403,7 +405,7 @@ fn entries_are_not_kept_for_an_inactive_member() {
     }
 }
 
-/// Prevents this bug: the log kept growing for a member that needed another snapshot anyway.
+/// Regression test: the log kept growing for a member that needed another snapshot anyway.
 #[test]
 fn entries_kept_for_a_member_are_bounded() {
     let disk = MemoryDisk::default();
@@ -419,8 +421,8 @@ fn entries_kept_for_a_member_are_bounded() {
     assert_eq!((leader.log().bytes(), leader.log().kept_bytes(), leader.catching_up.len()), (0, 0, 0));
 }
 
-/// Prevents this bug: a member that could not accept a snapshot got another one with each heartbeat. This happened with
-/// a full disk.
+/// Regression test: a member that could not accept a snapshot, because its disk was full, was sent another one after
+/// each heartbeat.
 #[test]
 fn the_next_snapshot_waits_after_a_failed_transfer() {
     let disk = MemoryDisk::default();
@@ -446,8 +448,8 @@ fn the_next_snapshot_waits_after_a_failed_transfer() {
     assert_eq!(pause_after_failure(&mut leader), Some(SNAPSHOT_RETRY_TICKS));
 }
 
-/// Prevents this bug: a leader reserved space in each turn without proposals. Once that exceeded a segment, each turn
-/// created another spare segment, until the next write or a full disk.
+/// Regression test: a leader reserved WAL space in each iteration, even without proposals. Once the total exceeded a
+/// segment, each iteration created another spare segment, until the next write or a full disk.
 #[test]
 fn a_leader_without_proposals_reserves_no_space() {
     let mut leader = leader_of(&MemoryDisk::default(), 3);

@@ -1,4 +1,4 @@
-//! The snapshot that a log needs, and the continuation of the log after it.
+//! Tests which snapshot a WAL needs, how the log continues after it, and forced new clusters.
 
 use std::sync::Arc;
 
@@ -45,7 +45,7 @@ fn a_log_needs_the_snapshot_before_its_first_entry() {
     assert_eq!(needed(&content), None, "it has a vote but no entry");
     content.begins_after = Some(at(20, 3));
     assert_eq!(needed(&content), Some((20, false)));
-    // Segments were cut, and the last one has only a header.
+    // The segments with entries were truncated, and the last segment has only a header.
     (content.begins_after, content.hard_state.commit) = (None, 30);
     assert_eq!(needed(&content), Some((30, true)));
     assert!(!content.is_complete());
@@ -83,7 +83,8 @@ fn a_log_without_the_snapshots_entry_is_replaced() {
     }
 }
 
-/// The snapshot has the same ids but another history. It is from a copy that continued on its own.
+/// A snapshot can have the same IDs but a different history, if it comes from a copy of the cluster that continued
+/// independently.
 #[test]
 fn a_snapshot_that_contradicts_committed_entries_is_refused() {
     for (begin, snapshot) in [(None, at(11, 4)), (Some(at(9, 3)), at(9, 2))] {
@@ -101,8 +102,8 @@ fn member(id: u64, is_learner: bool) -> Member {
     Member { id, peer_ur_ls, is_learner, ..Member::default() }
 }
 
-/// All entries of the log count, including its membership changes. The removals of the other members are one record
-/// with a new term.
+/// All entries in the log count as committed, including membership changes. The removals of the other members are one
+/// WAL record in a new term.
 #[test]
 fn a_forced_new_cluster_keeps_the_log() {
     for (is_learner, expected) in [(false, 2), (true, 3)] {
@@ -120,7 +121,7 @@ fn a_forced_new_cluster_keeps_the_log() {
         assert_eq!((again.hard_state, again.entries.len()), (content.hard_state, content.entries.len()));
         assert_eq!(again.entries[..4], before.entries[..4]);
         assert!(again.entries[5..].iter().all(|entry| (entry.term, entry.kind) == (6, CHANGE)));
-        // Until the store has applied the removals, each start finds them in the log.
+        // Until the store has applied the removals, every startup finds them in the WAL.
         let removed =
             |applied, members| removed_after(&content, LogIndex(applied), members).expect("valid entries");
         assert_eq!(removed(11, &members), BTreeSet::from([MemberId(2), MemberId(4)]));

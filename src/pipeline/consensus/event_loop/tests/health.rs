@@ -1,4 +1,4 @@
-//! Three loops whose clock is turned by hand, some of them with a full disk.
+//! Tests the health rules on a cluster of three loops with a manual clock, some of which have a full disk.
 
 use parking_lot::Mutex;
 
@@ -25,14 +25,14 @@ struct TestCluster {
     loops: Vec<(Loop, LoopParts)>,
     wire: Wire,
     now: Instant,
-    /// The id of a member whose messages are lost.
+    /// The ID of a member whose incoming and outgoing messages are dropped, or 0.
     isolated: u64,
-    /// Whether the `apply` of member 1 waits.
+    /// Whether `apply` is blocked on member 1.
     apply_waits: bool,
 }
 
 impl TestCluster {
-    /// Member 1 leads.
+    /// Creates a cluster of three members, with member 1 as the leader.
     fn new() -> Self {
         let members = Membership::new((1..=3).map(|id| pb::Member { id, ..pb::Member::default() }).collect());
         let (wire, options) = (Wire::default(), WalOptions { segment_bytes: 4096 });
@@ -69,7 +69,7 @@ impl TestCluster {
         }
     }
 
-    /// The leaders that member 2 knows during these ticks.
+    /// Runs `ticks` ticks, and returns the successive leaders that member 2 sees.
     fn leaders_during(&mut self, ticks: usize) -> Vec<u64> {
         let mut leaders = Vec::new();
         for _ in 0..ticks {
@@ -84,7 +84,7 @@ impl TestCluster {
         leaders
     }
 
-    /// The members that are sick when the present state has lasted for a while.
+    /// Runs 60 ticks, and returns the members that are then unhealthy.
     fn unhealthy_members(&mut self) -> Vec<u64> {
         self.leaders_during(60);
         (1..=3).filter(|id| self.member(*id).progress.health.is_unhealthy()).collect()
@@ -94,7 +94,7 @@ impl TestCluster {
         ids.iter().for_each(|id| self.member(*id).progress.set_disk_full(true));
     }
 
-    /// Proposes through member 2. Returns the error, if there is one at once.
+    /// Proposes a put through member 2. Returns the error if the proposal fails without a tick passing.
     fn propose(&mut self) -> Option<ConsensusError> {
         let mut receiver = self.submit();
         self.deliver();
@@ -233,7 +233,8 @@ fn writes_that_waited_for_a_transfer_fail_if_a_disk_has_filled() {
     assert_eq!(receiver.try_recv(), Ok(Err(ConsensusError::NoSpace)));
 }
 
-/// The leader's store always works. In each 20 ticks, its `apply` waits for some, and the others' stores work for some.
+/// The leader's store is always busy. Out of every 20 ticks, the leader's `apply` is blocked for `waits`, and the
+/// followers' stores are busy for `followers_busy`.
 #[test]
 fn a_slow_store_transfers_leadership_but_high_load_does_not() {
     for (waits, followers_busy, transfers) in [(19, 2, true), (19, 20, false), (19, 7, false), (8, 0, false)]

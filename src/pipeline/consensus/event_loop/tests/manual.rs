@@ -1,4 +1,4 @@
-//! Takes the place of `shell` for the simulation of clusters, which decides itself when a loop has its next turn.
+//! Replaces the async `driver` in cluster simulations, which decide when each loop runs its next iteration.
 
 use std::sync::LazyLock;
 
@@ -7,7 +7,8 @@ use bytes::Bytes;
 use super::super::kept_log::{KeptLogRule, StartRead};
 use super::super::*;
 
-/// More than `apply` may have to do before the loop holds back further entries. Nobody reads these pages.
+/// A payload large enough that `apply` counts as behind, which makes the loop hold back further entries. Its memory is
+/// never read.
 static HUGE_ENTRY: LazyLock<Bytes> = LazyLock::new(|| vec![0; 65 << 20].into());
 
 impl Loop {
@@ -15,7 +16,7 @@ impl Loop {
         self.start().map(|()| true)
     }
 
-    /// Takes the events and runs one turn. Returns `false` after a clean stop.
+    /// Dequeues the events and runs one iteration. Returns `false` after a clean shutdown.
     pub(crate) fn iterate_manually(&mut self) -> Result<bool, Error> {
         match self.dequeued.is_empty() {
             true => self.events.take_now(&mut self.dequeued),
@@ -32,7 +33,7 @@ impl Loop {
         !self.dequeued.is_empty() || !self.events.is_empty()
     }
 
-    /// When the next turn is due without an event.
+    /// Returns when the next iteration is due if no event arrives.
     pub(crate) fn next_iteration_at(&self) -> Instant {
         self.wake_at()
     }
@@ -41,7 +42,7 @@ impl Loop {
         &mut self.node
     }
 
-    /// The names of the queues and counters that are not empty. An idle, healthy member has none.
+    /// Returns the names of the queues and counters that are not empty. An idle, healthy member has none.
     pub(crate) fn pending_work(&self) -> Vec<&'static str> {
         let progress = &self.progress;
         let items = [
@@ -61,7 +62,7 @@ impl Loop {
         self.log_reader = LogReader::new(start);
     }
 
-    /// The limits of a server are far above all that a simulation writes.
+    /// Overrides the WAL retention limit, because the production limit is far above what a simulation writes.
     pub(crate) fn limit_kept_log(&mut self, min_bytes: u64, serves_absent_members: bool) {
         self.kept_log = KeptLogRule { min_bytes, serves_absent_members };
     }

@@ -1,9 +1,9 @@
-//! Members with different histories, because one of them lost what it had acknowledged.
+//! Tests members whose histories differ because one of them lost entries that it had acknowledged.
 
 use super::super::disputes::DISPUTE_TIMEOUTS;
 use super::*;
 
-/// Entry `index` of term 2. A proposer uses each sequence `number` only once.
+/// Builds entry `index` of term 2. `number` stands in for the sequence number, which a proposer never reuses.
 fn proposed(index: u64, number: u8) -> Entry {
     Entry { index, term: 2, data: vec![number; 100].into(), ..Entry::default() }
 }
@@ -18,7 +18,8 @@ fn follower(disk: &MemoryDisk) -> Node {
     node
 }
 
-/// The entry at which the node stops, because the message contradicts its log and no other leader is elected.
+/// Delivers `message`, lets the wait for another leader expire, and delivers it again. Returns the contradicting
+/// entry's index if the node then stops with `OtherHistory`.
 fn contradicted(node: &mut Node, message: Message) -> Option<u64> {
     node.receive(message.clone()).expect("the node waits for another leader");
     (0..DISPUTE_TIMEOUTS * ELECTION_TICKS).for_each(|_| node.tick());
@@ -68,7 +69,8 @@ fn a_leader_with_another_history_is_replaced() {
     assert_eq!(contradicted(&mut node, other_history), None);
 }
 
-/// Both logs end with entry 5 of term 2, so the leader has no entries to send.
+/// The leader's and the follower's logs both end with entry 5 of term 2, so only the probe's checksum can reveal a
+/// difference.
 #[test]
 fn probes_reveal_different_entries_with_the_same_term() {
     let disk = MemoryDisk::default();

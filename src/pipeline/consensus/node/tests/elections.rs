@@ -1,4 +1,4 @@
-//! Transfers of leadership, and elections before the election timeout.
+//! Tests leadership transfers, and elections that start before the election timeout.
 
 use super::*;
 
@@ -6,8 +6,8 @@ fn kinds(sent: &[Message]) -> Vec<(MessageType, u64)> {
     sent.iter().map(|message| (message.get_msg_type(), message.to)).collect()
 }
 
-/// Prevents this bug: the successor ignored the request to campaign, because it had a membership change to apply. The
-/// request was not repeated.
+/// Regression test: the successor ignored `MsgTimeoutNow`, because it had a membership change to apply, and the leader
+/// did not repeat the message.
 #[test]
 fn timeout_now_is_repeated_until_the_transfer_ends() {
     let disk = MemoryDisk::default();

@@ -1,4 +1,4 @@
-//! A member that lags gets its entries from the disk.
+//! Tests that a lagging member catches up from retained WAL segments.
 
 use super::*;
 
@@ -17,7 +17,7 @@ fn leader_with_an_absent_member(disk: &MemoryDisk, limit: KeptLogLimit) -> Node 
     leader
 }
 
-/// Member 3 answers a heartbeat. Returns what it is sent at once.
+/// Delivers a heartbeat response from member 3. Returns the messages that the leader sends immediately.
 fn reconnect(leader: &mut Node) -> Vec<Message> {
     let mut response = message(MessageType::MsgHeartbeatResponse);
     response.from = 3;
@@ -85,7 +85,7 @@ fn followers_retain_the_entries_that_the_leader_specifies() {
     let needed = run(&mut leader).into_iter().find(is_heartbeat).expect("a tick sends heartbeats").index;
     assert_eq!(needed, 2);
 
-    // A leader of an earlier release sends 0.
+    // A leader of an earlier release sends 0 as the oldest needed index, so the follower retains nothing.
     for (needed, first_kept) in [(needed, 3), (0, LAST + 1)] {
         let options = WalOptions { segment_bytes: 4096 };
         let mut follower = node_of(&MemoryDisk::default(), Membership::new(voters(3)), options);

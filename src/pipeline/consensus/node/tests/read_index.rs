@@ -14,7 +14,8 @@ fn sender_and_leader_can_be_a_quorum() {
     assert_eq!(response.entries[0].data, [7; 24].as_slice());
 }
 
-/// The request may come from a member that followed another leader.
+/// A ReadIndex request from another term does not confirm this leader, because its sender may have followed a different
+/// one.
 #[test]
 fn a_request_from_another_term_needs_a_round() {
     let disk = MemoryDisk::default();
@@ -26,7 +27,8 @@ fn a_request_from_another_term_needs_a_round() {
     assert_eq!(sent(&mut leader), (Vec::new(), 1));
 }
 
-/// A leader's round first asks only as many voters as it needs. It asks the others when these do not respond.
+/// A leader's ReadIndex round first contacts only enough voters for a quorum, and contacts all voters if those do not
+/// respond.
 #[test]
 fn the_most_recently_active_voters_are_contacted_first() {
     for (voters, first_contacted) in [(3, vec![2]), (5, vec![2, 5])] {

@@ -1,4 +1,4 @@
-//! What a leader reserves, queues and resends while the cluster is degraded.
+//! Tests what a leader reserves, queues and resends while its followers are degraded or unreachable.
 
 use super::*;
 use crate::pipeline::consensus::health::DiskHealth;
@@ -23,7 +23,8 @@ impl Node {
     }
 }
 
-/// A follower responds to a heartbeat. Returns the messages that the leader sends then.
+/// Delivers a heartbeat response in which follower `from` reports its disk health. Returns the messages that the leader
+/// then sends.
 fn report(leader: &mut Node, from: u64, disk_health: DiskHealth) -> Vec<Message> {
     let mut response = Message { from, ..message(MessageType::MsgHeartbeatResponse) };
     FollowerReport { disk_health, disks: Default::default(), avoids_leading: false }.add_to(&mut response);
@@ -39,8 +40,8 @@ fn leader_with_a_stalled_follower() -> Node {
     leader
 }
 
-/// Runs 400 ticks, in which members 2 and 3 report this fitness. Returns the ticks between the last two attempts to send
-/// entries to member 3.
+/// Runs 400 ticks, in which members 2 and 3 report the given disk health. Returns the ticks between the last two
+/// attempts to send entries to member 3.
 fn last_pause(leader: &mut Node, of_2: DiskHealth, of_3: DiskHealth) -> usize {
     let attempts: Vec<_> = (0..400)
         .filter(|_| {
@@ -118,7 +119,8 @@ fn writes_stop_before_they_use_up_the_reserve_of_a_full_follower() {
     assert!(!leader.followers_with_space_lag(), "member 2 was only slow");
 }
 
-/// In a single step, they would need a segment of their total size, and each would create a larger spare segment.
+/// If all queued proposals were written in one step, they would need a segment of their total size, and each
+/// reservation would create a larger spare segment.
 #[test]
 fn proposals_that_waited_for_a_leader_are_written_in_several_steps() {
     let mut node = node_of(&MemoryDisk::default(), Membership::new(voters(3)), WalOptions::default());

@@ -1,8 +1,8 @@
-//! The responses that a follower leaves out.
+//! Tests which append responses a follower omits.
 
 use super::*;
 
-/// The indexes that the node accepts after an append without entries.
+/// Delivers an append without entries, and returns the indexes that the node acknowledges.
 fn accepted(node: &mut Node, (index, log_term): (u64, u64), commit: u64) -> Vec<u64> {
     node.receive(Message { index, log_term, commit, ..append(Vec::new()) }).expect("accepted");
     run(node).iter().filter(|response| !response.reject).map(|response| response.index).collect()
@@ -15,7 +15,7 @@ fn a_new_commit_index_alone_gets_no_response() {
     assert_eq!(run(&mut node).len(), 1);
     assert_eq!(accepted(&mut node, (3, 2), 2), [0; 0]);
     assert_eq!(node.committed().index, LogIndex(2));
-    // The leader has lost the first response, and asks again.
+    // The leader repeats the append, as if it had lost the first response.
     assert_eq!(accepted(&mut node, (3, 2), 2), [3]);
 }
 

@@ -1,4 +1,4 @@
-//! A standby whose leader has, or seems to have, fewer committed entries.
+//! Tests a standby whose leader has, or appears to have, fewer committed entries than the standby.
 
 use super::super::disputes::DISPUTE_TIMEOUTS;
 use super::*;
@@ -8,7 +8,7 @@ use crate::pipeline::consensus::ReadReply;
 const COMMITTED: u64 = 9;
 const TIMEOUT_TICKS: usize = DISPUTE_TIMEOUTS * ELECTION_TICKS;
 
-/// A member with `--standby` and the voter 2, from which it has committed entries of term 2.
+/// Creates a member with `--standby` that has received and committed entries of term 2 from voter 2.
 fn standby_node(is_learner: bool) -> Node {
     let mut members = voters(2);
     members[0].is_learner = is_learner;
@@ -39,7 +39,7 @@ fn request_read(node: &mut Node, term: u64) -> Option<Message> {
     run(node).into_iter().find(|sent| sent.get_msg_type() == MessageType::MsgReadIndex)
 }
 
-/// Returns whether the response ends the round.
+/// Responds to a ReadIndex request with `index`, and returns whether that completes the round.
 fn respond(node: &mut Node, request: Message, index: u64) -> bool {
     let (term, entries) = (node.term().0, request.entries);
     node.receive(Message { term, index, entries, ..message(MessageType::MsgReadIndexResp) })
@@ -47,7 +47,7 @@ fn respond(node: &mut Node, request: Message, index: u64) -> bool {
     !node.take_granted().is_empty()
 }
 
-/// Responds to all requests during these ticks. Returns whether any round has ended.
+/// Runs `ticks` ticks, responding to each ReadIndex request with `index`. Returns whether any round completed.
 fn respond_for(node: &mut Node, ticks: usize, term: u64, index: u64) -> bool {
     (0..ticks)
         .filter(|_| request_read(node, term).is_some_and(|request| respond(node, request, index)))
