@@ -1,4 +1,5 @@
-//! The four stages of a write: `consensus`, `apply`, then `persist` and `watch`. `state` has their data.
+//! The four stages of a write: `consensus`, then `apply`, then `persist` and `watch`. The data that they operate on is
+//! defined in `state`.
 
 pub mod apply;
 pub mod consensus;

@@ -1,17 +1,19 @@
-//! The replicated state, which is the same on every member: the key space and the small tables.
+//! The replicated state, which is the same on every member: the key space, and small tables for leases, alarms, members
+//! and users.
 //!
 //! # Add a replicated table
 //!
-//! Follow `src/state/alarm.rs`. The compiler finds most places that need a change.
+//! Use `src/state/alarm.rs` as a model. The compiler finds most of the code that must change.
 //!
-//! 1. `proto/log.proto`: a message, and a field with the next number in `Command`.
-//! 2. `src/storage.rs`: a variant of `Table`. It gets the next number in `src/storage/store/tables.rs` and the last place
-//!    in `TABLES` of `src/state/snapshot/format.rs`. `src/tools/inspect.rs` prints it. To be backed up, it joins `TABLES`
-//!    of `src/backup/records.rs`.
-//! 3. `src/state/NAME.rs`: the table with `recover`, `rows` and `replace`. Add the module to this file.
-//! 4. This file: a field of `Tables`. `needed_release` returns the release that the data requires.
-//! 5. `src/state/command.rs`: name, `allowed_when_full`, `Outcome`. `src/pipeline/apply.rs`: the command.
-//! 6. `src/tests/model`: the command in `programs.rs` and `naive.rs`, a comparison in `state_machine.rs`.
+//! 1. `proto/log.proto`: add a message, and a field with the next number in `Command`.
+//! 2. `src/storage.rs`: add a variant of `Table`. Give it the next number in `src/storage/store/tables.rs`, append it
+//!    to `TABLES` in `src/state/snapshot/format.rs`, and print it in `src/tools/inspect.rs`. To back it up, add it to
+//!    `TABLES` in `src/backup/records.rs`.
+//! 3. `src/state/NAME.rs`: implement the table with `recover`, `rows` and `replace`. Declare the module in this file.
+//! 4. This file: add a field to `Tables`, and make `needed_release` return the release that the data requires.
+//! 5. `src/state/command.rs`: extend `name`, `allowed_when_full` and `Outcome`. Execute the command in
+//!    `src/pipeline/apply.rs`.
+//! 6. `src/tests/model`: add the command to `programs.rs` and `naive.rs`, and a comparison to `state_machine.rs`.
 //!
 //! Check: `cargo test --lib -- model::state_machine model::transfer`.
 
@@ -35,7 +37,7 @@ use crate::state::members::{Members, Membership};
 use crate::state::mvcc::{Error, Keyspace, LeasedKeys, RecoveredIndex, RecoveredKeyspace};
 use crate::storage::{self, Store, TableWrite};
 
-/// The small tables. Only `apply` changes them. Cheap to clone; all clones share one state.
+/// All replicated state except the key space. Only `apply` changes it. Cheap to clone; all clones share one state.
 #[derive(Clone)]
 pub struct Tables {
     pub leases: Leases,
@@ -44,14 +46,14 @@ pub struct Tables {
     pub auth: Auth,
 }
 
-/// The data that is equal on all members after the same entry.
+/// The data that is identical on all members that have applied the same entry.
 pub struct ReplicatedState {
     pub keyspace: Keyspace,
     pub tables: Tables,
 }
 
 impl Tables {
-    /// The tables of a new cluster with these members.
+    /// Creates the tables of a new cluster with the given members.
     pub fn new(members: Membership) -> Self {
         Self {
             leases: Leases::default(),
@@ -61,13 +63,13 @@ impl Tables {
         }
     }
 
-    /// All rows except those of the members, which a snapshot has separately.
+    /// Returns the rows of all tables except the member table, which a snapshot stores separately.
     pub fn rows(&self) -> Vec<TableWrite> {
         [self.leases.rows(), self.alarms.rows(), self.auth.rows()].concat()
     }
 
-    /// The rows that have changed since the last call. Rows of alarms are not included: `Alarms` returns them with each
-    /// change.
+    /// Returns the rows that have changed since the last call. Alarm rows are not included, because `Alarms` returns
+    /// them directly from each change.
     pub fn take_rows(&self) -> Vec<TableWrite> {
         let mut rows = self.leases.take_rows();
         rows.append(&mut self.members.take_rows());
@@ -75,7 +77,7 @@ impl Tables {
         rows
     }
 
-    /// The earliest release that supports everything in the tables.
+    /// Returns the earliest Decklog release that supports everything in the tables.
     pub fn needed_release(&self) -> u32 {
         let members = self.members.now();
         if members.wanted_size().is_some() {
@@ -87,13 +89,15 @@ impl Tables {
         if self.auth.now().is_used() || members.downgrade().is_some() { RELEASE_OF_USERS } else { 0 }
     }
 
-    /// Begins the sums that members compare. The tables were loaded as of this entry.
+    /// Initializes the checksums of leases and users that members compare with each other. `index` is the last entry
+    /// that the loaded tables include.
     pub(crate) fn start_checksums(&self, index: LogIndex) {
         self.leases.start_checksums(index);
         self.auth.start_checksums(index);
     }
 
-    /// Replaces all tables by those of a received snapshot, which the store already has.
+    /// Replaces all tables with those of a received snapshot. Produces no changed rows, because the snapshot's store
+    /// already has them.
     pub fn replace(&self, other: &Self) {
         self.leases.replace(&other.leases);
         self.alarms.replace(&other.alarms);
@@ -106,16 +110,17 @@ impl ReplicatedState {
     /// Loads the state from a store. Also returns whether there is an unfinished compaction.
     ///
     /// # Errors
-    /// Disk errors and damaged data.
+    /// A disk error, or corrupt data.
     pub fn recover(store: Arc<dyn Store>) -> Result<(Self, bool), Error> {
         let recovered = Keyspace::recover(store.clone())?;
         Ok(Self::with_tables(recovered, &*store)?)
     }
 
-    /// Same as `recover`, for a key space that is already recovered.
+    /// Loads the tables from `store`, and combines them with an already recovered key space. Also returns whether there
+    /// is an unfinished compaction.
     ///
     /// # Errors
-    /// Disk errors and damaged data.
+    /// A disk error, or corrupt data.
     pub fn with_tables(
         recovered: RecoveredKeyspace,
         store: &dyn Store,
@@ -125,7 +130,8 @@ impl ReplicatedState {
         Self::from_index(RecoveredIndex { keyspace, leased_keys, compaction_is_open }, store)
     }
 
-    /// See `with_tables`.
+    /// Loads the tables from `store`, and combines them with a recovered key index. Also returns whether there is an
+    /// unfinished compaction.
     pub(crate) fn from_index(
         index: RecoveredIndex,
         store: &dyn Store,

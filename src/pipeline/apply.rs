@@ -1,6 +1,9 @@
-//! The state machine. It applies log entries and returns the outcomes of their commands. It is the only writer of the
-//! key space, leases, alarms, users and members. It is synchronous, and the result depends only on the state and the
-//! entry.
+//! The replicated state machine, which applies raft log entries and returns the outcomes of their commands. It is the
+//! only writer of the key space, leases, alarms, users and members. It is synchronous and deterministic: the result
+//! depends only on the state and the entry.
+//!
+//! Applied changes stay private until they are *published*, which makes them visible to readers and passes them on to
+//! the store and the watchers.
 
 mod effects;
 mod etcd;
@@ -28,10 +31,10 @@ use etcd::EtcdRules;
 pub(crate) use etcd::EtcdSettings;
 pub(crate) use observer::{CommandObserver, Unobserved};
 
-/// Leaves of the index that are pruned after each batch during a compaction.
+/// The number of leaves of the key index that each `prune` call processes during a compaction.
 const PRUNED_LEAVES_PER_BATCH: usize = 64;
 
-/// An error that must stop the process. A member that skips an entry diverges from the others.
+/// An error that must stop the process, because a member that skipped the entry would diverge from its peers.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error(transparent)]
@@ -40,8 +43,8 @@ pub enum Error {
     Entry(#[from] command::UndecodableEntry),
 }
 
-/// The reason why a command had no effect. A rejection is the same on every member. A fatal error concerns only this
-/// one.
+/// The reason why a command had no effect. A rejection is the same on every member, while a fatal error is local to
+/// this member.
 enum Failure {
     Rejected(Rejection),
     Fatal(mvcc::Error),
@@ -63,46 +66,49 @@ impl From<mvcc::Error> for Failure {
     }
 }
 
-/// Whether a client of this member waits for the outcomes of an entry.
+/// Whether a client of this member is waiting for the outcomes of an entry. If none is, responses are built without
+/// reading key-value pairs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Caller {
     Waiting,
     Absent,
 }
 
-/// The effects of the entries since the last publication.
+/// The effects of the entries that were applied since the last `publish` call.
 #[derive(Debug, Default)]
 pub struct Published {
     pub revision: Revision,
-    /// For the store.
+    /// The changes and table rows to write to the store.
     pub store_batch: StoreBatch,
-    /// For watchers.
+    /// The changes to deliver to watchers.
     pub changes: Vec<Change>,
-    /// The revision of a new compaction.
+    /// The compaction revision, if one of the entries was a compaction.
     pub compacted: Option<Revision>,
-    /// The operations in the commands, for the metrics.
+    /// Counts of the key-value operations in the commands, for the metrics.
     pub operations: Operations,
 }
 
-/// The state machine.
+/// The state machine: applies committed raft log entries to the replicated state.
 pub struct Applier {
     keyspace: Keyspace,
     tables: Tables,
     position: LogPosition,
-    /// Changed rows that are not published yet, and that their tables no longer have.
+    /// Changed table rows that the next `publish` passes to the store, and that the tables themselves do not track:
+    /// rows of alarms, and rows already taken from a table.
     rows: Vec<TableWrite>,
-    /// The earliest release that supports everything in the state.
+    /// The earliest Decklog release that supports everything in the state.
     needed_release: u32,
     compacted: Option<Revision>,
-    /// Of the entry that is being applied.
+    /// Whether a client is waiting for the entry that is being applied.
     caller: Caller,
-    /// Only with a backup.
+    /// The effects recorded for the continuous backup or the audit log. `None` until `start_recording_effects` is
+    /// called.
     effects: Option<AppliedEffects>,
     etcd: EtcdRules,
 }
 
 impl Applier {
-    /// `position` is the last entry that the recovered state includes.
+    /// Creates the state machine from recovered state. `position` is the last entry that the state includes.
     pub fn new(state: ReplicatedState, position: LogPosition) -> Self {
         let ReplicatedState { keyspace, tables } = state;
         tables.start_checksums(position.index);
@@ -120,16 +126,16 @@ impl Applier {
         }
     }
 
-    /// The newest entry applied.
+    /// Returns the position of the last applied entry.
     pub fn position(&self) -> LogPosition {
         self.position
     }
 
     /// Applies one entry, and returns the outcomes in the order of its commands. An entry at or below the current
-    /// position is skipped. `applied` is called for each command with its name and result.
+    /// position is skipped. `on_result` is called for each command with its name and result.
     ///
     /// # Errors
-    /// The process must stop.
+    /// The entry cannot be decoded or applied, or the store has failed. The process must then stop.
     pub fn apply(
         &mut self,
         position: LogPosition,
@@ -139,7 +145,8 @@ impl Applier {
         self.apply_observed(position, data, on_result)
     }
 
-    /// Like `apply`, with an observer that also sees the commands.
+    /// Applies one entry and returns its outcomes, as `apply` does. `observer` sees each command before it runs, and
+    /// its result afterwards.
     pub(crate) fn apply_observed(
         &mut self,
         position: LogPosition,
@@ -187,7 +194,8 @@ impl Applier {
         Ok(())
     }
 
-    /// Gives the result of a command to the backup, the observer and `outcomes`.
+    /// Records a command's effects if recording is on, and passes its result to `observer` and `outcomes`. Returns an
+    /// error only if the failure is fatal.
     #[inline(always)]
     fn finish_command(
         &mut self,
@@ -207,9 +215,9 @@ impl Applier {
         Ok(())
     }
 
-    /// Like `apply_observed`, for an entry of another member, or of an earlier start. It has the same checks and effects,
-    /// but nothing is read for the outcomes. So an answer that is too large for the memory cannot stop every member at
-    /// every start.
+    /// Applies an entry for which no client is waiting, such as one proposed by another member or before a restart. The
+    /// checks and effects are those of `apply_observed`, but no key-value pairs are read for the responses. Otherwise,
+    /// a response too large for memory could crash every member, and again at every restart.
     pub(crate) fn apply_without_caller(
         &mut self,
         position: LogPosition,
@@ -222,19 +230,19 @@ impl Applier {
         outcomes.map(drop)
     }
 
-    /// Prunes a slice of the index, then shows the applied changes to readers at once. Returns the changes for the
-    /// store and the watchers.
+    /// Prunes part of the key index, and then makes all applied changes visible to readers atomically. Returns the
+    /// changes for the store and the watchers.
     pub fn publish(&mut self) -> Published {
         self.prune();
         self.publish_unpruned()
     }
 
-    /// Prunes a slice of the index for the newest compaction, if needed.
+    /// Removes compacted revisions from the next part of the key index, if a compaction is in progress.
     pub fn prune(&mut self) {
         self.keyspace.prune(PRUNED_LEAVES_PER_BATCH);
     }
 
-    /// Same as `publish`, for a caller that calls `prune` itself.
+    /// Makes all applied changes visible to readers and returns them, but leaves calling `prune` to the caller.
     pub fn publish_unpruned(&mut self) -> Published {
         let publication = self.keyspace.publish();
         self.record_changes(&publication.stored);
@@ -250,8 +258,8 @@ impl Applier {
         }
     }
 
-    /// A snapshot source with the whole state at the newest entry. Compactions leave its data in place until the time
-    /// `until`.
+    /// Returns a snapshot source with the complete state at the last applied entry. Compactions preserve the snapshot's
+    /// data until the deadline `until`.
     ///
     /// # Panics
     /// When there are unpublished changes.
@@ -262,18 +270,18 @@ impl Applier {
         SnapshotSource::new(self.position, self.keyspace.pinned_snapshot(until), members, rows, bytes)
     }
 
-    /// The earliest release that supports everything in the state.
+    /// Returns the earliest Decklog release that supports everything in the state.
     pub fn needed_release(&self) -> u32 {
         self.needed_release
     }
 
-    /// Bytes of the stored revisions.
+    /// Returns the size of all stored revisions, in bytes.
     pub fn bytes_in_use(&self) -> u64 {
         self.keyspace.reader().sizes().in_use
     }
 
-    /// Replaces the whole state by a received snapshot. Returns what the thread of the store needs for the new store.
-    /// All handles to the key space, leases, alarms, users and members see the new state from here on.
+    /// Replaces the complete state with a received snapshot. All existing handles to the key space, leases, alarms,
+    /// users and members then see the new state. Returns what the store thread needs to switch to the snapshot's store.
     ///
     /// # Panics
     /// When there are unpublished changes, or the snapshot is not newer.
@@ -291,23 +299,24 @@ impl Applier {
         store_swap
     }
 
-    /// About the number of rows that the next publication gives to the store. Only those of leases can be many. With a
-    /// backup or an audit log, they leave their table after each command.
+    /// Returns the approximate number of table rows that the next `publish` passes to the store. Only lease rows can be
+    /// numerous. With a backup or an audit log, rows move from their table to `self.rows` after each command, so both
+    /// are counted.
     pub(crate) fn changed_row_count(&self) -> usize {
         self.rows.len() + self.tables.leases.changed_row_count()
     }
 
-    /// The revision that readers see.
+    /// Returns the revision that readers see.
     pub fn revision(&self) -> Revision {
         self.keyspace.revision()
     }
 
-    /// Whether the index is still being pruned. Then `publish` has work to do even without new entries.
+    /// Returns whether the key index is still being pruned. If so, `publish` has work to do even without new entries.
     pub fn is_pruning(&self) -> bool {
         self.keyspace.is_pruning()
     }
 
-    /// The entry that is being applied.
+    /// Returns the index of the entry that is being applied.
     fn current_entry(&self) -> LogIndex {
         LogIndex(self.position.index.0 + 1)
     }
@@ -318,7 +327,8 @@ impl Applier {
             return Err(Rejection::UnknownCommand.into());
         };
         self.check_alarms(&kind)?;
-        // Commands that are bound to a term come from the leader itself and have no user.
+        // A command with `only_in_term` comes from the leader itself, so it has no user whose permissions could be
+        // checked.
         if self.tables.auth.is_enabled() && only_in_term == 0 {
             let identity = requester.map(|by| Identity { user: by.user, revision: by.auth_revision });
             let identity = identity.unwrap_or_default();
@@ -328,7 +338,7 @@ impl Applier {
         self.execute(kind)
     }
 
-    /// Executes a command that alarms and permissions allow.
+    /// Executes a command that has passed the alarm and permission checks.
     #[inline(always)]
     fn execute(&mut self, kind: Kind) -> Result<Outcome, Failure> {
         match kind {
@@ -433,7 +443,7 @@ fn changes_data(kind: &Kind) -> bool {
     )
 }
 
-/// A header with only the revision. `rpc` adds the other fields.
+/// Returns a response header with only the revision set. `rpc` fills in the other fields.
 fn header(revision: Revision) -> pb::ResponseHeader {
     pb::ResponseHeader { revision: revision.0, ..pb::ResponseHeader::default() }
 }

@@ -1,6 +1,8 @@
-//! The stage after `apply`: it writes batches to the store and flushes them. Between batches, it runs compaction,
-//! cleaner and defragmentation in slices. Only this stage writes to the store. It acknowledges nothing, because the log
-//! has already made the entries durable.
+//! The pipeline stage after `apply`, which writes batches to the store and fsyncs them. No other stage writes to the
+//! store. It sends no acknowledgements to clients, because the WAL has already made the entries durable.
+//!
+//! Between batches, it runs compaction, defragmentation and the cleaner, which reclaims space in block files. This
+//! background work is divided into *slices*: short steps, so that a batch never waits long.
 
 mod background;
 mod defragmentation;
@@ -24,63 +26,68 @@ use crate::state::mvcc::{self, Compaction, Reader, StoreDigester, WriteBuffer};
 use crate::state::snapshot::StoreSwap;
 use crate::storage::{self, Store, StoreBatch};
 
-/// A slice does nothing while a reader completes its hash, and must then not be repeated at once.
+/// The shortest pause between compaction slices. A compaction slice returns immediately while a reader is completing
+/// the compaction's hash, so without a pause the thread would spin.
 const MIN_COMPACTION_PAUSE: Duration = Duration::from_millis(1);
-/// While clients write, a compaction pauses for this part of the time that its slice took, and leaves them the disk.
+/// While clients are writing, a compaction pauses after each slice for the slice's duration divided by this number, to
+/// leave disk time for the writes.
 const COMPACTION_PAUSE_DIVISOR: u32 = 4;
-/// After a batch, a compaction may take as long as the batch took, up to this time. With a single slice after each
-/// batch, it would fall ever further behind busy writers.
+/// After a batch, compaction may run for as long as the batch took to write, up to this limit. With only one slice per
+/// batch, it would fall further and further behind under heavy writes.
 const MAX_COMPACTION_BURST: Duration = Duration::from_millis(500);
-/// Clients count as writing for this time after a batch.
+/// Background work treats clients as actively writing for this long after a batch.
 const RECENT_WRITE_TIME: Duration = Duration::from_secs(1);
-/// The pause between two steps of the verification after a start. It is longer during writes, because both need the
-/// disk and the store's thread.
+/// The pause between steps that verify the store's values after startup. It is longer during writes, which compete for
+/// the disk and the store thread.
 const VERIFY_PAUSE: Duration = Duration::from_millis(10);
 const VERIFY_PAUSE_DURING_WRITES: Duration = Duration::from_millis(50);
-/// The interval at which a blocked compaction looks for its readers again.
+/// How often a blocked compaction checks whether readers have released their pins.
 const PIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// A compaction that is still blocked after this time is reported.
+/// A warning is logged at this interval while readers block a compaction.
 const LONG_COMPACTION_TIME: Duration = Duration::from_secs(60);
-/// Cached data that is not read for this time is evicted, at the latest after twice the time.
+/// The interval between cache evictions. Unread data is evicted after one to two intervals.
 const EVICTION_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// The pause between two steps of an eviction.
 const EVICTION_PAUSE: Duration = Duration::from_secs(1);
-/// A full disk counts as full until this much is free. The log frees and allocates segments of half this size.
+/// Once the disk is full, it counts as full until this much is free. The WAL frees and allocates segments of half this
+/// size.
 const FREE_BYTES_AFTER_FULL: u64 = 32 << 20;
-/// The pause before the next attempt on a full disk.
+/// The pause before retrying an operation that failed on a full disk.
 const FULL_DISK_PAUSE: Duration = Duration::from_millis(500);
-/// A batch that has waited this long for space is reported. Before that, a running compaction may still free some.
+/// An error is logged once a batch has waited this long for disk space. Until then, a running compaction may still free
+/// enough.
 const LONG_WAIT_FOR_SPACE: Duration = Duration::from_secs(5);
-/// An idle stage looks this often for damage that a reader has met.
+/// The longest time that the idle store thread sleeps before checking whether a reader has found corruption.
 const MAX_IDLE_TIME: Duration = Duration::from_secs(5);
 
-/// Intervals and limits of this stage.
+/// Intervals and limits for store writes and compaction.
 #[derive(Clone, Copy, Debug)]
 pub struct PersistOptions {
-    /// Batches are merged for this time, unless they grow large.
+    /// How long batches are merged before they are written, unless they grow large.
     pub batch_interval: Duration,
-    /// The same for small batches.
+    /// How long batches are merged before they are written while their total size is small.
     pub small_batch_interval: Duration,
-    /// Changes that one slice of a compaction examines, and the pause between slices.
+    /// The number of changes that one compaction slice examines.
     pub compaction_batch: usize,
+    /// The minimum pause between slices of background work.
     pub compaction_pause: Duration,
 }
 
-/// The metrics of this stage.
+/// Metrics for store writes, compaction and defragmentation.
 #[derive(Clone)]
 pub struct PersistMetrics {
     pub write_seconds: prometheus::Histogram,
-    /// Includes the write.
+    /// The time to write a batch and fsync it.
     pub flush_seconds: prometheus::Histogram,
     pub slice_milliseconds: prometheus::Histogram,
     pub compaction_milliseconds: prometheus::Histogram,
     pub compacted_keys: prometheus::IntCounter,
-    /// Unix time in seconds.
+    /// When the last compaction finished, in Unix seconds.
     pub last_compaction: prometheus::IntGauge,
     pub defragment_in_flight: prometheus::IntGauge,
 }
 
-/// An error that ends this stage. The process must stop.
+/// A fatal error of the store thread. The process must stop.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("store: {0}")]
@@ -89,54 +96,58 @@ pub enum Error {
     Compaction(#[from] mvcc::Error),
 }
 
-/// How the wait for disk space has ended.
+/// The result of a store write that may have had to wait for disk space.
 #[must_use]
 #[derive(PartialEq, Eq)]
 enum WriteOutcome {
     Written,
-    /// The process stops. Nothing later may be written, or the next start would not replay what is missing.
+    /// The process is shutting down, and the write was abandoned. No later batch may be written, because the next
+    /// startup would then not replay the missing entries.
     Stopping,
-    /// The store of a received snapshot will replace this one. It already contains these changes.
+    /// The write was abandoned because a received snapshot, which already contains the changes, will replace the store.
     Superseded,
 }
 
-/// The synchronous core of this stage. `run` drives it on the store's thread, and simulations call its steps
+/// The synchronous core of the persist stage. `run` drives it on the store thread, and simulations call its steps
 /// directly.
 pub struct Persist {
     store: Arc<dyn Store>,
     reader: Reader,
     write_buffer: WriteBuffer,
     progress: Arc<Progress>,
-    /// `None` while a received snapshot is about to replace the store.
+    /// Computes checksums of written changes for later compactions. `None` while a received snapshot is about to
+    /// replace the store.
     digester: Option<StoreDigester>,
-    /// When to verify more of the values that the start did not read, if there are any.
+    /// When to verify more of the values that startup did not read. `None` once none are left.
     next_verification: Option<Instant>,
     scrub: Scrub,
     compaction: Option<Compaction>,
-    /// The newest compaction, while an earlier one runs. If it replaced that one, slow compactions would never end.
+    /// The newest requested compaction, which waits for the running one. If it replaced the running one, slow
+    /// compactions would never finish.
     next_compaction: Option<Revision>,
     compaction_start: Instant,
-    /// When a blocked compaction was last reported.
+    /// When the last warning about a blocked compaction was logged.
     last_blocked_warning: Instant,
-    /// The revision of the last sweep.
+    /// The revision of the last sweep, which is a compaction that removed every dropped change from the store.
     swept_through: watch::Sender<Revision>,
     leftovers: Option<sweeps::Leftovers>,
-    /// The current compaction only completes an earlier one, after a startup or a partial compaction.
+    /// Whether the current compaction only completes an earlier one, which was partial or interrupted by a restart.
     is_resumed: bool,
-    /// With this many bytes in use, every compaction is a sweep.
+    /// Once the store has this many bytes in use, no compaction is partial.
     sweep_threshold_bytes: u64,
+    /// The callers that wait for the running defragmentation.
     defrag_callers: Vec<DefragmentReply>,
-    /// Callers whose defragmentation has not begun, each with the revision that was compacted when it asked.
+    /// Callers whose defragmentation has not started, each with the compacted revision at the time of its request.
     queued_defrags: Vec<(Revision, DefragmentReply)>,
-    /// The pause before the next slice of the work between batches.
+    /// The pause before the next slice of background work.
     slice_pause: Duration,
-    /// The cleaner may have more to do.
+    /// Whether the cleaner may have more block file space to reclaim.
     is_cleaning: bool,
     last_write: Option<Instant>,
     metrics: PersistMetrics,
 }
 
-/// The inputs of this stage.
+/// The dependencies of `Persist::new`.
 pub struct PersistParts {
     pub store: Arc<dyn Store>,
     pub reader: Reader,
@@ -146,7 +157,8 @@ pub struct PersistParts {
 }
 
 impl Persist {
-    /// With `compaction_is_open`, the stage resumes a compaction that a crash has interrupted.
+    /// Creates the stage, and a receiver for the revision up to which compacted changes are fully removed. With
+    /// `compaction_is_open`, the stage resumes a compaction that did not finish before the restart.
     pub fn new(parts: PersistParts, compaction_is_open: bool) -> (Self, watch::Receiver<Revision>) {
         let PersistParts { store, reader, write_buffer, progress, metrics } = parts;
         let compaction = compaction_is_open.then(|| Compaction::begin(&reader));
@@ -180,7 +192,7 @@ impl Persist {
         (this, removed)
     }
 
-    /// Writes and flushes one batch. After `Full`, the call can be repeated.
+    /// Writes and fsyncs one batch. After `Full`, the call can be retried.
     ///
     /// # Errors
     /// I/O errors.
@@ -192,13 +204,14 @@ impl Persist {
                 self.store.write(batch)?;
                 timer.observe_duration();
             }
-            // An earlier flush without space may have lost the batch.
+            // An earlier fsync that failed on a full disk may have lost the batch, so loop until it is durable.
             let flushed = self.store.flush()?;
             if flushed.index >= batch.applied.index {
                 break flushed;
             }
         };
-        // Only after the flush: without space, a flush can drop the batch from the store again.
+        // Trim the write buffer only after the fsync. On a full disk, a failed fsync can drop the batch from the store,
+        // and readers would then find its changes nowhere.
         if let Some(last) = batch.changes.last() {
             self.write_buffer.remove_written(last.at);
         }
@@ -209,8 +222,9 @@ impl Persist {
         Ok(())
     }
 
-    /// Starts to remove the revisions that the compaction at `revision` dropped. The batch of that compaction is in
-    /// the store. If a newer compaction is already published, nothing is removed until its batch is written, too.
+    /// Starts removing the changes that the compaction at `revision` dropped. The batch with that compaction must be in
+    /// the store. Does nothing if a newer compaction is already published; removal then starts after the newer one's
+    /// batch is written.
     pub fn begin_compaction(&mut self, revision: Revision) {
         if let Some(mut compaction) = Compaction::begin_at(&self.reader, &self.store, revision) {
             self.plan_compaction(&mut compaction);
@@ -219,9 +233,9 @@ impl Persist {
         }
     }
 
-    /// Switches to the store of a received snapshot, which every later start opens. A compaction of the old store
-    /// ends with it. A waiting defragmentation succeeds, because a new store has no space to free. After `Full`, the
-    /// call can be repeated.
+    /// Switches to the store of a received snapshot, which every later startup opens. Any compaction of the old store
+    /// is abandoned. Pending defragmentations succeed, because a new store has no space to free. After `Full`, the call
+    /// can be retried.
     ///
     /// # Errors
     /// I/O errors.
@@ -231,7 +245,7 @@ impl Persist {
         (self.store, self.write_buffer, self.compaction) =
             (staged_store.store.clone(), write_buffer.clone(), None);
         (self.next_compaction, self.leftovers) = (None, None);
-        // The data was just written.
+        // The snapshot's values were just written, so they need no verification.
         self.next_verification = None;
         self.digester = StoreDigester::for_store(&self.reader, &self.store);
         self.store.note_verified(None);
@@ -299,7 +313,7 @@ impl Persist {
         self.last_write.is_some_and(|last| last.elapsed() < RECENT_WRITE_TIME)
     }
 
-    /// Verifies a part of the data that the start did not read.
+    /// Verifies the next part of the values that startup did not read, if a step is due.
     ///
     /// # Errors
     /// `Damaged`; I/O errors.
@@ -324,7 +338,6 @@ impl Persist {
         self.progress.store_thread.register();
         self.progress.store_thread.start_task();
         self.update_disk_full(0)?;
-        // The time of the next eviction of unread data.
         let mut next_eviction = Instant::now() + EVICTION_INTERVAL;
         loop {
             mailbox.set_nearly_full(self.store.is_nearly_full());
@@ -342,7 +355,7 @@ impl Persist {
                 self.next_verification.map(|due| due.saturating_duration_since(Instant::now()));
             let timeout =
                 busy.then_some(slice_pause).or(full_disk_pause).or(until_verify).unwrap_or(until_maintenance);
-            // Each batch costs syncs, so fewer of them leave more time for a compaction.
+            // Each batch costs fsyncs, so use the longer interval during a compaction to leave it more time.
             let batch_interval =
                 if self.is_removing() { options.small_batch_interval } else { options.batch_interval };
             self.progress.store_thread.set_idle();
@@ -355,8 +368,8 @@ impl Persist {
                 && self.retry_until_space(mailbox, options, |this| this.install(&store_swap))?
                     == WriteOutcome::Stopping
             {
-                // The process stops before the received store is active. Later batches belong to that store, and the
-                // next start applies them to it.
+                // The process is shutting down before the received store became active. Later batches belong to that
+                // store and must not reach the old one. The next startup replays them.
                 return Ok(());
             }
             let mut write_time = Duration::ZERO;
@@ -383,8 +396,8 @@ impl Persist {
         }
     }
 
-    /// Updates whether the disk counts as full: `bytes` more do not fit, not counting the reserve. It stays full
-    /// until `FREE_BYTES_AFTER_FULL` bytes are free.
+    /// Updates the disk-full flag. The disk is full if `bytes` more would not fit without using the reserve. It then
+    /// stays full until `FREE_BYTES_AFTER_FULL` bytes are free.
     fn update_disk_full(&mut self, bytes: u64) -> Result<(), Error> {
         let was_full = self.progress.disk_full();
         let bytes = if was_full { bytes.max(FREE_BYTES_AFTER_FULL) } else { bytes };
@@ -408,8 +421,8 @@ impl Persist {
         Ok(())
     }
 
-    /// Repeats a write until the disk has space. Meanwhile, the log keeps the entries, and accepts only new ones that
-    /// free space.
+    /// Retries `write` until the disk has space. Meanwhile, the WAL retains the entries, and accepts only new entries
+    /// that free space.
     fn retry_until_space(
         &mut self,
         mailbox: &Mailbox,
@@ -439,10 +452,10 @@ impl Persist {
             if mailbox.has_store_swap() {
                 return Ok(WriteOutcome::Superseded);
             }
-            // These requests may free space.
+            // Accept defragmentation requests while waiting, because they may free space.
             self.request_defragment(mailbox.take_defragment());
             self.wait_for_space(mailbox, options)?;
-            // With new space, this first refills the reserve for accepted changes.
+            // If space was freed, this check refills the store's reserve for committed changes before the retry.
             self.update_disk_full(0)?;
         }
     }

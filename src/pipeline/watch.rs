@@ -1,9 +1,11 @@
-//! Watchers. Each one gets every matching change once and in order.
-//! The hub owns all watchers and has its own thread. `apply` sends it changes and never waits for it. The hub has a
-//! bounded queue for each stream, and never waits for a client. A watcher whose queue is full, or whose events find no
-//! memory, reads the changes from the store later.
+//! Delivers events to watchers. Each watcher receives every matching change exactly once, in order.
 //!
-//! `docs/internals/watches.md` defines the words, and lists the invariants.
+//! The *hub* owns all watchers and runs on its own thread. `apply` sends it changes and never waits for it. The hub has
+//! a bounded response queue for each stream, and never waits for a client. If that queue is full, or no memory is
+//! available for its events, a watcher falls *behind* and later reads the changes from the store. All other watchers
+//! are *in sync*.
+//!
+//! `docs/internals/watches.md` defines the remaining terms, and lists the invariants.
 
 mod collected;
 mod hub;
@@ -31,33 +33,33 @@ use crate::base::ids::Revision;
 use crate::state::mvcc::KeyRange;
 use crate::wire::EncodedEvent;
 
-/// The watch id in responses that concern all watchers of a stream.
+/// The watch ID in responses that apply to all watchers of a stream.
 pub const ALL_WATCHERS: i64 = -1;
 
-/// A request for a watcher.
+/// A request to create a watcher.
 #[derive(Clone, Debug)]
 pub struct WatchCreate {
     pub key: Bytes,
     pub range_end: Bytes,
-    /// The first revision to watch; 0 for the next change.
+    /// The first revision to watch, or 0 to start at the next change.
     pub start_revision: i64,
-    /// The id on the stream; 0 lets the hub choose.
+    /// The watch ID within the stream, or 0 to let the hub assign one.
     pub id: i64,
     pub wants: WatchOptions,
 }
 
-/// The options of a watcher.
+/// A watcher's event filters and other options, as in etcd's `WatchCreateRequest`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct WatchOptions {
     pub no_put: bool,
     pub no_delete: bool,
     pub previous: bool,
     pub progress: bool,
-    /// Large responses are split into fragments.
+    /// Whether large responses are split into fragments.
     pub fragments: bool,
 }
 
-/// Why a watcher is refused.
+/// Why a request to create a watcher was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WatchRefusal {
     #[error("mvcc: watcher range is empty")]
@@ -66,15 +68,16 @@ pub enum WatchRefusal {
     DuplicateId,
     #[error("mvcc: required revision has been compacted")]
     NegativeStart,
-    /// The check before the hub has refused it.
+    /// The watcher failed a check before reaching the hub, such as the permission check, or the memory budget for
+    /// watchers is exhausted.
     #[error("{text}")]
     NotAllowed { code: tonic::Code, text: &'static str },
 }
 
-/// Events of one watcher, usually a single one.
+/// The events in one response to one watcher. There is usually only one.
 pub type Events = SmallVec<[EncodedEvent; 1]>;
 
-/// A message from the hub to a stream.
+/// A response from the hub to a watch stream.
 #[derive(Debug)]
 pub enum HubResponse {
     Created {
@@ -89,7 +92,7 @@ pub enum HubResponse {
         id: i64,
         revision: Revision,
     },
-    /// The watcher has ended, because its next revision was compacted.
+    /// The watcher was cancelled, because the next revision that it needs has been compacted.
     Compacted {
         id: i64,
         compacted: Revision,
@@ -100,26 +103,28 @@ pub enum HubResponse {
         events: Events,
         fragments: bool,
     },
-    /// Everything through `revision` has been delivered.
+    /// A progress notification: all events up to and including `revision` have been delivered.
     Progress {
         id: i64,
         revision: Revision,
     },
 }
 
-/// A response in the queue of its stream, with the permit of its request. Taking the response releases the permit.
+/// A response in a stream's queue. A response to a request holds that request's permit, which is released when the
+/// response is dropped.
 #[derive(Debug)]
 pub struct QueuedResponse {
     pub answer: HubResponse,
-    /// The events of `answer`, which then has none itself. `StreamResponses::poll_next` puts them back.
+    /// Events that are shared with other watchers' responses. If set, `answer` has no events until
+    /// `StreamResponses::poll_next` copies these into it.
     pub(crate) shared: Option<Arc<SharedEvents>>,
     _permit: Option<OwnedSemaphorePermit>,
 }
 
-/// Responses that the hub sends to a stream together.
+/// A group of responses that the hub sends to a stream as one queue item.
 struct Delivery {
     responses: Vec<QueuedResponse>,
-    /// The memory of their events.
+    /// The memory budget permit for the events in `responses`.
     permit: Option<Permit>,
 }
 
@@ -130,16 +135,16 @@ pub struct HubStats {
     pub watchers: AtomicU64,
     pub slow_watchers: AtomicU64,
     pub events_sent: AtomicU64,
-    /// Batches of changes that wait for the hub.
+    /// The number of change batches that are waiting for the hub.
     pub waiting_batches: AtomicU64,
 }
 
 type Stats = Arc<HubStats>;
 
 impl WatchCreate {
-    /// The watched keys; `None` for an empty range. An empty key means the smallest key.
+    /// Returns the watched key range, or `None` if it is empty. An empty key means the smallest key.
     fn range(&self) -> Option<KeyRange> {
-        // Copied, because a slice would keep the whole buffer of the stream in memory.
+        // Copy the keys, because a slice would keep the stream's whole receive buffer in memory.
         let key = Bytes::copy_from_slice(if self.key.is_empty() { &[0] } else { &self.key });
         let range = KeyRange::new(&key, &Bytes::copy_from_slice(&self.range_end));
         match &range {

@@ -1,5 +1,5 @@
-//! Alarms: replicated state that restricts which requests the cluster accepts.
-//! Only `apply` changes them. Other modules have a cheap handle. The raising of alarms is decided elsewhere.
+//! The active alarms: replicated state that restricts which requests the cluster accepts. Only `apply` changes them,
+//! and other modules read them through a cheap handle. This module does not decide when to raise an alarm.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,10 +11,11 @@ use crate::base::ids::MemberId;
 use crate::storage::{Error, Store, Table, TableWrite};
 use crate::wire::etcdserverpb::{AlarmMember, AlarmType};
 
-/// The value in the row of a suspended alarm. Other rows have an empty value. Earlier releases ignore it.
+/// The row value that marks an alarm as suspended: listed, but not enforced. Other alarms have an empty value. Earlier
+/// releases ignore the value.
 const SUSPENDED: &[u8] = b"s";
 
-/// An alarm of one member.
+/// An alarm that was raised for one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Alarm {
     member: MemberId,
@@ -24,7 +25,7 @@ struct Alarm {
 /// The active alarms. Cheap to clone; all clones share one state.
 #[derive(Clone, Default)]
 pub struct Alarms {
-    /// Each with whether it is suspended.
+    /// Maps each active alarm to whether it is suspended (listed, but not enforced).
     active: Arc<ArcSwap<BTreeMap<Alarm, bool>>>,
 }
 
@@ -42,14 +43,14 @@ impl Alarms {
         Ok(Self { active: Arc::new(ArcSwap::from_pointee(alarms)) })
     }
 
-    /// The active alarms of a type; of every type for `None`.
+    /// Returns the active alarms of one type, or of all types for `AlarmType::None`.
     pub fn list(&self, kind: AlarmType) -> Vec<AlarmMember> {
         let active = self.active.load();
         let wanted = active.keys().filter(|alarm| kind == AlarmType::None || alarm.kind == kind as i32);
         wanted.map(|alarm| alarm.to_wire()).collect()
     }
 
-    /// Every alarm as a row of the alarm table, sorted.
+    /// Returns all alarms as rows of the alarm table, sorted by key.
     pub fn rows(&self) -> Vec<TableWrite> {
         let mut rows: Vec<_> =
             self.active.load().iter().map(|(alarm, is_suspended)| alarm.active_row(*is_suspended)).collect();
@@ -57,7 +58,8 @@ impl Alarms {
         rows
     }
 
-    /// Replaces all alarms by those of a received snapshot, which the store already has.
+    /// Replaces all alarms with those of a received snapshot. Produces no changed rows, because the snapshot's store
+    /// already has them.
     pub fn replace(&self, other: &Self) {
         self.active.store(other.active.load_full());
     }
@@ -66,13 +68,14 @@ impl Alarms {
         self.active.load().keys().any(|alarm| alarm.kind == kind as i32)
     }
 
-    /// Whether an alarm is active, and not suspended.
+    /// Checks whether an alarm of this type is active and not suspended.
     pub(crate) fn is_enforced(&self, kind: AlarmType) -> bool {
         self.active.load().iter().any(|(alarm, is_suspended)| alarm.kind == kind as i32 && !is_suspended)
     }
 
-    /// Suspends the alarms of a type until the last one ends, and returns their rows. etcd up to 3.5 still lists such
-    /// alarms, but refuses nothing for them. This matters only for entries in etcd's form.
+    /// Suspends the alarms of one type until the last of them is cleared, and returns their changed rows. This imitates
+    /// etcd up to 3.5, which can list an alarm without rejecting any requests for it. Suspension only affects entries
+    /// in etcd's format.
     pub(crate) fn suspend(&self, kind: AlarmType) -> Vec<TableWrite> {
         let (mut active, mut rows) = (BTreeMap::clone(&self.active.load()), Vec::new());
         for (alarm, is_suspended) in active.iter_mut().filter(|(alarm, _)| alarm.kind == kind as i32) {
@@ -83,7 +86,7 @@ impl Alarms {
         rows
     }
 
-    /// Activates an alarm, and returns it with the row to store. There is no row if it was already active.
+    /// Activates an alarm, and returns it with the row to store. There is no row if the alarm was already active.
     pub fn activate(&self, member: MemberId, kind: AlarmType) -> (AlarmMember, Option<TableWrite>) {
         let alarm = Alarm { member, kind: kind as i32 };
         let is_suspended = self.is_active(kind) && !self.is_enforced(kind);
@@ -93,7 +96,8 @@ impl Alarms {
         (alarm.to_wire(), row)
     }
 
-    /// Deactivates an alarm. `None` if it is not active.
+    /// Deactivates an alarm, and returns it with the write that deletes its row. Returns `None` if the alarm is not
+    /// active.
     pub fn deactivate(&self, member: MemberId, kind: AlarmType) -> Option<(AlarmMember, TableWrite)> {
         let alarm = Alarm { member, kind: kind as i32 };
         let mut active = BTreeMap::clone(&self.active.load());
@@ -103,12 +107,12 @@ impl Alarms {
     }
 }
 
-/// The alarm of a row of the alarm table.
+/// Decodes an alarm from the key of its row in the alarm table.
 pub fn of_row(key: &[u8]) -> Option<AlarmMember> {
     Alarm::from_row(key).map(Alarm::to_wire)
 }
 
-/// The row of an active alarm.
+/// Returns the row that stores an active alarm.
 pub fn row(alarm: &AlarmMember) -> TableWrite {
     Alarm { member: MemberId(alarm.member_id), kind: alarm.alarm }.row(Some(Bytes::new()))
 }
@@ -118,7 +122,7 @@ impl Alarm {
         AlarmMember { member_id: self.member.0, alarm: self.kind }
     }
 
-    /// The row of the alarm. Its key is the member id and the type, big endian.
+    /// Builds the alarm's row. The key is the member ID followed by the alarm type, both big-endian.
     fn row(self, value: Option<Bytes>) -> TableWrite {
         let mut key = self.member.0.to_be_bytes().to_vec();
         key.extend_from_slice(&self.kind.to_be_bytes());

@@ -1,6 +1,7 @@
-//! Users, roles and permissions. `UserDirectory` is replicated data with etcd's rules. `Auth` is the shared state that
-//! `apply` writes and all other modules read.
-//! Passwords and tokens are checked before a command enters the log. Permissions are checked there and again in
+//! Users, roles and permissions. `UserDirectory` is the replicated data, with etcd's rules for changing it. `Auth` is
+//! the shared handle that `apply` writes and all other modules read.
+//!
+//! Passwords and tokens are checked before a command is proposed. Permissions are checked at that point, and again in
 //! `apply`.
 
 mod checksum;
@@ -38,10 +39,10 @@ pub use passwords::{PasswordError, Passwords};
 pub use permissions::Access;
 pub use sessions::Sessions;
 
-/// The user and the role that have all permissions.
+/// The name of both the user and the role that have all permissions.
 pub const ROOT: &str = "root";
 
-/// The kind of token that a client gets for its password.
+/// The kind of authentication token that a client receives in exchange for its password.
 #[derive(Clone)]
 pub enum Tokens {
     /// A random token that every member knows. It expires when it is unused for `ttl`.
@@ -51,42 +52,46 @@ pub enum Tokens {
     Jwt(Arc<Jwt>),
 }
 
-/// The user of a call, and the auth revision at which the user was identified. Without a user the revision is 0.
+/// The user who made a call, and the auth revision at which that user was authenticated. For an anonymous call, the
+/// revision is 0.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
     pub user: String,
     pub revision: u64,
 }
 
-/// The applied users and roles. Cheap to clone; all clones share one state.
+/// The users and roles as of the last applied entry, and the token sessions. Cheap to clone; all clones share one
+/// state.
 #[derive(Clone, Default)]
 pub struct Auth {
     directory: Arc<ArcSwap<UserDirectory>>,
-    /// A copy of the directory's flag, because every call reads it.
+    /// A copy of `UserDirectory::is_enabled` that is cheaper to read, because every call checks it.
     is_enabled: Arc<AtomicBool>,
-    /// Changed rows that `take_rows` has not returned yet. Only `apply` locks this.
+    /// Changed rows that `take_rows` has not returned yet. Only `apply` takes this lock.
     rows: Arc<Mutex<Vec<TableWrite>>>,
     sessions: Sessions,
-    /// `apply` writes them, and the checks among members read them.
+    /// Recent checksums of the users and roles. `apply` records them, and the consistency check between members reads
+    /// them.
     checksums: Arc<Mutex<RecentChecksums>>,
 }
 
-/// The result of a check of a simple token.
+/// The result of successfully validating a simple token.
 pub struct SessionUse {
     pub identity: Identity,
-    /// A command that the caller must propose. Other members would drop a session that is used only here.
+    /// A login command that the caller must propose, if one is due. Without it, the other members would expire a
+    /// session that is only used on this member.
     pub announcement: Option<Command>,
 }
 
 impl Identity {
-    /// A command of this user for the log.
+    /// Builds a command that records this user as its requester.
     pub fn command(self, kind: Kind) -> Command {
         let requester = Requester { user: self.user, auth_revision: self.revision };
         Command { requester: Some(Box::new(requester)), ..kind.into() }
     }
 
-    /// The command that begins or extends a session. `apply` refuses it if users or roles have changed since this
-    /// identification, because the change may have ended the session.
+    /// Builds the command that starts or extends a token session. `apply` rejects it if users or roles have changed
+    /// since the user was authenticated, because that change may have invalidated the session.
     pub fn login(self, token: String) -> Command {
         let login = Change::Login(Login { token, user: self.user.clone() });
         self.command(Kind::Auth(AuthChange { kind: Some(login) }))
@@ -120,10 +125,10 @@ impl Auth {
         &self.sessions
     }
 
-    /// Identifies the user of a simple token, and extends its session. `None` if this member has no such session.
+    /// Looks up the user of a simple token, and extends its session. Returns `None` if this member has no such session.
     pub fn use_session(&self, token: &str, ttl: Duration, now: Instant) -> Option<SessionUse> {
-        // A change ends its sessions before it publishes its revision. So the revision is read first: a session that is
-        // found afterwards was alive at that revision.
+        // Read the auth revision before the session. An auth change invalidates sessions before it publishes its
+        // revision, so a session that is found afterwards was valid at this revision.
         let revision = self.directory.load().revision();
         let (user, must_announce) = self.sessions.find(token, ttl, now)?;
         let identity = Identity { user, revision };
@@ -131,15 +136,15 @@ impl Auth {
         Some(SessionUse { identity, announcement })
     }
 
-    /// Every row, sorted.
+    /// Returns all rows of the auth table, sorted by key.
     pub fn rows(&self) -> Vec<TableWrite> {
         self.directory.load().rows()
     }
 
-    /// Applies a change if the rules allow it.
+    /// Applies a login, or a change to users, roles or the enabled flag, if etcd's rules allow it.
     ///
     /// # Errors
-    /// The violated rule. Nothing is changed then.
+    /// The rule that the change violates. The state is then unchanged.
     pub fn apply(&self, change: AuthChange) -> Result<(), AuthError> {
         let Some(change) = change.kind else { return Err(AuthError::InvalidManagement) };
         let current = self.directory.load();
@@ -166,7 +171,8 @@ impl Auth {
         Ok(())
     }
 
-    /// See `UserDirectory::grant_as_etcd`.
+    /// Grants a permission to a role with etcd's exact behaviour, for an entry that etcd proposed. See
+    /// `UserDirectory::grant_as_etcd`.
     pub(crate) fn grant_as_etcd(
         &self,
         request: &pb::AuthRoleGrantPermissionRequest,
@@ -178,25 +184,26 @@ impl Auth {
         Ok(())
     }
 
-    /// Replaces all users and roles by those of a received snapshot, which the store already has.
+    /// Replaces all users and roles with those of a received snapshot. Produces no changed rows, because the snapshot's
+    /// store already has them.
     pub fn replace(&self, other: &Self) {
         self.rows.lock().clear();
         let received = other.directory.load_full();
-        // A snapshot does not tell which sessions the skipped changes have ended.
+        // The snapshot does not show which sessions the skipped auth changes invalidated, so invalidate all of them.
         if received.revision() != self.directory.load().revision() {
             self.sessions.end_all();
         }
         self.publish(received);
     }
 
-    /// The rows that have changed since the last call.
+    /// Returns the rows that have changed since the last call.
     pub fn take_rows(&self) -> Vec<TableWrite> {
         std::mem::take(&mut self.rows.lock())
     }
 }
 
-/// Checks the permissions that a command needs. Some commands are only checked before they enter the log: they pass
-/// here.
+/// Checks that `identity` has the permissions that a command needs. Commands that are only checked before being
+/// proposed, such as compactions, always pass.
 ///
 /// # Errors
 /// `UserEmpty`, `OldRevision`, `PermissionDenied`; `UserNotFound` for a change of users or roles.
@@ -215,7 +222,8 @@ pub fn check(
         Kind::DeleteRange(delete) => authorizer.delete(delete),
         Kind::Txn(txn) => authorizer.txn(txn),
         Kind::LeaseRevoke(revoke) => authorizer.lease(revoke.id, Access::Write),
-        // The password was checked before the login entered the log. Earlier releases do not say at which revision.
+        // The password was checked before the login was proposed. Earlier releases do not record the auth revision of
+        // that check, so accept their logins.
         Kind::Auth(AuthChange { kind: Some(Change::Login(_)) }) if identity.revision == 0 => Ok(()),
         Kind::Auth(AuthChange { kind: Some(Change::Login(_)) }) => users.check_user(identity),
         Kind::Auth(_) => users.check_admin(identity),
@@ -223,7 +231,7 @@ pub fn check(
     }
 }
 
-/// Checks the permissions that a request needs.
+/// Checks that a user has the permissions that a request needs.
 pub struct Authorizer<'a> {
     pub users: &'a UserDirectory,
     pub leases: &'a Leases,
@@ -238,7 +246,8 @@ impl Authorizer<'_> {
     fn put(&self, put: &pb::PutRequest) -> Result<(), AuthError> {
         let no_range_end = Bytes::new();
         self.keys(&put.key, &no_range_end, Access::Write)?;
-        // Revoking a lease deletes all its keys. Attaching a key therefore needs write access to all of them.
+        // Revoking a lease deletes all its keys. Attaching a key to a lease therefore requires write access to all of
+        // the lease's keys.
         self.lease(put.lease, Access::Write)?;
         if put.prev_kv { self.keys(&put.key, &no_range_end, Access::Read) } else { Ok(()) }
     }
@@ -248,7 +257,7 @@ impl Authorizer<'_> {
         if delete.prev_kv { self.keys(&delete.key, &delete.range_end, Access::Read) } else { Ok(()) }
     }
 
-    /// Checks both branches, including the one that will not run.
+    /// Checks a transaction's compares and both of its branches, including the one that will not run.
     fn txn(&self, txn: &pb::TxnRequest) -> Result<(), AuthError> {
         for compare in &txn.compare {
             self.keys(&compare.key, &compare.range_end, Access::Read)?;
@@ -267,7 +276,8 @@ impl Authorizer<'_> {
         Ok(())
     }
 
-    /// Checks access to every key of a lease.
+    /// Checks that the user is authenticated at the current auth revision, and may access every key attached to a
+    /// lease.
     ///
     /// # Errors
     /// See `check`.
@@ -276,7 +286,8 @@ impl Authorizer<'_> {
         self.check_lease_keys(id, access)
     }
 
-    /// Same as `lease`, but an old revision matters only if there is a key to check.
+    /// Checks that the user may access every key attached to a lease. Unlike `lease`, it rejects an outdated auth
+    /// revision only if there is a key to check, and never for an administrator.
     pub(crate) fn check_lease_keys(&self, id: i64, access: Access) -> Result<(), AuthError> {
         if id == 0 || self.users.check_admin(self.identity).is_ok() {
             return Ok(());

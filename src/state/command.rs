@@ -1,5 +1,5 @@
-//! The commands in the raft log, and their outcomes. Commands are encoded as protobuf messages.
-//! Owns the encoding of entries. `apply` decides about their effect.
+//! The commands in the raft log, and their outcomes. This module defines how entries are encoded, as protobuf messages.
+//! `apply` determines their effect.
 
 pub(crate) mod etcd;
 
@@ -12,16 +12,16 @@ use crate::wire::etcdserverpb as pb;
 use crate::wire::log;
 pub use crate::wire::log::command::Kind;
 
-/// Commands proposed together: the data of one log entry.
+/// The commands that were proposed together, which form the data of one raft log entry.
 pub type Batch = log::EntryBatch;
 
 /// One change to the replicated state.
 pub type Command = log::Command;
 
-/// A change of the cluster's membership.
+/// A change to the cluster's membership.
 pub type MemberChange = log::MemberChange;
 
-/// A change of users or roles, or a switch of authentication on or off.
+/// A change to users or roles, a login, or enabling or disabling authentication.
 pub type AuthChange = log::AuthChange;
 
 impl From<Kind> for Command {
@@ -30,7 +30,8 @@ impl From<Kind> for Command {
     }
 }
 
-/// Why a log entry cannot be decoded. The member must stop, because it would diverge without this entry.
+/// A raft log entry that cannot be decoded, or whose effect in etcd is unknown. The member must stop, because it would
+/// diverge if it skipped the entry.
 #[derive(Debug, thiserror::Error)]
 #[error("{}", self.text())]
 pub struct UndecodableEntry {
@@ -38,18 +39,18 @@ pub struct UndecodableEntry {
     pub source: prost::DecodeError,
 }
 
-/// The beginning of the cause, for an entry of etcd.
+/// The prefix of the error text that marks an `UndecodableEntry` as being about an entry that etcd wrote.
 const ETCD_CAUSE_PREFIX: &str = "etcd wrote it, and ";
 
 impl UndecodableEntry {
-    /// For an entry whose effect in etcd is unknown.
+    /// Creates the error for an etcd entry whose effect Decklog cannot determine.
     pub(crate) fn for_etcd_entry(index: u64, reason: &str) -> Self {
         #[expect(deprecated, reason = "prost has no other error with a text")]
         let source = prost::DecodeError::new(format!("{ETCD_CAUSE_PREFIX}{reason}"));
         Self { index, source }
     }
 
-    /// The text for such an entry has its own remedy.
+    /// Checks whether the error is about an entry that etcd wrote. The message then already contains its own remedy.
     pub(crate) fn is_etcd_entry(&self) -> bool {
         self.source.to_string().contains(ETCD_CAUSE_PREFIX)
     }
@@ -63,7 +64,7 @@ impl UndecodableEntry {
     }
 }
 
-/// Decodes the data of an entry. `index` is for the error.
+/// Decodes the data of a raft log entry, in either Decklog's or etcd's format. `index` is only used in the error.
 ///
 /// # Errors
 /// When the bytes are not a valid batch.
@@ -99,7 +100,7 @@ impl LeaseChange {
     }
 }
 
-/// The grants and revocations of a `Batch`. All other fields are skipped, which is cheap.
+/// A partial view of `Batch` that decodes only lease grants and revocations. Skipping all other fields is cheap.
 #[derive(Message)]
 struct BatchLeaseChanges {
     #[prost(message, repeated, tag = "3")]
@@ -114,9 +115,9 @@ struct CommandLeaseChange {
     lease_revoke: Option<pb::LeaseRevokeRequest>,
 }
 
-/// The grants and revocations in the data of an entry, in Decklog's form or in etcd's.
+/// Returns the lease grants and revocations in an entry's data, in either Decklog's or etcd's format.
 pub(crate) fn lease_changes(data: &Bytes) -> impl Iterator<Item = LeaseChange> + use<> {
-    // An entry that cannot be decoded changes nothing, because `apply` stops at it.
+    // Treat an undecodable entry as empty. It changes nothing, because `apply` stops at it.
     let batch = BatchLeaseChanges::decode(&data[..]).unwrap_or_default();
     let native = batch
         .commands
@@ -128,7 +129,7 @@ pub(crate) fn lease_changes(data: &Bytes) -> impl Iterator<Item = LeaseChange> +
 /// The name of commands that raise or clear alarms.
 pub const ALARM: &str = "Alarm";
 
-/// A command's name, as in etcd's metrics.
+/// Returns a command's name, as used in etcd's metrics.
 pub fn name(command: &Command) -> &'static str {
     match &command.kind {
         Some(Kind::Put(_)) => "Put",
@@ -167,8 +168,8 @@ fn auth_command_name(change: &AuthChange) -> &'static str {
     }
 }
 
-/// Whether a command is accepted on a full disk. It must only free space, keep a lease alive, or be needed by an
-/// operator who frees space.
+/// Checks whether a command is accepted while the disk is full. Such a command must only free space, keep a lease
+/// alive, or be needed by an operator who is freeing space.
 pub fn allowed_when_full(command: &Command) -> bool {
     match &command.kind {
         Some(
@@ -182,7 +183,8 @@ pub fn allowed_when_full(command: &Command) -> bool {
             | Kind::Auth(_),
         ) => true,
         Some(Kind::Txn(txn)) => txn_allowed_when_full(txn),
-        // A renewal clears the checkpoint of its lease. That happens once, because new checkpoints are refused.
+        // Allow clearing checkpoints, which lease renewals require. That happens only once per lease, because new
+        // checkpoints are rejected.
         Some(Kind::LeaseCheckpoint(request)) => {
             request.checkpoints.iter().all(|checkpoint| checkpoint.remaining_ttl == 0)
         }
@@ -190,7 +192,7 @@ pub fn allowed_when_full(command: &Command) -> bool {
     }
 }
 
-/// Whether all commands of an entry are accepted on a full disk.
+/// Checks whether all commands of an entry are accepted while the disk is full.
 pub fn batch_allowed_when_full(data: &Bytes) -> bool {
     decode(0, data).is_ok_and(|batch| batch.commands.iter().all(allowed_when_full))
 }
@@ -204,13 +206,14 @@ fn txn_allowed_when_full(txn: &pb::TxnRequest) -> bool {
     })
 }
 
-/// The result of a command. Response headers have only the revision. `rpc` fills in the rest.
+/// The result of a successful command. Response headers contain only the revision, and `rpc` fills in the other fields.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Outcome {
     Put(pb::PutResponse),
     DeleteRange(pb::DeleteRangeResponse),
     Txn(pb::TxnResponse),
-    /// A transaction with large ranges, which its caller must still read.
+    /// A transaction whose large range results are not in the response yet. The caller must still read them from the
+    /// store.
     TxnWithUnreadRanges(Box<(pb::TxnResponse, UnreadRanges)>),
     Compact(pb::CompactionResponse),
     LeaseGrant(pb::LeaseGrantResponse),
@@ -223,7 +226,7 @@ pub enum Outcome {
     Members(Vec<pb::Member>),
 }
 
-/// Why apply refused a command. It is the same on every member, and nothing was changed.
+/// Why `apply` rejected a command. Every member reaches the same result, and the state is unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
     #[error("key not found")]
@@ -256,7 +259,7 @@ pub enum Rejection {
     TooManyLearners,
     #[error("the last voting member cannot be removed")]
     LastVoter,
-    /// The command is valid only in the term of the leader that proposed it.
+    /// The command is valid only in the term in which the leader proposed it, but its entry has another term.
     #[error("the leader that proposed the command has lost its leadership")]
     OtherTerm,
     #[error(transparent)]
@@ -266,7 +269,7 @@ pub enum Rejection {
 /// The reply to the proposer of a command.
 pub type CommandResult = Result<Outcome, Rejection>;
 
-/// Why authentication refuses a call, or a change of users or roles.
+/// Why a call, or a change to users or roles, fails authentication or authorization.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AuthError {
     #[error("root user does not exist")]

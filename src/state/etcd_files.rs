@@ -1,6 +1,6 @@
-//! etcd's files: its raft log, and its database, which is also the format of a snapshot. The database is a file of
-//! bbolt, the storage engine of etcd.
-//! This module knows neither the network nor Decklog's data directories.
+//! Reads and writes etcd's files: its WAL and its database, whose format is also that of a snapshot. The database is a
+//! bbolt file, as bbolt is etcd's storage engine. This module depends on neither the network nor Decklog's data
+//! directories.
 
 mod bbolt;
 mod cluster;
@@ -30,7 +30,7 @@ pub(crate) use status::{check_digest_with_progress, checked_digest};
 pub(crate) use v2_store::{has_v2_keys, members_in_v2_store, snapshot_metadata, v2_store};
 pub(crate) use wal::EtcdWal;
 
-/// An error in a file of etcd.
+/// An error in reading or writing one of etcd's files.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("{path}: {source}")]

@@ -1,6 +1,9 @@
-//! Leases: the replicated state (id, TTL, keys), and the deadlines of the leader.
-//! `apply` changes the state, the lease service renews leases, and the expiry job asks for expired ones. Deadlines are
-//! not replicated. They start again after a restart and on a new leader, and never end earlier than promised.
+//! Leases: their replicated state (ID, TTL and keys), and the deadlines that the leader tracks. `apply` changes the
+//! state, the lease service renews leases, and the expiry job queries for expired ones.
+//!
+//! Deadlines are not replicated. They are reset after a restart and on a new leader, but never so that a lease expires
+//! earlier than promised. A *checkpoint* replicates a lease's remaining TTL, so that a reset does not restore the full
+//! TTL.
 
 mod checksum;
 mod deadlines;
@@ -22,11 +25,12 @@ use deadlines::Deadlines;
 
 /// The longest TTL that a client may request, in seconds.
 pub const MAX_TTL: i64 = 9_000_000_000;
-/// Marks a lease that etcd lacks although keys name it. No client can request this TTL.
+/// The TTL that marks a placeholder for a lease that keys refer to, but that does not exist in etcd. No client can
+/// request this TTL.
 pub(crate) const MISSING_TTL: i64 = MAX_TTL + 1;
 
-/// All leases. Cheap to clone; all clones share one state. It needs a lock, because `apply` writes and services read.
-/// The lock is never held across an await.
+/// All leases. Cheap to clone; all clones share one state. The state is behind a lock because `apply` writes it while
+/// services read it. The lock is never held across an await.
 #[derive(Clone, Default)]
 pub struct Leases(Arc<Mutex<Inner>>);
 
@@ -34,24 +38,25 @@ pub struct Leases(Arc<Mutex<Inner>>);
 struct Inner {
     leases: HashMap<LeaseId, Lease>,
     keys: LeasedKeys,
-    /// The checksums that the module `sum` maintains. They are valid from `begin_sums` on.
+    /// The current checksum over all leases, which members compare. It and `checksums`, its recent history, are valid
+    /// once `start_checksums` has been called.
     checksum: u64,
     checksums: RecentChecksums,
     /// Changed rows that `take_rows` has not returned yet.
     rows: Vec<TableWrite>,
     deadlines: Deadlines,
-    /// The last term in which this member started the deadlines as the leader.
+    /// The last term in which this member, as the leader, reset all deadlines.
     deadlines_term: Term,
-    /// The number of checkpoints per id that this member has proposed and not yet applied. They can outlive the lease,
-    /// and then apply to a new lease with the same id.
+    /// For each lease ID, the number of checkpoints that this member has proposed but not yet applied. A pending
+    /// checkpoint can outlive its lease, and then applies to a new lease with the same ID.
     pending_checkpoints: HashMap<LeaseId, u32>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Lease {
-    /// Granted TTL in seconds.
+    /// The granted TTL in seconds.
     ttl: i64,
-    /// Remaining seconds at the last checkpoint; 0 for no checkpoint.
+    /// The remaining TTL in seconds at the last checkpoint, or 0 if there is no checkpoint.
     remaining: i64,
 }
 
@@ -59,14 +64,14 @@ struct Lease {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoredLease {
     pub id: LeaseId,
-    /// Granted TTL in seconds.
+    /// The granted TTL in seconds.
     pub ttl: i64,
-    /// Remaining seconds at the last checkpoint; 0 for no checkpoint.
+    /// The remaining TTL in seconds at the last checkpoint, or 0 if there is no checkpoint.
     pub remaining: i64,
 }
 
 impl StoredLease {
-    /// `None` for an invalid row.
+    /// Decodes a row of the lease table. Returns `None` if the row is invalid.
     pub fn of_row(key: &[u8], value: &[u8]) -> Option<Self> {
         let (id, Lease { ttl, remaining }) = from_row(key, value)?;
         Some(Self { id, ttl, remaining })
@@ -81,18 +86,19 @@ impl StoredLease {
 /// The data for a LeaseTimeToLive response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TimeToLive {
-    /// Seconds, rounded down.
+    /// The remaining TTL in seconds, rounded down.
     pub remaining: i64,
     pub granted: i64,
     pub keys: Vec<Bytes>,
 }
 
-/// A renewed lease.
+/// The result of renewing a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RenewedLease {
-    /// Seconds from now.
+    /// The seconds from now until the lease expires.
     pub ttl: i64,
-    /// A checkpoint with less time exists or is in the log. It must be cleared before the client gets a response.
+    /// Whether a checkpoint with a shorter TTL is stored or has been proposed. It must be cleared before the client
+    /// gets a response, or a new leader could expire the lease early.
     pub is_checkpointed: bool,
 }
 
@@ -103,7 +109,7 @@ impl Leases {
         Self::with_keys(store, LeasedKeys::from_attachments(attachments))
     }
 
-    /// See `recover`.
+    /// Loads the leases from `store`, and attaches `keys` to them. Fails as `recover` does.
     pub(crate) fn with_keys(store: &dyn Store, keys: LeasedKeys) -> Result<Self, Error> {
         let mut inner = Inner { keys, ..Inner::default() };
         for (key, value) in store.table(Table::Lease)? {
@@ -129,15 +135,15 @@ impl Leases {
         self.0.lock().leases.get(&id).map(|lease| lease.ttl)
     }
 
-    /// The sorted keys of a lease. Empty for an unknown lease.
+    /// Returns the sorted keys attached to a lease, or none if the lease is unknown.
     pub fn keys(&self, id: LeaseId) -> Vec<Bytes> {
         self.0.lock().keys.keys(id)
     }
 
-    /// Grants `ttl` seconds and returns them.
+    /// Creates a lease with a TTL in seconds, and returns that TTL.
     ///
     /// # Errors
-    /// `LeaseTtlTooLarge`, `LeaseExists`; `LeaseNotFound` for the id 0.
+    /// `LeaseTtlTooLarge`, `LeaseExists`; `LeaseNotFound` for the ID 0.
     pub fn grant(&self, id: LeaseId, ttl: i64) -> Result<i64, Rejection> {
         if id == LeaseId(0) {
             return Err(Rejection::LeaseNotFound);
@@ -171,7 +177,7 @@ impl Leases {
         Ok(inner.keys.remove(id))
     }
 
-    /// Attaches a key to an existing lease, and detaches it from any other. The id 0 only detaches it.
+    /// Attaches a key to an existing lease, and detaches it from any other. The ID 0 only detaches the key.
     pub fn attach(&self, key: &Bytes, id: LeaseId) {
         let mut inner = self.0.lock();
         assert!(id == LeaseId(0) || inner.leases.contains_key(&id), "the lease was checked");
@@ -182,7 +188,8 @@ impl Leases {
         self.0.lock().keys.attach(key, LeaseId(0));
     }
 
-    /// Stores the remaining seconds of a lease for the next restart or leader. 0 means the full TTL.
+    /// Stores a lease's remaining TTL in seconds, for use after a restart or leader change. 0 clears the checkpoint,
+    /// which restores the full TTL.
     pub fn checkpoint(&self, id: LeaseId, remaining: i64) {
         let mut inner = self.0.lock();
         if remaining != 0 {
@@ -202,7 +209,7 @@ impl Leases {
         stored.filter(|lease| lease.remaining != 0).for_each(|lease| self.checkpoint(lease.id, 0));
     }
 
-    /// Every lease as a row of the lease table, sorted.
+    /// Returns all leases as rows of the lease table, sorted by key.
     pub fn rows(&self) -> Vec<TableWrite> {
         let inner = self.0.lock();
         let mut rows: Vec<_> = inner.leases.iter().map(|(id, lease)| row(*id, Some(lease))).collect();
@@ -210,9 +217,9 @@ impl Leases {
         rows
     }
 
-    /// Replaces all leases by those of a received snapshot, which the store already has. All deadlines start again.
-    /// Proposed checkpoints are forgotten. The snapshot may include them, or they are of an old term and have no
-    /// effect.
+    /// Replaces all leases with those of a received snapshot, whose store already has their rows. All deadlines are
+    /// reset. Pending checkpoints are forgotten: either the snapshot includes them, or they are from an old term and
+    /// have no effect.
     pub fn replace(&self, other: &Self) {
         let Inner { leases, keys, deadlines, .. } = std::mem::take(&mut *other.0.lock());
         let inner = &mut *self.0.lock();
@@ -221,22 +228,23 @@ impl Leases {
         inner.pending_checkpoints.clear();
     }
 
-    /// The number of rows that `take_rows` would return.
+    /// Returns the number of rows that `take_rows` would return.
     pub(crate) fn changed_row_count(&self) -> usize {
         self.0.lock().rows.len()
     }
 
-    /// The rows that have changed since the last call.
+    /// Returns the rows that have changed since the last call.
     pub fn take_rows(&self) -> Vec<TableWrite> {
         std::mem::take(&mut self.0.lock().rows)
     }
 
-    /// Starts the deadlines as the leader of `term`. `applied` is the term of the last applied entry. The first
-    /// successful call in a term starts the time of every lease again. It adds `extension`, because the previous leader
-    /// may have renewed leases until then. Checkpoints from earlier terms have no effect.
+    /// Starts tracking deadlines as the leader of `term`. `applied` is the term of the last applied entry. The first
+    /// successful call in a term resets every deadline. It adds `extension`, because the previous leader may have kept
+    /// renewing leases for that long. It also forgets pending checkpoints, since those proposed in earlier terms can no
+    /// longer take effect.
     ///
-    /// Returns `false` until an entry of `term` is applied. Before that, this member may not know that the previous
-    /// leader has cleared a checkpoint and promised more time.
+    /// Returns `false` until an entry of `term` has been applied. Before that, this member may not know that the
+    /// previous leader cleared a checkpoint and promised more time, and could expire the lease early.
     pub fn lead(&self, term: Term, applied: Term, now: Instant, extension: Duration) -> bool {
         let inner = &mut *self.0.lock();
         if applied != term || term < inner.deadlines_term {
@@ -254,12 +262,12 @@ impl Leases {
         true
     }
 
-    /// The last term for which `lead` has succeeded.
+    /// Returns the last term for which `lead` has succeeded.
     pub(crate) fn deadlines_term(&self) -> Term {
         self.0.lock().deadlines_term
     }
 
-    /// Restarts the time of a lease. `None` if the lease does not exist or has expired.
+    /// Resets a lease's deadline to its full TTL. Returns `None` if the lease does not exist or has expired.
     pub fn renew(&self, id: LeaseId, now: Instant) -> Option<RenewedLease> {
         let inner = &mut *self.0.lock();
         let lease = inner.leases.get(&id)?;
@@ -272,7 +280,7 @@ impl Leases {
         Some(RenewedLease { ttl: lease.ttl, is_checkpointed })
     }
 
-    /// The TTL and the remaining time of a lease, with its keys if `keys` is set.
+    /// Returns a lease's granted and remaining TTL, and also its keys if `keys` is set.
     pub fn time_to_live(&self, id: LeaseId, keys: bool, now: Instant) -> Option<TimeToLive> {
         let inner = &mut *self.0.lock();
         let lease = inner.leases.get(&id)?;
@@ -282,22 +290,22 @@ impl Leases {
         Some(TimeToLive { remaining: whole_seconds(left), granted: lease.ttl, keys })
     }
 
-    /// Every lease, sorted by deadline.
+    /// Returns the IDs of all leases, sorted by deadline.
     pub fn list(&self, now: Instant) -> Vec<LeaseId> {
         let inner = &mut *self.0.lock();
         inner.deadlines.start(&inner.leases, now);
         inner.deadlines.in_order().collect()
     }
 
-    /// Up to `limit` expired leases.
+    /// Returns up to `limit` expired leases.
     pub fn due(&self, now: Instant, limit: usize) -> Vec<LeaseId> {
         let inner = &mut *self.0.lock();
         inner.deadlines.start(&inner.leases, now);
         inner.deadlines.due(now).take(limit).collect()
     }
 
-    /// Leases with a TTL above `interval` that have less time left than their last checkpoint says. They are sorted,
-    /// so that each batch of the store rewrites few pages.
+    /// Returns the leases that need a checkpoint: those with a TTL above `interval` whose remaining time has dropped
+    /// below their last checkpoint. The IDs are sorted, so that each store batch rewrites few pages.
     pub fn to_checkpoint(&self, now: Instant, interval: Duration) -> Vec<LeaseId> {
         let inner = &mut *self.0.lock();
         inner.deadlines.start(&inner.leases, now);
@@ -308,9 +316,9 @@ impl Leases {
         ids
     }
 
-    /// Passes the remaining seconds of some leases to `propose`, which proposes a checkpoint without waiting. The lock
-    /// keeps renewals out in the meantime. An earlier renewal is included, and a later one sees that it must clear the
-    /// checkpoint.
+    /// Passes the remaining seconds of the given leases to `propose`, which must propose a checkpoint without blocking.
+    /// The lock is held meanwhile, so no renewal is missed: the checkpoint reflects an earlier renewal, and a later
+    /// renewal sees that it must clear the checkpoint.
     pub fn propose_checkpoint<T>(
         &self,
         ids: &[LeaseId],
@@ -326,13 +334,13 @@ impl Leases {
         propose(&left)
     }
 
-    /// Forgets a proposed checkpoint that was refused and will never be applied.
+    /// Forgets a proposed checkpoint that was rejected and will never be applied.
     pub fn checkpoint_refused(&self, ids: &[LeaseId]) {
         let inner = &mut *self.0.lock();
         ids.iter().for_each(|id| inner.remove_pending_checkpoint(*id));
     }
 
-    /// The number of leases, and the number of keys attached to them.
+    /// Returns the number of leases, and the number of keys attached to them.
     pub fn counts(&self) -> (usize, usize) {
         let inner = self.0.lock();
         (inner.leases.len(), inner.keys.count())
@@ -340,8 +348,8 @@ impl Leases {
 }
 
 impl Inner {
-    /// The remaining seconds of a lease, if the last checkpoint says more. Rounded up, because a lease must not expire
-    /// early.
+    /// Returns a lease's remaining seconds if they are below its last checkpoint or, without one, below its full TTL.
+    /// The result is rounded up, because a lease must not expire early.
     fn seconds_to_checkpoint(&self, id: LeaseId, now: Instant) -> Option<i64> {
         let lease = self.leases.get(&id)?;
         let left = self.deadlines.get(id)?.saturating_duration_since(now);
@@ -361,13 +369,14 @@ impl Inner {
 }
 
 impl Lease {
-    /// Time to live after a restart or on a new leader.
+    /// Returns the time for which the lease lives after a restart or leader change: its checkpoint if it has one, and
+    /// otherwise its full TTL.
     fn initial_ttl(&self) -> Duration {
         seconds(if self.remaining > 0 { self.remaining } else { self.ttl })
     }
 }
 
-/// Limited to the longest TTL, so that it can be added to any `Instant`.
+/// Converts seconds to a `Duration`, capped at `MAX_TTL` so that adding it to an `Instant` cannot overflow.
 fn seconds(seconds: i64) -> Duration {
     Duration::from_secs(u64::try_from(seconds.min(MAX_TTL)).unwrap_or(0))
 }
@@ -376,8 +385,8 @@ fn whole_seconds(time: Duration) -> i64 {
     i64::try_from(time.as_secs()).unwrap_or(i64::MAX)
 }
 
-/// The row of a lease. The key is the id. The value is the TTL and the remaining TTL. All are big endian. The pairs in
-/// the key space name their leases.
+/// Builds a lease's row. The key is the ID, and the value is the granted and the remaining TTL, all big-endian.
+/// Attached keys are not stored here, because each key-value pair records its own lease.
 fn row(id: LeaseId, lease: Option<&Lease>) -> TableWrite {
     let value = lease.map(|lease| {
         let mut value = lease.ttl.to_be_bytes().to_vec();
@@ -446,7 +455,8 @@ mod tests {
         assert!(!leases.lead(Term(2), Term(2), now, Duration::from_secs(1)), "an older term");
     }
 
-    /// Listing leases on a follower starts deadlines there. Renewals at the leader do not move them.
+    /// Listing leases on a follower starts deadlines there, which renewals on the leader do not extend. The follower
+    /// must discard them when it becomes the leader.
     #[test]
     fn a_new_leader_restarts_all_deadlines() {
         let (leases, now) = (Leases::default(), Instant::now());
@@ -480,7 +490,7 @@ mod tests {
         assert!(recovered.renew(LeaseId(7), now).is_some_and(|renewed| renewed.is_checkpointed));
     }
 
-    /// Otherwise every later renewal would write to the log.
+    /// If a rejected checkpoint stayed pending, every later renewal would write to the raft log to clear it.
     #[test]
     fn a_refused_checkpoint_needs_no_clearing() {
         let (leases, now) = (Leases::default(), Instant::now());

@@ -1,6 +1,6 @@
-//! The members of the cluster. [`Membership`] is plain data with etcd's rules for changes, which are the same on every
-//! member. [`Members`] is the applied state: `apply` writes it, and all other modules read it.
-//! Owns ids, names and URLs. It does not know which members are reachable.
+//! The members of the cluster: their IDs, names and URLs, but not whether they are reachable. [`Membership`] is plain
+//! data with etcd's rules for changing it, which give the same result on every member. [`Members`] is the applied
+//! state, which `apply` writes and all other modules read.
 
 pub(crate) mod size;
 
@@ -19,39 +19,41 @@ use crate::wire::etcdserverpb::Member;
 use crate::wire::log::member_change::Kind as Change;
 use crate::wire::membershippb::ClusterMemberAttrSetRequest;
 
-/// No member may have this id, because raft uses it for "none". Earlier releases could store such a member. It is
-/// ignored.
+/// The ID that no member may have, because raft uses it for "none". Earlier releases could store a member with this ID,
+/// which is ignored when loading.
 const NO_MEMBER: u64 = 0;
 
-/// Rows of removed members begin with this, before the id.
+/// The key prefix for the rows of removed members. The member ID follows it.
 const REMOVED: u8 = b'r';
-/// The key of the row of a downgrade. Releases without downgrades treat this row as damaged.
+/// The key of the row that holds a downgrade's target version. Releases without downgrade support treat this row as
+/// corrupt.
 const DOWNGRADE: &[u8] = b"d";
-/// The key of the row of a mixed cluster.
+/// The key of the row that holds etcd's cluster version while the cluster is mixed.
 const MIXED: &[u8] = b"m";
-/// The key of the row of the wanted size.
+/// The key of the row that holds the cluster size set by `decklog resize`.
 pub(crate) const SIZE_KEY: &[u8] = b"s";
-/// The version of an etcd cluster until its first leader has determined it.
+/// The cluster version of an etcd cluster until its first leader has determined the real one.
 const FIRST_ETCD_VERSION: &str = "3.0.0";
 
 impl Member {
-    /// A standby is a learner that has published its name, but no client URL. Applying an entry must never depend on
-    /// this, because etcd and earlier releases see an ordinary learner.
+    /// Checks whether the member is a standby: a learner that has published its name, but no client URL. Applying an
+    /// entry must never depend on this. etcd and earlier releases see an ordinary learner, so the members would
+    /// diverge.
     pub(crate) fn is_standby(&self) -> bool {
         self.is_learner && !self.name.is_empty() && self.client_ur_ls.is_empty()
     }
 }
 
-/// The members by id, and the ids of removed members, which may never return.
+/// The cluster's members by ID, and the IDs of removed members, which may never be reused.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Membership {
     members: BTreeMap<MemberId, Member>,
     removed: BTreeSet<MemberId>,
-    /// The version that the cluster is to be downgraded to.
+    /// The target version, while a downgrade is in progress.
     downgrade: Option<String>,
-    /// See `mixed`.
+    /// etcd's cluster version, while the cluster may contain etcd members.
     mixed: Option<String>,
-    /// See `wanted_size`.
+    /// The cluster size set by `decklog resize`, if any.
     size: Option<u32>,
 }
 
@@ -61,10 +63,10 @@ impl Membership {
         Self { members, ..Self::default() }
     }
 
-    /// Reads the membership from the store. It is empty if the store has none.
+    /// Reads the membership from the store. The result is empty if the store has none.
     ///
     /// # Errors
-    /// A fault of the disk, or a row that cannot be decoded.
+    /// A disk error, or a row that cannot be decoded.
     pub fn of_store(store: &dyn Store) -> Result<Self, Error> {
         let mut membership = Self::default();
         for (key, value) in store.table(Table::Member)? {
@@ -102,7 +104,7 @@ impl Membership {
         Ok(membership)
     }
 
-    /// The whole membership as rows of the member table.
+    /// Returns the whole membership as rows of the member table.
     pub fn rows(&self) -> Vec<TableWrite> {
         let members = self.members.iter().map(|(id, member)| row(*id, Some(member)));
         let removed = self.removed.iter().map(|id| removed_row(*id));
@@ -111,12 +113,12 @@ impl Membership {
         members.chain(removed).chain(settings.into_iter().filter(|row| row.value.is_some())).collect()
     }
 
-    /// The ids of the voters, for raft.
+    /// Returns the IDs of the voters, in the form that raft uses.
     pub fn voters(&self) -> Vec<u64> {
         self.members.values().filter(|member| !member.is_learner).map(|member| member.id).collect()
     }
 
-    /// The ids of the learners, for raft.
+    /// Returns the IDs of the learners, in the form that raft uses.
     pub fn learners(&self) -> Vec<u64> {
         self.members.values().filter(|member| member.is_learner).map(|member| member.id).collect()
     }
@@ -125,13 +127,14 @@ impl Membership {
         self.members.values().filter(|member| member.is_standby()).count()
     }
 
-    /// The limit to propose with a new learner. Standbys do not count against `--max-learners`, so a voter can still be
-    /// replaced. In a mixed cluster they do, because etcd's entries cannot carry a limit.
+    /// Returns the learner limit to include in a proposal that adds a learner. Standbys do not count against
+    /// `--max-learners`, so that a voter can still be replaced. In a mixed cluster they do count, because etcd's
+    /// entries cannot carry a limit.
     pub(crate) fn learner_limit(&self, max_learners: usize) -> usize {
         if self.mixed.is_some() { max_learners } else { max_learners.saturating_add(self.standbys()) }
     }
 
-    /// Every member, by id.
+    /// Returns all members, sorted by ID.
     pub fn list(&self) -> Vec<Member> {
         self.members.values().cloned().collect()
     }
@@ -152,18 +155,19 @@ impl Membership {
         Self { downgrade, ..self }
     }
 
-    /// The version that the cluster is to be downgraded to.
+    /// Returns the target version, if a downgrade is in progress.
     pub fn downgrade(&self) -> Option<&str> {
         self.downgrade.as_deref()
     }
 
-    /// etcd's cluster version, such as "3.6.0", while the cluster is mixed. Then any member may run etcd, and new
-    /// entries have etcd's form.
+    /// Returns etcd's cluster version, such as "3.6.0", if the cluster is mixed. In a mixed cluster, any member may run
+    /// etcd, and new entries use etcd's format.
     pub(crate) fn mixed(&self) -> Option<&str> {
         self.mixed.as_deref()
     }
 
-    /// The size from `decklog resize`, which is never 0. A mixed cluster has none, because etcd cannot store it.
+    /// Returns the cluster size set by `decklog resize`, which is never 0. A mixed cluster has none, because etcd
+    /// cannot store it.
     pub(crate) fn wanted_size(&self) -> Option<u32> {
         self.size
     }
@@ -176,12 +180,12 @@ impl Membership {
         Self { removed, ..self }
     }
 
-    /// The ids of all removed members.
+    /// Returns the IDs of all removed members.
     pub fn removed(&self) -> impl Iterator<Item = MemberId> + '_ {
         self.removed.iter().copied()
     }
 
-    /// Checks a change by the rules, in etcd's order.
+    /// Validates a membership change, running the checks in the same order as etcd.
     ///
     /// # Errors
     /// Why the change is refused.
@@ -210,8 +214,8 @@ impl Membership {
                 let is_full = change.max_learners.is_some_and(|limit| learners >= limit);
                 if member.is_learner && is_full { Err(Rejection::TooManyLearners) } else { Ok(()) }
             }
-            // Without a voter nothing could be committed. The check before the log does not see changes that are still
-            // pending.
+            // Never remove the last voter, or nothing could be committed again. The check before proposing is not
+            // enough, because it does not see pending changes.
             Some(Change::Remove(id)) if !known(*id)?.is_learner && self.voters().len() == 1 => {
                 Err(Rejection::LastVoter)
             }
@@ -223,10 +227,10 @@ impl Membership {
         }
     }
 
-    /// Makes a change, if the rules allow it.
+    /// Applies a membership change, if `check` allows it.
     ///
     /// # Errors
-    /// See `check`. Then nothing is changed.
+    /// The rejection from `check`. The membership is then unchanged.
     pub fn apply(&mut self, change: &MemberChange) -> Result<(), Rejection> {
         self.check(change)?;
         if let Some(size) = change.kind.as_ref().and_then(size::size_in_change) {
@@ -263,14 +267,18 @@ impl Membership {
         Ok(())
     }
 
-    /// Whether an entry that adds a member is the first one of a log that etcd began, and so turns the mixed mode on.
-    /// etcd adds its founders by entries, which a member that joins may replay. Decklog's founders precede its log, and
-    /// the last voter cannot be removed. So no other membership that applies an entry is empty.
+    /// Checks whether an entry that adds a member is the first entry of a raft log that etcd created, and so must
+    /// enable mixed mode.
+    ///
+    /// etcd adds its initial members through entries, which a joining member may replay from an empty membership. In
+    /// any other case, the membership is never empty: Decklog's initial members exist before its first entry, and the
+    /// last voter cannot be removed.
     fn is_at_start_of_etcd_log(&self) -> bool {
         self.members.is_empty()
     }
 
-    /// Sets the name and the client URLs that a member announces. `false` if the member is unknown.
+    /// Sets the name and client URLs that a member has published. Returns `false` if the member is unknown or the
+    /// request has no attributes.
     fn set_attributes(&mut self, request: &ClusterMemberAttrSetRequest) -> bool {
         let member = self.members.get_mut(&MemberId(request.member_id));
         let (Some(member), Some(attributes)) = (member, &request.member_attributes) else {
@@ -302,11 +310,11 @@ fn size_row(size: Option<u32>) -> TableWrite {
     TableWrite { table: Table::Member, key: Bytes::from_static(SIZE_KEY), value }
 }
 
-/// The applied membership. Cheap to clone. All clones share it.
+/// The membership as of the last applied entry. Cheap to clone; all clones share one state.
 #[derive(Clone, Debug)]
 pub struct Members {
     membership: Arc<ArcSwap<Membership>>,
-    /// Changed rows that are not passed to the store yet. Only `apply` uses them.
+    /// Changed rows that `take_rows` has not returned yet. Only `apply` uses them.
     rows: Arc<Mutex<Vec<TableWrite>>>,
 }
 
@@ -315,7 +323,7 @@ impl Members {
         Self { membership: Arc::new(ArcSwap::from_pointee(membership)), rows: Arc::default() }
     }
 
-    /// Every member, by id.
+    /// Returns all members, sorted by ID.
     pub fn list(&self) -> Vec<Member> {
         self.membership.load().list()
     }
@@ -324,7 +332,7 @@ impl Members {
         self.membership.load().get(id).cloned()
     }
 
-    /// The present membership.
+    /// Returns the current membership.
     pub fn now(&self) -> Arc<Membership> {
         self.membership.load_full()
     }
@@ -359,7 +367,7 @@ impl Members {
         Ok(list)
     }
 
-    /// Sets the name and the client URLs that a member announces. Does nothing for an unknown member.
+    /// Sets the name and client URLs that a member has published. Does nothing for an unknown member.
     pub fn set_attributes(&self, request: &ClusterMemberAttrSetRequest) {
         let mut membership = Membership::clone(&self.membership.load());
         if membership.set_attributes(request) {
@@ -369,14 +377,14 @@ impl Members {
         }
     }
 
-    /// Begins a downgrade to a version. `None` ends it.
+    /// Starts a downgrade to `version`, or ends the downgrade if `version` is `None`.
     pub fn set_downgrade(&self, version: Option<String>) {
         self.rows.lock().push(version_row(DOWNGRADE, version.as_deref()));
         let membership = Membership { downgrade: version, ..Membership::clone(&self.membership.load()) };
         self.membership.store(Arc::new(membership));
     }
 
-    /// Notes the cluster version that a leader of etcd has determined. Does nothing unless the cluster is mixed.
+    /// Records the cluster version that an etcd leader has determined. Does nothing unless the cluster is mixed.
     pub(crate) fn set_etcd_version(&self, version: String) {
         let membership = self.now();
         if membership.mixed.is_some() {
@@ -385,13 +393,13 @@ impl Members {
         }
     }
 
-    /// Replaces the membership by that of a snapshot. The store has its rows already.
+    /// Replaces the membership with that of a snapshot. Produces no changed rows, because the store already has them.
     pub fn replace(&self, membership: Membership) {
         self.rows.lock().clear();
         self.membership.store(Arc::new(membership));
     }
 
-    /// The rows changed since the last call.
+    /// Returns the rows that have changed since the last call.
     pub fn take_rows(&self) -> Vec<TableWrite> {
         std::mem::take(&mut self.rows.lock())
     }
@@ -448,7 +456,7 @@ mod tests {
         assert_eq!(members.voters(), [3]);
     }
 
-    /// Prevents this bug: such a member was added, and then no member could start, because raft accepts no such voter.
+    /// Regression test: after a member with ID 0 was added, no member could start, because raft rejects such a voter.
     #[test]
     fn no_member_has_the_id_0() {
         let initial = Membership::new(vec![member(1, "http://a:1", false)]);
@@ -457,7 +465,7 @@ mod tests {
             let added = members.apply(&change(Change::Add(member(0, "http://b:1", is_learner))));
             assert_eq!((added, members), (Err(Rejection::MemberNotFound), initial.clone()));
         }
-        // The row that an earlier release wrote.
+        // A row for ID 0, as an earlier release could write it, must be ignored when loading.
         let store = MemoryStore::new();
         let tables = [initial.rows(), vec![row(MemberId(0), Some(&member(0, "http://b:1", false)))]].concat();
         store.write(&StoreBatch { tables, ..StoreBatch::default() }).expect("written");

@@ -1,7 +1,26 @@
-//! The multi-version key space: an index in memory, and the pairs in the store. `Keyspace` writes, and belongs
-//! to `apply` alone. All other modules read through a `Reader`. Each batch of writes is published as one
-//! immutable view, so readers never lock the writer.
-//! `docs/internals/store.md` defines the words, and lists the invariants.
+//! The multi-version key space, which corresponds to etcd's package `server/storage/mvcc`. The index is in memory, and
+//! the key-value pairs are in the store. `apply` alone writes, through `Keyspace`; all other modules read through a
+//! `Reader`. Each batch of writes is published as one immutable *view* of the index, so readers never lock the index
+//! against the writer.
+//!
+//! | here | purpose | in etcd, under `server/` |
+//! | --- | --- | --- |
+//! | `tree`, `keys` | the index of all keys | `storage/mvcc/index.go` |
+//! | `history` | the versions of one key | `storage/mvcc/key_index.go` |
+//! | `read`, `source`, `write` | read and write transactions | `storage/mvcc/kvstore_txn.go` |
+//! | `recover` | rebuilding the index at startup | `restore` in `storage/mvcc/kvstore.go` |
+//! | `compact` | compaction | `storage/mvcc/kvstore_compaction.go` |
+//! | `hash`, `compaction_hashes` | HashKV | `storage/mvcc/hash.go` |
+//! | `range`, `compare`, `txn` | evaluating Range and Txn requests | `etcdserver/txn` |
+//! | `leased_keys` | the keys attached to each lease | `lease` |
+//! | `WriteBuffer` | reading changes that are not on disk yet | `storage/backend/tx_buffer.go` |
+//!
+//! Outside this module, `storage` and `pipeline::persist` do the work of `storage/backend` and bbolt, and
+//! `pipeline::watch` that of `storage/mvcc/watchable_store.go`.
+//!
+//! A *pair* is an encoded `KeyValue`. A *change* is a put or a deletion (tombstone), addressed by its main and
+//! sub-revision. A compaction first *drops* changes, which hides them from readers, and later *removes* them from the
+//! store. `docs/internals/store.md` defines the other terms and lists the invariants.
 
 mod bump;
 mod compact;
@@ -56,7 +75,7 @@ use crate::wire::{EncodedKeyValue, KeyValue, MessageTooLong};
 /// Why a read failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The revision is below the compacted one.
+    /// The requested revision is below the compacted revision.
     #[error("required revision has been compacted")]
     Compacted,
     #[error("required revision is a future revision")]
@@ -86,9 +105,9 @@ pub struct Change {
     pub at: FullRevision,
     pub kind: ChangeKind,
     pub key: Bytes,
-    /// The new pair. For a deletion, only the key and the mod revision are set.
+    /// The key-value pair after the change. For a deletion, only the key and the mod revision are set.
     pub pair: EncodedKeyValue,
-    /// Whether the put created the key. Then there is no previous pair.
+    /// Whether the change is a put that created the key, in which case there is no previous pair.
     pub created: bool,
 }
 

@@ -1,13 +1,13 @@
-//! Snapshots: the whole replicated state after one log entry. A member sends one to another that needs entries which
-//! the log has already removed. This module owns the format of a snapshot and its checks. It knows neither network
-//! nor raft.
+//! Raft snapshots, which contain the whole replicated state after one log entry. A member sends one to a peer that
+//! needs entries already removed from the raft log. This module defines the snapshot format and its validation, and
+//! depends on neither the network nor raft.
 //!
-//! `apply` creates a [`SnapshotSource`], whose pieces are read while writes continue. The receiver writes them into a staged
-//! store, and passes the recovered state to `apply`.
+//! `apply` creates a [`SnapshotSource`], which is read in chunks while writes continue. The receiver writes the chunks
+//! into a *staged* store, a new one that nothing depends on yet, and passes the recovered state to `apply`.
 //!
-//! A snapshot contains logical data: the changes that compactions left, and the rows of every table. It does not show
-//! how far a store has removed compacted changes. Two members at the same entry send the same data, except for the
-//! announced size, and for the hashes of unfinished compactions in a large store.
+//! A snapshot contains logical data: the changes that compactions kept, and the rows of every table. It does not depend
+//! on how far a store has removed compacted changes. Two members at the same entry send the same data, except for the
+//! announced size and, in a large store, the hashes of unfinished compactions.
 
 mod export;
 mod format;
@@ -27,22 +27,22 @@ use crate::storage::{self, Store};
 /// Why a snapshot cannot be sent or received.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Snapshots are received and installed one at a time.
+    /// Another snapshot is in progress. Snapshots are received and installed one at a time.
     #[error("another snapshot is being received or installed")]
     Busy,
-    /// The received data is incomplete, or differs from what was sent. Nothing of it is kept.
+    /// The received data is incomplete or differs from what was sent. All of it is discarded.
     #[error("the received snapshot is damaged: {0}")]
     Damaged(String),
-    /// The receiver was too slow. Compactions may already remove the data.
+    /// The receiver was too slow, so the snapshot's pin expired and a compaction may have removed its data.
     #[error(
         "the receiver read the snapshot too slowly; while the history is being compacted, a transfer needs at least \
          1 MiB/s"
     )]
     Expired,
-    /// The store lacks changes that the index names.
+    /// The store lacks changes that the index lists. `named` is the number in the index.
     #[error("the store has only {found} of the {named} changes in the snapshot")]
     Incomplete { named: u64, found: u64 },
-    /// A change that every receiver would refuse.
+    /// A change or row exceeds the record size that receivers accept.
     #[error("a change of {bytes} bytes is too large to be sent")]
     TooLarge { bytes: usize },
     #[error("cannot start the thread that builds the index: {0}")]
@@ -56,10 +56,11 @@ pub enum Error {
 }
 
 impl Error {
-    /// The text for a member that has failed to receive a snapshot from the leader. The leader logs it, too.
+    /// Returns the message for a failure to receive a snapshot from the leader. It is also sent to the leader, which
+    /// logs it.
     pub(crate) fn receive_failure_message(&self) -> String {
         match self {
-            // `etcdctl defrag` would not work, because a member serves no client before it has caught up.
+            // Do not suggest `etcdctl defrag`, because a member serves no clients until it has caught up.
             Self::Store(storage::Error::Full { .. }) => format!(
                 "{self}; expand the volume of the receiving member, or stop that member, and reclaim unused space \
                  in its old store with decklog utl defrag --data-dir DIR"
@@ -72,7 +73,7 @@ impl Error {
     }
 }
 
-/// The data that the store's thread needs to install a received snapshot.
+/// The data that the store thread needs to install a received snapshot.
 pub struct StoreSwap {
     pub write_buffer: WriteBuffer,
     pub position: LogPosition,
@@ -81,9 +82,9 @@ pub struct StoreSwap {
     pub staged_store: StagedStore,
 }
 
-/// The staged store that a snapshot is written into. Only one exists at a time, from the first piece until it is
-/// installed or discarded. Dropping it discards the store, unless the log relies on it. In that case, its files stay
-/// for the next start, and no other snapshot can begin.
+/// The new store that an incoming snapshot is written to. Only one exists at a time, from the first chunk until it is
+/// installed or discarded. Dropping it discards the store, unless `keep_files` was called because the WAL depends on
+/// it. In that case, its files remain for the next startup, and no other snapshot can be received.
 pub struct StagedStore {
     pub store: Arc<dyn Store>,
     keeps_files: AtomicBool,
@@ -108,10 +109,10 @@ impl StagedStore {
         self.keeps_files.store(true, Ordering::Release);
     }
 
-    /// Makes this store the one that a start opens. Then the next snapshot can be received.
+    /// Makes this the store that startup opens, and allows the next snapshot to be received.
     ///
     /// # Errors
-    /// I/O errors. After `Full`, the call can be repeated.
+    /// I/O errors. After `Full`, the call can be retried.
     pub fn activate(&self) -> Result<(), storage::Error> {
         self.keep_files();
         self.store.activate()?;

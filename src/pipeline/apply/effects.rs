@@ -1,35 +1,37 @@
-//! The effects of entries in their exact order, for the backup. A publication alone does not say between which changes
-//! a row was written.
+//! Records the effects of applied entries in their exact order, for the continuous backup and the audit log.
+//! `Published` is not enough for that, because it does not show how table rows are ordered relative to key changes.
 
 use super::Applier;
 use crate::base::ids::{LogPosition, Revision};
 use crate::state::mvcc::Reader;
 use crate::storage::{StoredChange, TableWrite};
 
-/// Everything that some entries did, in order.
+/// The key changes and table rows that a sequence of entries wrote, in order.
 #[derive(Default)]
 pub(crate) struct AppliedEffects {
     pub entries: Vec<AppliedEntry>,
     pub changes: Vec<StoredChange>,
-    /// Each row comes after the changes of its revision.
+    /// Table rows, each with the revision that was current when it was written. A row follows the key changes of that
+    /// revision.
     pub rows: Vec<(Revision, TableWrite)>,
 }
 
 pub(crate) struct AppliedEntry {
     pub position: LogPosition,
-    /// The revision after it.
+    /// The revision after the entry was applied.
     pub revision: Revision,
-    /// The number of rows that it and the earlier entries wrote.
+    /// The length of `AppliedEffects::rows` after the entry was applied.
     pub rows: usize,
 }
 
 impl Applier {
-    /// Keeps all effects from now on, until they are taken.
+    /// Starts recording the effects of applied entries. They accumulate until `take_effects` is called.
     pub(crate) fn start_recording_effects(&mut self) {
         self.effects = Some(AppliedEffects::default());
     }
 
-    /// The effects since the last call. They must have been published.
+    /// Returns the effects recorded since the last call. Call `publish` first, because key changes are only recorded
+    /// then.
     pub(crate) fn take_effects(&mut self) -> AppliedEffects {
         self.effects.as_mut().map(std::mem::take).unwrap_or_default()
     }

@@ -1,6 +1,8 @@
-//! Entries in etcd's form. An entry that etcd wrote gets the effect that etcd reported to its client, also where
-//! Decklog's own rules are stricter. If etcd's releases disagree about an entry, the versions that this member has met
-//! decide. Without them the entry is in doubt, and the member stops before it.
+//! Applies raft log entries that are in etcd's format. An entry that etcd proposed must have the effect that etcd
+//! reported to its client, even where Decklog's own rules are stricter.
+//!
+//! If etcd's patch versions treat an entry differently, the etcd versions that this member has seen decide. If they do
+//! not settle it, the entry is *ambiguous*, and the member stops without applying it.
 
 use super::{Applier, Error, Failure, header, txn};
 use crate::base::ids::{LeaseId, LogPosition, MemberId};
@@ -20,29 +22,32 @@ use crate::wire::etcdserverpb::request_op::Request;
 use crate::wire::log::auth_change::Kind as Change;
 use crate::wire::log::member_change::Kind as MemberKind;
 
-/// The settings that etcd's members use when they apply an entry. The entry does not tell them.
+/// Settings that affect how etcd members apply an entry, but that are not recorded in the entry.
 #[derive(Default)]
 pub(crate) struct EtcdSettings {
+    /// The etcd versions that this member has seen.
     pub versions: Option<EtcdVersions>,
-    /// In seconds.
+    /// The minimum lease TTL in seconds, to which etcd raises shorter grants.
     pub min_lease_ttl: i64,
-    /// `None` if the list of members is not needed, as in a rescue. Then no doubt about that list stops `apply`.
+    /// This member's `--max-learners`. `None` if the member list is not needed, as in `decklog rescue`. Entries with an
+    /// uncertain effect on the member list then do not stop `apply`.
     pub max_learners: Option<usize>,
-    /// Only for a standby.
+    /// The marker file that records writes to etcd's v2 API. Only a standby has one.
     pub v2_data: Option<V2DataMark>,
 }
 
 #[derive(Default)]
 pub(super) struct EtcdRules {
     settings: EtcdSettings,
-    /// See `EtcdPatch::enforces_one_alarm`.
+    /// Whether permission checks are off. etcd up to 3.5 skips them after an alarm is raised: see
+    /// `EtcdPatch::enforces_one_alarm`.
     skips_permissions: bool,
     has_reported_v2: bool,
 }
 
 impl Applier {
-    /// Whether the effect of an entry of etcd may depend on the release, or on more than the stored state. This errs
-    /// towards yes. The entry may be applied already.
+    /// Checks whether the effect of an etcd entry may depend on etcd's patch version, or on anything other than the
+    /// stored state. False positives are possible. The entry may already have been applied.
     pub(crate) fn may_be_ambiguous(&self, data: &bytes::Bytes) -> bool {
         let users = self.tables.auth.now();
         let has_alarm = !self.tables.alarms.list(pb::AlarmType::None).is_empty();
@@ -69,7 +74,8 @@ impl Applier {
         self
     }
 
-    /// Warns of the first write to etcd's v2 store.
+    /// Handles an entry that may be a write to etcd's v2 store, which Decklog ignores. Logs a warning for the first
+    /// such write, and sets a standby's marker file unless the write is a deletion.
     pub(super) fn report_v2_write(&mut self, data: &bytes::Bytes) {
         let Some(write) = command::etcd::v2_write(data).filter(|write| write.method != "SYNC") else {
             return;
@@ -86,14 +92,16 @@ impl Applier {
         }
     }
 
-    /// Executes the command of an entry in etcd's form. Nothing has changed after an error about the entry.
+    /// Executes the command of an entry in etcd's format. The outer error means that the entry is ambiguous. The state
+    /// is then unchanged.
     pub(super) fn apply_etcd_command(
         &mut self,
         position: LogPosition,
         proposer: Proposer,
         command: Command,
     ) -> Result<Result<Outcome, Failure>, Error> {
-        // A proposal may still have etcd's form when the move is finished.
+        // An entry proposed in etcd's format may be applied after the migration is finalized. Decklog's own rules then
+        // apply.
         let Some(bounds) = self.tables.members.now().mixed().map(EtcdPatch::bounds) else {
             return Ok(self.command(command));
         };
@@ -112,7 +120,9 @@ impl Applier {
         Ok(checked.map_err(Failure::from).and_then(|()| self.execute_as_etcd(kind, proposer, bounds[1])))
     }
 
-    /// The result of the checks on which all possible releases agree.
+    /// Runs etcd's alarm and permission checks, and returns the result on which all candidate etcd versions agree. The
+    /// candidates are `oldest..=newest` or, if those differ, the versions that this member has seen. Fails if the entry
+    /// is ambiguous.
     fn check_across_versions(
         &self,
         position: LogPosition,
@@ -156,11 +166,12 @@ impl Applier {
         }
     }
 
-    /// Fails if the list of members may differ from etcd's, because this member would then count a wrong quorum.
+    /// Fails if this member's list of members may differ from etcd's, because this member would then compute the wrong
+    /// quorum.
     ///
-    /// The entry of a second learner does not tell etcd's `--max-learners`. If this member's flag allows that learner,
-    /// the entry is in doubt. Otherwise it is refused, and a wrong refusal shows when the learner publishes its
-    /// attributes. etcd stops at the attributes of an unknown member, too.
+    /// An entry that adds a second learner does not include etcd's `--max-learners`. If this member's flag allows the
+    /// learner, the entry is ambiguous. Otherwise, the learner is rejected. If etcd accepted it, the mistake is
+    /// detected when the learner publishes its attributes. etcd also stops on the attributes of an unknown member.
     fn check_members(&self, position: LogPosition, kind: &Kind, oldest: EtcdPatch) -> Result<(), Error> {
         let (Some(limit), members) = (self.etcd.settings.max_learners, self.tables.members.now()) else {
             return Ok(());
@@ -233,7 +244,7 @@ impl Applier {
                 self.txn(&txn)
             }
             Kind::LeaseGrant(pb::LeaseGrantRequest { id, ttl }) => {
-                // Decklog has raised its own requests before the log.
+                // Decklog raises a short TTL before proposing the grant, while etcd raises it when applying the entry.
                 let min_ttl = if proposer == Proposer::Etcd { self.etcd.settings.min_lease_ttl } else { 0 };
                 self.grant_as_etcd(id, ttl.max(min_ttl))
             }
@@ -249,7 +260,7 @@ impl Applier {
         }
     }
 
-    /// Whether only Decklog has this lease, for keys that etcd keeps without it.
+    /// Checks whether a lease is only a placeholder that Decklog created for keys whose lease does not exist in etcd.
     fn is_missing_lease(&self, lease: i64) -> bool {
         lease != 0 && self.tables.leases.granted_ttl(LeaseId(lease)) == Some(MISSING_TTL)
     }
@@ -273,7 +284,8 @@ impl Applier {
         Ok(())
     }
 
-    /// A missing lease can be granted. It then has the keys that name it, as in etcd after its next start.
+    /// Grants a lease. If the ID has a placeholder because keys refer to it without etcd having the lease, the grant
+    /// succeeds and takes over those keys, as etcd does at its next restart.
     fn grant_as_etcd(&mut self, id: i64, ttl: i64) -> Result<Outcome, Failure> {
         let (leases, lease) = (&self.tables.leases, LeaseId(id));
         let keys =
@@ -285,6 +297,7 @@ impl Applier {
         Ok(Outcome::LeaseGrant(pb::LeaseGrantResponse { header, id, ttl, error: String::new() }))
     }
 
+    /// Applies an alarm request as etcd does up to 3.5, where raising or clearing one alarm type suspends the other.
     /// See `EtcdPatch::enforces_one_alarm`.
     fn replace_alarm(&mut self, request: &pb::AlarmRequest) -> Outcome {
         let kind = request.alarm();
@@ -308,7 +321,7 @@ mod tests {
     use crate::state::members::Membership;
     use crate::storage::MemoryStore;
 
-    /// The number of learners after etcd has proposed two.
+    /// Applies two etcd entries that each add a learner, and returns the resulting number of learners.
     fn add_two_learners(version: &str, max_learners: usize) -> Result<usize, String> {
         let (state, _) = ReplicatedState::recover(Arc::new(MemoryStore::new())).expect("the store is empty");
         let member = |id, is_learner| pb::Member { id, is_learner, ..pb::Member::default() };

@@ -1,4 +1,4 @@
-//! Put and DeleteRange, alone and inside a transaction.
+//! Executes Put and DeleteRange requests, both on their own and inside a transaction.
 
 use super::{Applier, Caller, Failure, header};
 use crate::base::ids::LeaseId;
@@ -23,8 +23,8 @@ impl Applier {
     }
 }
 
-/// Checks that the lease of a put exists. As in etcd, a single put checks its lease before its key. A transaction
-/// checks the key first.
+/// Checks that the lease of a put exists. As in etcd, a standalone put checks its lease before its key, while a put in
+/// a transaction checks the key first.
 pub(super) fn check_lease(leases: &Leases, put: &pb::PutRequest) -> Result<(), Rejection> {
     if put.lease != 0 && !leases.exists(LeaseId(put.lease)) {
         return Err(Rejection::LeaseNotFound);
@@ -32,7 +32,7 @@ pub(super) fn check_lease(leases: &Leases, put: &pb::PutRequest) -> Result<(), R
     Ok(())
 }
 
-/// Checks that the key exists if the put keeps its value or its lease.
+/// Checks that the key exists if the put has `ignore_value` or `ignore_lease`.
 pub(super) fn check_key(write: &TxnWrite<'_>, put: &pb::PutRequest) -> Result<(), Rejection> {
     if (put.ignore_value || put.ignore_lease) && !write.exists(&put.key) {
         return Err(Rejection::KeyNotFound);
@@ -40,7 +40,7 @@ pub(super) fn check_key(write: &TxnWrite<'_>, put: &pb::PutRequest) -> Result<()
     Ok(())
 }
 
-/// Executes a put that has passed its checks.
+/// Executes a put that has passed `check_lease` and `check_key`.
 pub(super) fn put(
     write: &mut TxnWrite<'_>,
     leases: &mut Leases,

@@ -1,4 +1,4 @@
-//! The commands for leases: grant, revoke with all keys, and checkpoint.
+//! Executes the lease commands: grant, revoke and checkpoint.
 
 use super::{Applier, Failure, header};
 use crate::base::ids::LeaseId;
@@ -17,7 +17,7 @@ impl Applier {
         Ok(pb::LeaseGrantResponse { header, id: request.id, ttl, error: String::new() })
     }
 
-    /// Deletes the keys of the lease in order, as one revision.
+    /// Removes a lease and deletes its keys in key order, all in one revision.
     pub(super) fn lease_revoke(
         &mut self,
         request: &pb::LeaseRevokeRequest,
@@ -32,7 +32,8 @@ impl Applier {
     }
 
     pub(super) fn lease_checkpoint(&mut self, request: &pb::LeaseCheckpointRequest) -> Outcome {
-        // A leader that runs etcd renews leases without clearing their checkpoints. So a mixed cluster has none.
+        // A mixed cluster stores no checkpoints. An etcd leader renews leases without clearing them, so a stale
+        // checkpoint could expire a lease early.
         let is_mixed = self.tables.members.now().mixed().is_some();
         for checkpoint in &request.checkpoints {
             let remaining = if is_mixed { 0 } else { checkpoint.remaining_ttl };

@@ -1,11 +1,11 @@
-//! The view of a caller into an entry while it is applied, command by command.
+//! Lets the caller of `apply` observe each command of an entry while the entry is applied.
 
 use crate::base::ids::{LogIndex, MemberId};
 use crate::state::command::{Command, CommandResult};
 
-/// Sees each command, and then its result.
+/// Receives each command before it is applied, and then its result.
 pub(crate) trait CommandObserver {
-    /// `proposer` is 0 in etcd's entries.
+    /// Called before a command is applied. `_proposer` is 0 for entries in etcd's format.
     fn before(&mut self, _index: LogIndex, _proposer: MemberId, _command: &Command) {}
 
     fn after(&mut self, name: &'static str, result: &CommandResult);
@@ -17,7 +17,7 @@ impl CommandObserver for dyn FnMut(&'static str, &CommandResult) + '_ {
     }
 }
 
-/// For a caller that needs only the state.
+/// An observer that does nothing, for callers that only need the resulting state.
 pub(crate) struct Unobserved;
 
 impl CommandObserver for Unobserved {

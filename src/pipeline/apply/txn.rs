@@ -1,5 +1,5 @@
-//! Transactions that write. The compares choose the path, then all checks run, then the operations. Nothing is written
-//! before all checks have passed.
+//! Executes transactions that write. The compares first select the *path*: the branch that runs at each nesting level.
+//! All operations on the path are then checked, and finally executed. Nothing is written until all checks have passed.
 
 use bytes::Bytes;
 
@@ -32,7 +32,7 @@ impl Applier {
     }
 }
 
-/// Whether any branch has a put. The transaction then needs space.
+/// Checks whether any branch, at any depth, contains a put. The NOSPACE alarm rejects such transactions.
 pub(super) fn has_put(request: &pb::TxnRequest) -> bool {
     request.success.iter().chain(&request.failure).any(|operation| match &operation.request {
         Some(Request::RequestPut(_)) => true,
@@ -41,9 +41,11 @@ pub(super) fn has_put(request: &pb::TxnRequest) -> bool {
     })
 }
 
-/// Checks all puts on the path. Earlier operations have deleted all keys from `deleted_from` on. A put there that keeps
-/// the value or the lease would find no key, and etcd's members crash on it. Other deletions cannot conflict with a put
-/// (see `rpc::validate`).
+/// Checks all puts in the branches that will run.
+///
+/// `deleted_from` is the lowest start key among earlier deletions that have no upper bound. A put at or above it with
+/// `ignore_value` or `ignore_lease` is rejected, because it would find no key, which crashes etcd members.
+/// `rpc::validate` has already ruled out conflicts between puts and other deletions.
 fn check_puts<'a>(
     write: &TxnWrite<'_>,
     leases: &Leases,
@@ -124,7 +126,7 @@ mod tests {
     use crate::state::command::{Batch, Kind};
     use crate::storage::MemoryStore;
 
-    /// Applies transactions without a caller. Returns their outcomes.
+    /// Applies one transaction per list of operations, with no client waiting, and returns the outcomes.
     fn outcomes(txns: Vec<Vec<Request>>) -> Vec<Result<Outcome, Rejection>> {
         let (state, _) = ReplicatedState::recover(Arc::new(MemoryStore::new())).expect("the store is empty");
         let commands = txns.into_iter().map(|operations| {

@@ -1,4 +1,4 @@
-//! The order of the work between batches: compaction, defragmentation, the cleaner, and the verification of the data.
+//! Schedules the background work between batches: compaction, defragmentation, the cleaner and data verification.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,7 @@ use crate::state::mvcc;
 use crate::storage;
 
 impl Persist {
-    /// Whether there is work that frees space, and that no reader blocks.
+    /// Checks whether there is space-freeing work that no reader blocks.
     pub(super) fn has_background_work(&self) -> bool {
         self.is_removing() || self.is_cleaning || self.is_defragment_requested()
     }
@@ -17,8 +17,9 @@ impl Persist {
         !self.defrag_callers.is_empty() || !self.queued_defrags.is_empty()
     }
 
-    /// The options for the next slice. As in etcd, the operator's compaction pace must not slow a defragmentation. That
-    /// waits for a sweep, so pacing is automatic until it has finished.
+    /// Returns the options for the next slice. As in etcd, the operator's compaction pacing must not slow a
+    /// defragmentation. A defragmentation first waits for compacted changes to be removed, so the pacing flags are
+    /// ignored while one is pending.
     pub(super) fn paced_options(&self, options: &PersistOptions) -> PersistOptions {
         if !self.is_defragment_requested() {
             return *options;
@@ -30,12 +31,13 @@ impl Persist {
         }
     }
 
-    /// Whether a compaction runs that no reader blocks.
+    /// Checks whether a compaction is running and not blocked by a reader's pin.
     pub(super) fn is_removing(&self) -> bool {
         self.compaction.as_ref().is_some_and(|compaction| !compaction.waits())
     }
 
-    /// Runs one slice of the work between batches. A compaction continues for `turn`, unless the operator sets its pace.
+    /// Runs one slice of background work. A running compaction then continues until `duration` has elapsed, unless the
+    /// operator configured a pause between slices.
     pub(super) fn run_background_burst(
         &mut self,
         mailbox: &Mailbox,
@@ -55,7 +57,8 @@ impl Persist {
     }
 
     pub(crate) fn begin_next_compaction(&mut self) {
-        // A resumed sweep copies much and frees little, so it must not delay the compaction that relieves a full disk.
+        // Finishing an earlier compaction copies much and frees little, so on a nearly full disk a new compaction
+        // replaces it.
         let is_preempted =
             || self.is_resumed && self.next_compaction.is_some() && self.store.is_nearly_full();
         if (self.compaction.is_none() || is_preempted())
@@ -65,7 +68,7 @@ impl Persist {
         }
     }
 
-    /// Spends the pause before the next attempt on a full disk with freeing space.
+    /// Waits for `FULL_DISK_PAUSE`, and runs background work meanwhile to free space.
     pub(super) fn wait_for_space(
         &mut self,
         mailbox: &Mailbox,
@@ -80,7 +83,7 @@ impl Persist {
         Ok(())
     }
 
-    /// Runs one slice of the work between batches.
+    /// Runs one slice of each kind of background work that is due.
     fn run_background_slice(&mut self, mailbox: &Mailbox, options: &PersistOptions) -> Result<(), Error> {
         self.progress.store_thread.start_task();
         self.store.check_reads()?;
@@ -96,7 +99,8 @@ impl Persist {
             }
             stepped => stepped?,
         }
-        // The cleaner waits for the verification, so that gets a step even if one compaction follows another.
+        // The cleaner cannot run until the values are verified, so take a verification step before starting the next
+        // compaction. Back-to-back compactions would otherwise starve it.
         if !self.is_compacting() && !self.progress.disk_full() {
             self.step_verification()?;
         }
@@ -110,7 +114,8 @@ impl Persist {
         Ok(())
     }
 
-    /// Compactions and defragmentations run the cleaner themselves. Otherwise it takes half of the time while clients write.
+    /// Runs one step of the cleaner, which reclaims block file space, unless a compaction or defragmentation is already
+    /// running it. While clients are writing, the cleaner gets half of the time.
     fn step_cleaner(&mut self) -> Result<(), storage::Error> {
         self.is_cleaning = false;
         if self.is_removing() || !self.defrag_callers.is_empty() {

@@ -1,4 +1,4 @@
-//! Runs a defragmentation in slices between the batches, and answers those who have asked for it. Owns its pace.
+//! Runs a defragmentation in paced slices between batches, and responds to the callers that requested it.
 
 use std::time::{Duration, Instant};
 
@@ -6,28 +6,30 @@ use super::{DefragmentReply, Persist};
 use crate::base::ids::Revision;
 use crate::storage;
 
-/// The size of a slice of a defragmentation, and the pause after it.
+/// The size of one defragmentation slice, and the pause after it.
 struct Pace {
-    /// Bytes of rows that a slice copies.
+    /// Bytes of table rows that one slice copies.
     bytes: u64,
-    /// The pause, as a multiple of the time that the slice took.
+    /// The pause after a slice, as a multiple of the slice's duration.
     pause_factor: u32,
 }
 
 const PACE: Pace = Pace { bytes: 1 << 20, pause_factor: 1 };
-/// A slice takes 3 to 10 ms. With longer pauses, a defragmentation of 1 M keys exceeds etcdctl's timeout of 5 s on
-/// slow cores.
+/// At this pace, a slice takes 3 to 10 ms. With longer pauses, defragmenting 1 M keys would exceed etcdctl's 5 s
+/// timeout on slow cores.
 const PACE_DURING_WRITES: Pace = Pace { bytes: 32 << 10, pause_factor: 2 };
 const MIN_DEFRAGMENT_PAUSE: Duration = Duration::from_millis(10);
 
 impl Persist {
-    /// A caller expects that all values are gone afterwards which were compacted before. So it does not join a running
-    /// defragmentation, and its own waits for that compaction, unless a reader blocks it.
+    /// Queues defragmentation requests. A caller expects every value compacted before its request to be gone
+    /// afterwards. A request therefore never joins a running defragmentation, and it waits for the latest compaction to
+    /// finish, unless a reader blocks that compaction.
     pub(super) fn request_defragment(&mut self, replies: Vec<DefragmentReply>) {
         self.queued_defrags.extend(replies.into_iter().map(|reply| (self.reader.compacted(), reply)));
     }
 
-    /// Begins a defragmentation for the callers that wait for no compaction after `removed`, unless one is running.
+    /// Starts a defragmentation for the queued callers that only need compactions up to `removed`. Does nothing if one
+    /// is already running.
     pub(super) fn begin_defragment(&mut self, removed: Revision) {
         if self.defrag_callers.is_empty() {
             let due = self.queued_defrags.extract_if(.., |(compacted, _)| *compacted <= removed);
@@ -35,12 +37,14 @@ impl Persist {
         }
     }
 
-    /// Runs one slice of a defragmentation, if a caller waits for one.
+    /// Runs one defragmentation slice if a caller is waiting for one.
     ///
     /// # Errors
-    /// I/O errors, because it is unknown which database is active. Other errors go to the callers of Defragment.
+    /// I/O errors, which are fatal because it is then unknown which database is active. Other errors are sent to the
+    /// callers of Defragment.
     pub(super) fn step_defragment(&mut self) -> Result<(), storage::Error> {
-        // A sweep cannot begin between the publication of a newer compaction and the write of its batch.
+        // After a partial compaction, a defragmentation must wait for a sweep to remove the remaining changes. That
+        // sweep may not be running yet: it cannot start while a newer compaction is published but not yet written.
         let awaits_sweep = self.leftovers.is_some() && !self.is_compacting() && !self.progress.disk_full();
         let removed = if self.is_removing() || awaits_sweep {
             *self.swept_through.borrow()
@@ -70,8 +74,9 @@ impl Persist {
         Ok(())
     }
 
+    /// Ends the running defragmentation and sends `result` to its callers.
     pub(super) fn finish_defragment(&mut self, result: &Result<(), String>) {
-        // Reset before the callers get the result.
+        // Reset the metric first, so that a caller that has the result never sees it still set.
         self.metrics.defragment_in_flight.set(0);
         for caller in self.defrag_callers.drain(..) {
             // The caller may have gone away.

@@ -1,5 +1,5 @@
-//! The queue from `apply` to the store. Batches merge while the store is busy. The queue is bounded by bytes: `apply`
-//! waits when the store is far behind.
+//! The queue from `apply` to the store thread. Batches are merged while the store is busy. The queue is bounded in
+//! bytes, so `apply` blocks when the store is far behind.
 
 use std::time::{Duration, Instant};
 
@@ -14,18 +14,19 @@ use crate::storage::{StoreBatch, Table};
 
 /// Size of the merged batch above which `apply` waits.
 const MAX_WAITING_BYTES: usize = 64 << 20;
-/// Size of the merged batch above which the store does not wait for the interval.
+/// Size of the merged batch above which it is written without waiting for the batch interval.
 const LARGE_BATCH_BYTES: usize = 8 << 20;
-/// Size of the merged batch up to which it waits longer. Each write costs as much as many small changes.
+/// Size up to which the merged batch waits for the longer `small_batch_interval`. The fixed cost of a write equals that
+/// of many small changes.
 const SMALL_BATCH_BYTES: usize = 1 << 20;
 /// Replaces `MAX_WAITING_BYTES` and `LARGE_BATCH_BYTES` when the disk is nearly full.
 const REDUCED_LIMIT_BYTES: usize = 512 << 10;
-/// The memory for a row while it is written. The engine copies a page for each, and frees no copy before the batch ends.
+/// The memory that sled needs to write one row. It copies a page per row, and frees no copy until the batch ends.
 const WRITTEN_ROW_BYTES: usize = 1536;
 
 pub(super) type DefragmentReply = oneshot::Sender<Result<(), String>>;
 
-/// The work that waits for the store's thread.
+/// The work queued for the store thread.
 #[derive(Default)]
 pub struct Mailbox {
     waiting: Mutex<Queued>,
@@ -37,18 +38,18 @@ pub struct Mailbox {
 
 #[derive(Default)]
 struct Queued {
-    /// Handled before the batch, which belongs to the new store.
+    /// A received snapshot to install. It is handled before `batch`, which belongs to the new store.
     install: Option<StoreSwap>,
     batch: Option<StoreBatch>,
     bytes: usize,
-    /// The rows in the batch, except those of `Table::Meta`. Nearly every batch has the same few of these, and only the
-    /// last of each is written.
+    /// The number of rows in the batch, excluding `Table::Meta`. Nearly every batch updates the same few meta rows, and
+    /// only the last value of each is written.
     rows: usize,
-    /// Arrival of the oldest waiting batch.
+    /// When the oldest of the merged batches arrived.
     oldest_arrival: Option<Instant>,
     compact: Option<Revision>,
     defragment: Vec<DefragmentReply>,
-    /// The disk is nearly full.
+    /// Whether the disk is nearly full, which lowers the size limits.
     is_nearly_full: bool,
     closed: bool,
 }
@@ -58,7 +59,8 @@ impl Queued {
         self.exceeds(memory::part(128, LARGE_BATCH_BYTES))
     }
 
-    /// A batch with a compaction never counts as small: its removal can start only after the write.
+    /// Checks whether the merged batch may wait for the longer interval. A batch with a compaction may not, because
+    /// removal can start only after it is written.
     fn is_small(&self) -> bool {
         self.bytes <= SMALL_BATCH_BYTES && self.compact.is_none()
     }
@@ -76,7 +78,7 @@ impl Queued {
     }
 }
 
-/// The next work for the store.
+/// The work that the store thread takes from the mailbox at once.
 #[derive(Default)]
 pub struct StoreWork {
     pub install: Option<StoreSwap>,
@@ -86,12 +88,13 @@ pub struct StoreWork {
 }
 
 impl Mailbox {
-    /// Whether `put` would wait.
+    /// Checks whether `put` would block.
     pub(crate) fn is_full(&self) -> bool {
         self.waiting.lock().is_full()
     }
 
-    /// Merges a batch into the waiting one. `compact` is the compaction that the batch contains.
+    /// Merges `batch` into the queued batch, blocking while the mailbox is full. `compact` is the revision of the
+    /// compaction that `batch` contains, if any.
     pub fn put(&self, batch: StoreBatch, compact: Option<Revision>) {
         let mut waiting = self.waiting.lock();
         while waiting.is_full() && !waiting.closed {
@@ -118,11 +121,11 @@ impl Mailbox {
         }
     }
 
-    /// Replaces the current store by that of a received snapshot. The new store already contains the waiting batch,
-    /// which is dropped.
+    /// Queues the switch to the store of a received snapshot. The queued batch is dropped, because the new store
+    /// already contains its changes.
     ///
     /// # Panics
-    /// If another one is waiting. The next snapshot is received only after the previous one is installed.
+    /// If another snapshot is still queued. A snapshot is received only after the previous one is installed.
     pub fn install(&self, store_swap: StoreSwap) {
         let mut waiting = self.waiting.lock();
         (waiting.batch, waiting.oldest_arrival, waiting.compact) = (None, None, None);
@@ -145,13 +148,13 @@ impl Mailbox {
         receiver
     }
 
-    /// On a nearly full disk, lower limits apply. The waiting changes are already committed, so they must fit into the
-    /// store's reserve if the disk fills up.
+    /// Lowers the queue's size limits while the disk is nearly full. Queued changes are already committed, so they must
+    /// fit into the store's reserve if the disk fills up.
     pub(super) fn set_nearly_full(&self, is_nearly_full: bool) {
         self.waiting.lock().is_nearly_full = is_nearly_full;
     }
 
-    /// Takes only the waiting requests for a defragmentation.
+    /// Takes the queued defragmentation requests, and leaves all other work.
     pub(super) fn take_defragment(&self) -> Vec<DefragmentReply> {
         std::mem::take(&mut self.waiting.lock().defragment)
     }
@@ -167,8 +170,8 @@ impl Mailbox {
         self.waiting.lock().closed
     }
 
-    /// Waits up to `timeout` for work: an old or large batch, a received snapshot, or a defragmentation. Returns
-    /// `None` when the mailbox is closed and empty.
+    /// Waits up to `timeout` for work: a batch that is due or large, a received snapshot, or a defragmentation. Returns
+    /// empty work on timeout, and `None` once the mailbox is closed and empty.
     pub(super) fn take(&self, options: &PersistOptions, timeout: Duration) -> Option<StoreWork> {
         let deadline = Instant::now() + timeout;
         let mut waiting = self.waiting.lock();
@@ -198,7 +201,7 @@ impl Mailbox {
         self.take_all(&mut self.waiting.lock())
     }
 
-    /// Waits until the time is over or the mailbox is closed.
+    /// Sleeps for `time`, or until the mailbox is closed.
     pub(super) fn pause(&self, time: Duration) {
         let mut waiting = self.waiting.lock();
         let until = Instant::now() + time;

@@ -1,5 +1,6 @@
-//! Reads all values, the rows and the log from the device daily, in steps. Clients and compactions read only parts of
-//! them, so damage elsewhere would stay hidden until the day when this member has the last copy.
+//! The daily scrub, which reads all values, table rows and the WAL from the device in small steps and verifies them.
+//! Clients and compactions read only part of the data, so corruption elsewhere could go unnoticed until this member
+//! holds the last copy.
 
 #[cfg(test)]
 mod tests;
@@ -15,29 +16,31 @@ use crate::storage::wal::scrub_segment;
 use crate::storage::{Error, Store};
 
 const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
-/// The pause after a verification of the rows that had no room.
+/// The pause before verifying the table rows again after there was not enough disk space to copy them.
 const RETRY_PAUSE: Duration = Duration::from_secs(60 * 60);
 const STEP_BYTES: u64 = 1 << 20;
-/// A store may grow quickly, so the pause is computed again after this time.
+/// The longest pause between scrub steps. The pause depends on the store's size, which may grow quickly, so it is
+/// recomputed at least this often.
 const MAX_PAUSE: Duration = Duration::from_secs(5 * 60);
 
 pub(crate) struct Scrub {
     next_value: FullRevision,
-    /// Whether the previous step could not read its values.
+    /// Whether the previous step failed to read its values. A second failure in a row is fatal.
     values_failed: bool,
-    /// When the rows are verified. The log follows them.
+    /// When the next verification of the table rows starts. That also starts a pass over the WAL.
     rows_due: Instant,
     row_check: Option<JoinHandle<Result<bool, Error>>>,
-    /// The directory of the log.
+    /// The directory of the WAL to verify, if any.
     wal_dir: Option<PathBuf>,
     next_segment: Option<u64>,
-    /// The place of damage in the log that the previous step has found.
+    /// The location of the WAL corruption that the previous step found, if any.
     wal_damage: Option<String>,
+    /// When the next scrub step should run.
     pub due: Instant,
 }
 
 impl Persist {
-    /// Includes the log in this directory in the daily verification.
+    /// Adds the WAL in `directory` to the daily scrub.
     pub(crate) fn with_wal_dir(mut self, directory: &Path) -> Self {
         self.scrub.wal_dir = Some(directory.to_owned());
         self
@@ -49,7 +52,8 @@ impl Scrub {
         Self {
             next_value: FullRevision::default(),
             values_failed: false,
-            // Batches wait for the copy, so members that start together make it at different times.
+            // Store writes block while the rows are copied, so the time is random. Members that start together then do
+            // not stall together.
             rows_due: Instant::now() + SCRUB_INTERVAL.mul_f64(rand::random()),
             row_check: None,
             wal_dir: None,
@@ -59,7 +63,8 @@ impl Scrub {
         }
     }
 
-    /// Reads the next part. After the last one, the next round begins. `on_progress` is called during a long step.
+    /// Verifies the next part of the data, and wraps around after the last part. `on_progress` is called periodically
+    /// during a long step.
     ///
     /// # Errors
     /// `Damaged`; I/O errors.
@@ -89,8 +94,9 @@ impl Scrub {
         Ok(())
     }
 
-    /// Batches wait only while the rows are copied. Another thread verifies the copy, and a later step takes its result.
-    /// Returns `false` if there was no room.
+    /// Starts a verification of the table rows if one is due, or collects its result. Store writes block only while the
+    /// rows are copied, because another thread verifies the copy. Returns `false` if disk space was insufficient or the
+    /// thread could not start.
     fn step_rows(&mut self, store: &dyn Store, on_progress: &dyn Fn()) -> Result<bool, Error> {
         if let Some(check) = self.row_check.take_if(|check| check.is_finished()) {
             let is_verified =
@@ -113,7 +119,8 @@ impl Scrub {
         Ok(true)
     }
 
-    /// A busy member soon drops a damaged segment, whereas a start would refuse it. So only lasting damage is an error.
+    /// Verifies the next WAL segment. Corruption is an error only if the following step finds it again: startup would
+    /// reject a corrupt segment, but a busy member soon purges it.
     fn step_wal(&mut self) -> Result<(), Error> {
         let (Some(wal_dir), Some(from)) = (&self.wal_dir, self.next_segment) else { return Ok(()) };
         let previous_damage = self.wal_damage.take();

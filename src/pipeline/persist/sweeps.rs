@@ -1,32 +1,35 @@
-//! Decides when a compaction must remove every dropped change, which is called a sweep.
+//! Decides when a compaction must be a *sweep*, which removes every dropped change from the store.
 //!
-//! After a few scattered overwrites, nearly every block has a dropped change, so a sweep copies the whole store. Partial
-//! compactions leave these changes until there are enough to justify the copy, or until someone needs them gone.
+//! After a few scattered overwrites, nearly every block contains a dropped change, so a sweep copies the whole store. A
+//! *partial* compaction leaves such changes (*leftovers*) until there are enough to justify the copy, or until they
+//! must be removed for another reason.
 
 use super::Persist;
 use crate::base::ids::Revision;
 use crate::state::mvcc::Compaction;
 
-/// A sweep is due after one change for this many keys. That limits the copies per change, and the extra versions that
-/// a startup must index.
+/// A sweep is due once the changes since the last one reach the number of live keys divided by this value. That bounds
+/// both the copying per change and the obsolete versions that startup must index.
 const KEYS_PER_CHANGE: u64 = 4;
 
-/// The partial compactions since the last sweep.
+/// A summary of the partial compactions since the last sweep, which may have left dropped changes in the store.
 #[derive(Clone, Copy)]
 pub(super) struct Leftovers {
-    /// The revision of the last one.
+    /// The revision of the latest partial compaction.
     through: Revision,
-    /// The changes that they dropped, including those that they removed.
+    /// The number of changes that the partial compactions dropped, whether or not they were removed from the store.
     changes: u64,
 }
 
 impl Persist {
-    /// Allows partial compactions below half of the quota. Leftovers count as bytes in use, and must not raise an alarm.
+    /// Allows partial compactions while the store is below half of the quota. The changes that they leave count as
+    /// bytes in use, and must not raise a NOSPACE alarm.
     pub(crate) fn with_partial_compactions(mut self, quota_bytes: Option<u64>) -> Self {
         self.sweep_threshold_bytes = quota_bytes.map_or(u64::MAX, |bytes| bytes / 2);
         self
     }
 
+    /// Decides whether `compaction` is partial or a sweep.
     pub(super) fn plan_compaction(&mut self, compaction: &mut Compaction) {
         let (revision, previous_partial) =
             (compaction.revision(), self.leftovers.map(|leftovers| leftovers.through));
@@ -34,14 +37,16 @@ impl Persist {
         compaction.plan(!self.is_resumed && !self.must_sweep(revision), previous_partial);
     }
 
-    /// The revision of the last compaction, if it was partial and a sweep cannot wait for the next one.
+    /// Returns the revision of the last compaction if it was partial and must be completed by a sweep now, without
+    /// waiting for the next compaction.
     pub(super) fn due_sweep(&self) -> Option<Revision> {
         self.leftovers.map(|leftovers| leftovers.through).filter(|through| self.must_sweep(*through))
     }
 
     fn must_sweep(&self, through: Revision) -> bool {
         let swept = *self.swept_through.borrow();
-        // A revision can have many changes, but their number is known only after a compaction has read them.
+        // Use the number of revisions as an estimate. A revision can have many changes, but their exact number is known
+        // only after a compaction has read them.
         let changes =
             through.0.abs_diff(swept.0).max(self.leftovers.map_or(0, |leftovers| leftovers.changes));
         changes >= self.reader.live_keys() / KEYS_PER_CHANGE

@@ -1,26 +1,28 @@
-//! The events of a watcher that are not sent yet. Owns the rule for where a response ends: always between revisions.
+//! Holds a watcher's unsent events, and groups them into responses. A response always ends on a revision boundary.
 
 use super::Events;
 use crate::base::ids::Revision;
 use crate::wire::EncodedEvent;
 
-/// The most bytes in a response with several revisions. gRPC clients refuse messages above 4 MiB by default.
+/// The size limit for a response that combines several revisions. gRPC clients reject messages above 4 MiB by default.
 const MAX_JOINED_BYTES: usize = 2 << 20;
 
-/// The revisions that share a response, as in etcd.
+/// How revisions are grouped into watch responses. Both modes match etcd's behaviour.
 #[derive(Clone, Copy)]
 pub(super) enum Grouping {
-    /// Each revision gets its own response, because some programs take a response for one transaction. For watchers in
-    /// sync.
+    /// Each revision gets its own response, because some clients treat a response as one transaction. Used for watchers
+    /// that are in sync.
     ByRevision,
-    /// As many as fit, for watchers that catch up. All responses name this current revision.
+    /// Each response holds as many revisions as fit, and has the given current revision in its header. Used for
+    /// watchers that are catching up.
     BySize(Revision),
 }
 
-/// Events by revision, in order.
+/// A watcher's unsent events, grouped by revision in ascending order.
 #[derive(Default)]
 pub(super) struct CollectedEvents {
-    /// Mostly there is only one revision. Keeping the newest outside the vector then saves an allocation.
+    /// The events of the latest revision. There is usually only one revision, so keeping it outside `older` saves an
+    /// allocation.
     newest: Option<(Revision, Events)>,
     older: Vec<(Revision, Events)>,
 }
@@ -37,7 +39,7 @@ impl CollectedEvents {
         }
     }
 
-    /// Takes all events. Calls `respond` with the revision of the header and the events of each response.
+    /// Removes all events, and calls `respond` once per response with its header revision and its events.
     pub fn take(&mut self, grouping: Grouping, mut respond: impl FnMut(Revision, Events)) {
         let revisions = std::mem::take(&mut self.older).into_iter().chain(self.newest.take());
         let Grouping::BySize(current) = grouping else {
@@ -57,7 +59,7 @@ impl CollectedEvents {
     }
 }
 
-/// The bytes of events in a response, each with the number and length of its field.
+/// Returns the approximate encoded size of events in a response, including each one's protobuf tag and length.
 pub(super) fn encoded_bytes(events: &Events) -> usize {
     events.iter().map(|event| event.as_bytes().len() + 8).sum()
 }

@@ -1,4 +1,5 @@
-//! The synchronous core of the hub, with all watchers. The caller passes in time and events.
+//! The synchronous core of the watch hub, which owns all watchers. It never blocks: the caller passes in the time,
+//! changes and requests.
 
 mod catch_up;
 mod rounds;
@@ -17,30 +18,31 @@ use crate::base::ids::Revision;
 use crate::base::reply_queue::Outbox;
 use crate::state::mvcc::{self, Reader};
 
-/// Number of watchers that can be served in the time that it takes to wake a thread.
+/// The number of watchers that can be served in the time that it takes to wake a thread.
 const FEW_WATCHERS: usize = 16;
 
 /// Settings of the hub.
 #[derive(Clone, Copy, Debug)]
 pub struct HubOptions {
-    /// Interval of progress notifications for watchers that get no events.
+    /// The interval between progress notifications to watchers that receive no events.
     pub progress_interval: Duration,
     pub limits: HubLimits,
 }
 
-/// Limits of queues and of catch-up slices.
+/// Limits for the hub's queues and for *slices*, the store reads that serve watchers that are behind.
 #[derive(Clone, Copy, Debug)]
 pub struct HubLimits {
-    /// Batches that may wait for the hub. If there are more, the hub reads the changes from the store.
+    /// The maximum number of change batches in the hub's inbox. Further batches are dropped, and the hub reads their
+    /// changes from the store.
     pub queued_batches: usize,
-    /// Sends that may wait for the client of a stream. Each can have responses for many watchers. A stream
-    /// also gets no more events while 16 MiB of them wait.
+    /// The maximum number of sends in a stream's response queue. One send can hold responses for many watchers. A
+    /// stream also gets no more events while 16 MiB of events are queued.
     pub queued_sends: usize,
-    /// Watchers that read a slice together.
+    /// The maximum number of watchers that share one store read (slice) when catching up.
     pub watchers_per_slice: usize,
-    /// Limit for the changes in one slice. New events wait while a slice is read.
+    /// The maximum number of changes in one store read (slice). New events are delayed while a slice is read.
     pub changes_per_slice: usize,
-    /// Limit for the bytes of these changes, and for those of the events that are collected before a send.
+    /// The byte limit for the changes in one store read (slice), and for the events that are collected before a send.
     pub bytes_per_slice: usize,
 }
 
@@ -54,36 +56,40 @@ impl HubLimits {
     };
 }
 
-/// All streams and watchers of a member.
+/// Owns all watch streams and watchers of a member, and delivers events to them.
 pub struct Hub {
     reader: Reader,
     options: HubOptions,
     stats: Stats,
-    /// The watchers in sync have got all changes up to this revision.
+    /// The revision up to which the hub has processed changes. Watchers that are in sync have received all their events
+    /// up to it.
     revision: Revision,
     streams: HashMap<StreamId, StreamState>,
-    /// Responses for the streams, which `send` sends.
+    /// Responses that are buffered until the next `send` call.
     outbox: Outbox,
-    /// The boxes keep an empty slot small. One watcher that stays can keep the slots of a whole burst.
+    /// All watchers, indexed by `WatcherId`. They are boxed to keep empty slots small, because one long-lived watcher
+    /// can keep the slots of a whole burst allocated.
     watchers: Vec<Option<Box<Watcher>>>,
     free_slots: Vec<WatcherId>,
     index: WatcherIndex,
-    /// Streams with watchers that read the store.
+    /// Streams that have watchers that are behind, and so must read from the store.
     lagging_streams: BTreeSet<StreamId>,
-    /// Whether the last slice went to the watcher closest to the present, and the stream that last had its turn.
+    /// The state of `next_slice`, which alternates between two policies: whether the last store read served the watcher
+    /// that is least behind, and the stream that round-robin served last.
     last_slices: (bool, StreamId),
-    /// Watchers of closed streams. They get no events. Removing a great many at once would delay the events of all
-    /// other streams, so each tick removes some.
+    /// Watchers of closed streams, which no longer receive events. Removing very many at once would delay events for
+    /// all other streams, so each tick removes only some.
     closing: Vec<WatcherId>,
-    /// Streams with responses that found no room.
+    /// Streams with pending responses that did not fit in their queue.
     blocked_streams: BTreeSet<StreamId>,
     wants_progress: BTreeSet<WatcherId>,
-    /// Requests for progress, by the revision that must be delivered before the response.
+    /// Progress requests, keyed by the revision that the hub must reach before it responds.
     progress_requests: BTreeMap<Revision, Vec<Request>>,
     next_progress: Instant,
-    /// The number of watchers that got events from the last batch.
+    /// The number of watchers that received events from the last batch.
     last_batch_watchers: usize,
-    /// Set by the first watcher that wants progress notifications. The interval then starts again.
+    /// Set when a watcher opts in to progress notifications while no other has. The next tick then restarts the
+    /// interval.
     restarts_progress: bool,
 }
 
@@ -111,44 +117,47 @@ impl Hub {
         }
     }
 
-    /// Whether a watcher that is behind can read its next slice now.
+    /// Returns whether any stream has both a watcher that is behind and the capacity for its events, so that `catch_up`
+    /// has work to do.
     pub fn can_catch_up(&self) -> bool {
         self.lagging_streams.iter().any(|stream| self.streams[stream].can_catch_up())
     }
 
-    /// Whether there are watchers, but none of them is in sync.
+    /// Returns whether there are watchers, and all of them are behind.
     pub fn all_are_behind(&self) -> bool {
         !self.lagging_streams.is_empty()
             && self.stats.slow_watchers.load(Ordering::Relaxed)
                 == (self.watchers.len() - self.free_slots.len()) as u64
     }
 
-    /// Whether a watcher or a response waits for room in the queue of a stream.
+    /// Returns whether any watcher is behind, or any response is waiting for capacity in its stream's queue.
     pub fn is_waiting_for_room(&self) -> bool {
         !self.lagging_streams.is_empty() || !self.blocked_streams.is_empty()
     }
 
-    /// Whether the next tick has watchers to remove.
+    /// Returns whether watchers of closed streams remain for the next tick to remove.
     pub(super) fn is_closing(&self) -> bool {
         !self.closing.is_empty()
     }
 
-    /// Whether nothing waits, and the last batch had events for few watchers only.
+    /// Returns whether no watcher is behind, no response is pending, and the last batch had events for only a few
+    /// watchers. `apply` may then deliver the next batch on its own thread.
     pub fn is_idle(&self) -> bool {
         !self.is_waiting_for_room() && self.last_batch_watchers <= FEW_WATCHERS
     }
 
-    /// The time of the next progress notifications, if any watcher wants them.
+    /// Returns when the next periodic progress notifications are due, or `None` if no watcher has opted in.
     pub fn next_progress_time(&self) -> Option<Instant> {
         (!self.wants_progress.is_empty()).then_some(self.next_progress)
     }
 
-    /// Delivers changes to the watchers in sync.
+    /// Delivers a batch of changes to the watchers that are in sync.
     ///
     /// # Errors
     /// A disk error.
     pub fn batch(&mut self, batch: &WatchBatch) -> Result<(), mvcc::Error> {
-        // After missed changes, the hub has jumped to the store's revision. Batches from before that are still queued.
+        // After missing changes, the hub skips to the store's revision. Ignore older batches that were still in the
+        // inbox.
         if batch.revision <= self.revision {
             return Ok(());
         }
@@ -159,7 +168,8 @@ impl Hub {
         let mut changes = batch.changes.as_slice();
         self.last_batch_watchers = 0;
         while !changes.is_empty() {
-            // `collect_events` borrows the whole hub, and a slice passes it an index of its own.
+            // Take the index out temporarily. `collect_events` borrows the whole hub, and takes the index as an
+            // argument because `catch_up` passes a different one.
             let mut index = std::mem::take(&mut self.index);
             let round = self.collect_events(&mut index, &mut changes);
             self.index = index;
@@ -174,7 +184,8 @@ impl Hub {
         Ok(())
     }
 
-    /// Handles lost changes. Every watcher in sync now reads them from the store.
+    /// Recovers from changes that never reached the hub. Every watcher that was in sync falls behind and reads them
+    /// from the store, and the hub skips to the store's revision.
     pub fn handle_missed_changes(&mut self) {
         let next = Revision(self.revision.0 + 1);
         let in_sync = self.watchers.iter().enumerate().filter_map(|(slot, watcher)| {
@@ -189,30 +200,31 @@ impl Hub {
         self.respond_to_progress_requests();
     }
 
-    /// Sends the collected responses to the streams.
+    /// Sends the buffered responses to their streams.
     pub fn send(&mut self) {
         self.outbox.send();
     }
 
-    /// Like `send`, but `replies` go first.
+    /// Sends `replies`, followed by the hub's buffered responses, as one batch.
     pub(super) fn send_after(&mut self, replies: &mut Outbox) {
         replies.append(&mut self.outbox);
         replies.send();
     }
 
-    /// Handles a request of a stream.
+    /// Handles a request from a watch stream.
     pub fn request(&mut self, request: Request) {
         let Request { stream, command, stream_permit, _inbox_permit } = request;
         if self.watchers.len() == self.free_slots.len() + self.closing.len() {
-            // `apply` sends no batches while there is no stream, so the hub's revision may be old. Without watchers,
-            // this call only brings it up to date.
+            // `apply` sends no batches while there are no streams, so the hub's revision may be stale. There are no
+            // active watchers here, so this call only updates that revision.
             self.handle_missed_changes();
         }
         match command {
             StreamCommand::Open(state) => {
                 self.streams.insert(stream, *state);
                 self.stats.streams.fetch_add(1, Ordering::Relaxed);
-                // The count must be visible before the stream's watchers read the revision. See `HubInput::publish`.
+                // The stream count must be visible to `apply` before the stream's watchers read their start revision.
+                // Otherwise, `HubInput::publish` could drop a batch that they need.
                 fence(Ordering::SeqCst);
             }
             StreamCommand::Create(create) => {
@@ -234,8 +246,8 @@ impl Hub {
                 }
             }
             StreamCommand::Progress => {
-                // The client may have read a revision whose batch is still on its way here. The response waits for that
-                // batch, so that it is not older than what the client knows.
+                // The client may already have read a revision whose batch has not reached the hub yet. Delay the
+                // response until it has, so that the notification is not older than what the client has seen.
                 let revision = self.reader.revision().max(self.revision);
                 let pending =
                     Request { stream, command: StreamCommand::Progress, stream_permit, _inbox_permit: None };
@@ -246,7 +258,8 @@ impl Hub {
         }
     }
 
-    /// Tries streams that had no room again, and sends periodic progress notifications.
+    /// Runs the periodic work: removes some watchers of closed streams, retries pending responses, and sends progress
+    /// notifications if they are due.
     pub fn tick(&mut self, now: Instant) {
         self.remove_some_closing();
         for stream in std::mem::take(&mut self.blocked_streams) {
@@ -256,10 +269,10 @@ impl Hub {
         if now < self.next_progress && !is_first_interval {
             return;
         }
-        // Adds up to a tenth, so that many servers do not send at the same time.
+        // Add up to 10% of jitter, so that many servers do not send notifications at the same time.
         let jitter = rand::random_range(0.0..0.1);
         self.next_progress = now + self.options.progress_interval.mul_f64(1.0 + jitter);
-        // Streams whose close request found no room in the inbox.
+        // Close disconnected streams whose close request was lost because the inbox was full.
         let disconnected =
             self.streams.iter().filter(|(_, stream)| stream.is_disconnected()).map(|(id, _)| *id);
         for stream in disconnected.collect::<Vec<_>>() {
@@ -278,19 +291,21 @@ impl Hub {
                 notifications.entry(stream).or_default().push(QueuedResponse::new(response, None));
             }
         }
-        // One send per stream, because a stream may have more watchers than its queue has room for sends.
+        // Use one send per stream, because a stream may have more watchers than its queue has slots.
         for (stream, responses) in notifications {
             if let Some(stream) = self.streams.get_mut(&stream) {
-                // If the stream has no room, the notification is dropped. Its client has responses to read, and the
-                // next interval brings another.
+                // Drop the notifications if the stream's queue is full. The client still has responses to read, and is
+                // notified again after the next interval.
                 drop(stream.try_send(responses, 0, &mut self.outbox));
             }
         }
     }
 
-    /// Responds to requests for progress whose revision has been delivered. The response speaks for all watchers of the
-    /// stream, and a client resumes them after its revision. So the request is dropped if one of them is not up to
-    /// date, as in etcd, or if the stream has no room.
+    /// Responds to the progress requests whose revision the hub has reached.
+    ///
+    /// The response applies to all watchers of the stream, and a client resumes them after its revision, so a watcher
+    /// that is behind would lose events. As in etcd, a request is therefore dropped if any of the stream's watchers is
+    /// not up to date. It is also dropped if the stream's queue is full.
     fn respond_to_progress_requests(&mut self) {
         while let Some(entry) = self.progress_requests.first_entry()
             && *entry.key() <= self.revision
@@ -299,13 +314,14 @@ impl Hub {
                 let Some(stream_state) = self.streams.get(&pending.stream) else {
                     continue;
                 };
-                // A watcher was created while the request waited, and the response would set it back.
+                // A watcher was created at a later revision while the request was waiting. Keep waiting, or the client
+                // could resume that watcher from before its start.
                 if stream_state.latest_created > self.revision {
                     self.progress_requests.entry(stream_state.latest_created).or_default().push(pending);
                     continue;
                 }
                 let Request { stream, stream_permit, .. } = pending;
-                // `latest_start` mostly spares a visit to each watcher of the stream.
+                // Comparing `latest_start` first usually avoids visiting every watcher of the stream.
                 let have_started = stream_state.latest_start <= self.revision
                     || stream_state.watchers.values().all(|id| self.is_up_to_date(*id));
                 let all_up_to_date = stream_state.behind.is_empty() && have_started;
@@ -317,8 +333,8 @@ impl Hub {
         }
     }
 
-    /// Whether a watcher is in sync and has reached its start revision. A watcher of a future revision gets no progress
-    /// notifications.
+    /// Checks whether a watcher is in sync and has reached its start revision. A watcher that starts at a future
+    /// revision gets no progress notifications.
     fn is_up_to_date(&self, id: WatcherId) -> bool {
         self.watchers[id.0].as_ref().is_some_and(|watcher| watcher.in_sync && watcher.start <= self.revision)
     }

@@ -1,5 +1,6 @@
-//! Finds the watchers of a key: single keys by hash, and ranges by interval trees over the distinct ranges. A lookup
-//! does not visit all watchers, and a change does not rebuild all trees.
+//! An index that finds the watchers of a key. It looks up single keys in a hash map, and ranges in interval trees over
+//! the distinct ranges (*spans*). A lookup does not visit all watchers, and adding a watcher does not rebuild all
+//! trees.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -15,13 +16,14 @@ type Span = (Bytes, Option<Bytes>);
 #[derive(Default)]
 pub(super) struct WatcherIndex {
     keys: HashMap<Bytes, BTreeSet<WatcherId>>,
-    /// Each span is in `new` or in one tree. A tree cannot be changed, so a span stays there after its last watcher.
-    /// All trees are rebuilt when most spans are unused.
+    /// The watchers of each distinct key range. Every span is either in `new_spans` or in exactly one tree. Trees are
+    /// immutable, so a span remains after its last watcher is removed. All trees are rebuilt once most spans are
+    /// unused.
     spans: BTreeMap<Span, BTreeSet<WatcherId>>,
     unused_spans: usize,
-    /// The next lookup makes a tree of these.
+    /// Spans that are not in a tree yet. The next lookup builds a tree from them.
     new_spans: Vec<Span>,
-    /// Each tree is less than half as large as the one before it. So a lookup visits few trees, and a new span mostly
+    /// Each tree is less than half the size of the previous one, so a lookup visits few trees, and a new span usually
     /// rebuilds only small ones.
     trees: Vec<IntervalTree>,
 }
@@ -49,7 +51,7 @@ impl WatcherIndex {
         watchers.insert(watcher);
     }
 
-    /// Has no effect if the watcher is not in the index.
+    /// Removes a watcher. Does nothing if the watcher is not in the index.
     pub fn remove(&mut self, range: &KeyRange, watcher: WatcherId) {
         let was_last = |watchers: &mut BTreeSet<WatcherId>| watchers.remove(&watcher) && watchers.is_empty();
         match range {
@@ -93,14 +95,14 @@ impl WatcherIndex {
         while let Some(smaller) = self.trees.pop_if(|last| last.spans.len() <= 2 * spans.len()) {
             spans.extend(smaller.spans);
         }
-        // This sort merges runs that are sorted already.
+        // The stable sort is fast here, because it merges runs that are already sorted.
         spans.sort();
         self.trees.push(IntervalTree::new(spans));
     }
 }
 
-/// An implicit balanced tree over the sorted spans. The middle of a slice is its root. Each root has the largest end of
-/// its slice.
+/// An implicit balanced tree over sorted key ranges. The middle element of each subslice is that subtree's root, and
+/// `max_ends` holds the subtree's largest range end at the root's index.
 struct IntervalTree {
     spans: Vec<Span>,
     max_ends: Vec<Option<Bytes>>,
@@ -113,7 +115,7 @@ impl IntervalTree {
         tree
     }
 
-    /// Sets the largest end of each slice in `low..high`, and returns that of the whole slice.
+    /// Computes `max_ends` for the subtree `low..high`, and returns its largest range end.
     fn fill(&mut self, low: usize, high: usize) -> Option<Bytes> {
         if low == high {
             return Some(Bytes::new());
@@ -149,7 +151,7 @@ impl IntervalTree {
     }
 }
 
-/// The larger of two ends. `None` means no end, which is the largest.
+/// Returns the larger of two range ends. `None` means unbounded, and so is the largest.
 fn larger(left: Option<Bytes>, right: Option<Bytes>) -> Option<Bytes> {
     match (left, right) {
         (Some(left), Some(right)) => Some(left.max(right)),
@@ -192,7 +194,7 @@ mod tests {
                 .map(|(number, range)| (WatcherId(number), range))
                 .collect();
             for (watcher, range) in &all {
-                // A span may come back while a tree still has it.
+                // Remove and reinsert each watcher, to test reusing a span that is still in a tree.
                 index.insert(range, *watcher);
                 index.matching(&key, |_| {});
                 index.remove(range, *watcher);

@@ -1,4 +1,5 @@
-//! A change with its encoded event. It is encoded at most twice for all watchers: with and without the previous pair.
+//! Encodes a change as a watch event on demand. However many watchers match, it is encoded at most twice: with and
+//! without the previous key-value pair.
 
 use crate::state::mvcc::{self, Change, ChangeKind, Snapshot};
 use crate::wire::{EncodedEvent, Event, EventType};
@@ -14,15 +15,16 @@ impl<'a> LazyEvent<'a> {
         Self { change, plain: None, with_previous: None }
     }
 
-    /// The bytes that were encoded so far.
+    /// Returns the total size of the encodings created so far.
     pub fn bytes(&self) -> usize {
         self.plain.iter().chain(&self.with_previous).map(|event| event.as_bytes().len()).sum()
     }
 
-    /// The encoded event. All watchers share its bytes.
+    /// Returns the encoded event, including the previous key-value pair if `previous` is set. All watchers share the
+    /// encoded bytes.
     ///
     /// # Errors
-    /// A disk error while the previous pair is read.
+    /// A disk error while reading the previous key-value pair.
     pub fn event(&mut self, previous: bool, snapshot: &Snapshot) -> Result<EncodedEvent, mvcc::Error> {
         let change = self.change;
         if !previous || change.created {

@@ -1,4 +1,5 @@
-//! The events of a response that several watchers get. They are encoded once, so that a further watcher costs one copy.
+//! Events that several watchers receive in identical responses. They are encoded once, so each additional watcher costs
+//! only one copy.
 
 use std::sync::OnceLock;
 
@@ -18,7 +19,7 @@ impl SharedEvents {
         Self { bytes: encoded_bytes(&events), events, fields: OnceLock::new() }
     }
 
-    /// The events as the fields of a response.
+    /// Returns the events encoded as the protobuf `events` fields of a watch response.
     pub fn fields(&self) -> &[u8] {
         self.fields.get_or_init(|| WatchPiece::event_fields(&self.events))
     }

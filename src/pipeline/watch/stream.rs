@@ -1,4 +1,5 @@
-//! A client's side of the hub: requests in and responses out, with a bounded queue each way.
+//! The client-facing side of a watch stream. It sends requests to the hub and receives responses, through a bounded
+//! queue in each direction.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -14,23 +15,23 @@ use crate::base::budget::{Account, Permit};
 use crate::base::inbox::Sender;
 use crate::base::reply_queue::ReplyQueue;
 
-/// Requests of one stream whose responses the client has not taken yet.
+/// The maximum number of requests per stream whose responses the client has not received yet.
 const MAX_OPEN_REQUESTS: usize = 64;
-/// Bytes that may leave the queue of a stream before the counter is updated.
+/// How many event bytes may be read from a stream's queue before the shared count of unread bytes is updated.
 const MAX_UNRELEASED_BYTES: usize = 64 << 10;
 
-/// The services' handle to the hub. Cheap to clone.
+/// The handle through which the RPC services open watch streams. Cheap to clone.
 #[derive(Clone)]
 pub struct HubHandle {
     pub(super) events: Sender<HubEvent>,
-    /// One permit for each request that may wait for the hub.
+    /// Limits the number of requests from all streams in the hub's inbox.
     pub(super) request_permits: Arc<Semaphore>,
     pub(super) next_stream: Arc<AtomicU64>,
     pub(super) queued_sends: usize,
     pub(super) stats: Stats,
 }
 
-/// The hub has ended: the server is stopping.
+/// The hub no longer accepts requests, because the server is shutting down.
 #[derive(Debug, thiserror::Error)]
 #[error("the server is stopping")]
 pub struct HubStopped;
@@ -44,7 +45,7 @@ impl HubHandle {
         self.open_for(Account::internal()).await
     }
 
-    /// Opens a stream whose watchers and events are charged to an account.
+    /// Opens a stream whose watchers and events are charged to `account` in the memory budget.
     pub(crate) async fn open_for(
         &self,
         account: &Account,
@@ -85,7 +86,7 @@ impl HubHandle {
     }
 }
 
-/// The requests of one stream. Dropping this closes the stream.
+/// Sends the requests of one watch stream to the hub. Dropping it closes the stream.
 pub struct StreamRequests {
     hub: HubHandle,
     stream: StreamId,
@@ -99,7 +100,7 @@ impl StreamRequests {
         self.request(StreamCommand::Create(create)).await
     }
 
-    /// Sends a refusal to the client, in order with the other responses.
+    /// Queues the rejection of a create request, so that the client receives it in order with the other responses.
     ///
     /// # Errors
     /// When the server is stopping.
@@ -119,7 +120,7 @@ impl StreamRequests {
         self.request(StreamCommand::Progress).await
     }
 
-    /// Waits while the stream has too many open requests.
+    /// Sends a request to the hub. Waits first if the stream already has `MAX_OPEN_REQUESTS` outstanding requests.
     async fn request(&self, command: StreamCommand) -> Result<(), HubStopped> {
         let Ok(stream_permit) = self.open_requests.clone().acquire_owned().await else {
             return Err(HubStopped);
@@ -129,7 +130,8 @@ impl StreamRequests {
 }
 
 impl Drop for StreamRequests {
-    /// If the inbox is full, this close request is lost. The hub then closes the stream at a later tick.
+    /// Asks the hub to close the stream. If the hub's inbox is full, the request is lost, and the hub closes the stream
+    /// at a later tick.
     fn drop(&mut self) {
         let close = Request {
             stream: self.stream,
@@ -143,30 +145,31 @@ impl Drop for StreamRequests {
     }
 }
 
-/// The responses of one stream, in order.
+/// Receives the responses of one watch stream, in order.
 pub struct StreamResponses {
     receiver: mpsc::Receiver<Delivery>,
     buffered_responses: std::vec::IntoIter<QueuedResponse>,
-    /// The memory of `taken`.
+    /// The memory budget permit for the events in `buffered_responses`.
     permit: Option<Permit>,
-    /// Bytes of taken responses that still count as queued. Updating the shared counter for each response would be
-    /// slow.
+    /// Event bytes that were already returned to the caller, but are still counted in `unread`. Updating that shared
+    /// counter for every response would be slow.
     unreleased_bytes: usize,
     unread: Arc<Unread>,
 }
 
 impl StreamResponses {
-    /// The number of responses that `poll_next` returns without polling the queue.
+    /// Returns the number of responses that `poll_next` can return without polling the queue.
     pub fn buffered(&self) -> usize {
         self.buffered_responses.len()
     }
 
-    /// The next response; `None` when the hub has closed the stream.
+    /// Polls for the next response. Returns `None` once the hub has closed the stream.
     pub fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<QueuedResponse>> {
         self.poll_shared(context).map(|next| next.map(QueuedResponse::unshare))
     }
 
-    /// Like `poll_next`, but events may be shared with other responses.
+    /// Polls for the next response. Unlike `poll_next`, it leaves events that other watchers also receive in
+    /// `QueuedResponse::shared`.
     pub(crate) fn poll_shared(&mut self, context: &mut Context<'_>) -> Poll<Option<QueuedResponse>> {
         loop {
             let next = self.buffered_responses.next();

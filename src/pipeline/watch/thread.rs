@@ -1,4 +1,4 @@
-//! The thread of the hub, and its inbox.
+//! The watch hub's thread and its inbox, which receives changes from `apply` and requests from streams.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,43 +17,45 @@ use crate::base::memory;
 use crate::base::reply_queue::Outbox;
 use crate::state::mvcc::{self, Change, Reader};
 
-/// Requests of all streams that wait for the hub.
+/// The maximum number of requests from all streams in the hub's inbox.
 const MAX_QUEUED_REQUESTS: usize = 4096;
-/// The most bytes of changes that wait for the hub, unless a single batch is larger.
+/// The size of queued changes at which the hub's inbox accepts no further batch. A small memory limit lowers it. The
+/// last accepted batch may exceed it.
 const MAX_QUEUED_BYTES: usize = 64 << 20;
-/// Interval at which full streams are tried again.
+/// How often the hub retries streams whose queue is full.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Changes that were published together.
+/// The changes that `apply` published together.
 #[derive(Debug)]
 pub struct WatchBatch {
-    /// The revision of the previous batch. A gap means that a batch was lost.
+    /// The revision of the previous batch. If the hub has not reached it, a batch was lost.
     pub after: Revision,
     pub revision: Revision,
     pub changes: Vec<Change>,
 }
 
-/// A request of a stream, with its permits.
+/// A request from a watch stream to the hub, with the permits that limit outstanding requests.
 pub struct Request {
     pub(super) stream: StreamId,
     pub(super) command: StreamCommand,
-    /// One of the stream's open requests. Released when the client takes the response.
+    /// Counts against the stream's limit of outstanding requests. Released when the client receives the response.
     pub(super) stream_permit: Option<OwnedSemaphorePermit>,
-    /// One of the queued requests of all streams. Released when the hub has handled the request.
+    /// Counts against the limit for all streams' requests in the hub's inbox. Released when the hub has handled the
+    /// request.
     pub(super) _inbox_permit: Option<OwnedSemaphorePermit>,
 }
 
-/// An input of the hub.
+/// A message in the hub's inbox.
 pub(super) enum HubEvent {
     Batch(WatchBatch),
     Request(Request),
-    /// A received snapshot has replaced the state. The changes in between were never published.
+    /// A received snapshot has replaced the state. The changes that it skipped were never published.
     SnapshotInstalled,
-    /// Only wakes the thread. Either `apply` has delivered a batch itself and left watchers behind, or it has dropped a
-    /// batch because the inbox was full.
+    /// Only wakes the hub's thread. `apply` sends it after delivering a batch itself that left watchers behind, and
+    /// after dropping a batch because the inbox was full.
     Wake,
-    /// `apply` has ended, so no more changes will come.
+    /// `apply` has stopped, so no more changes will arrive.
     Stop,
 }
 
@@ -66,17 +68,17 @@ pub(super) enum StreamCommand {
     Close,
 }
 
-/// The batches that wait for the hub.
+/// Tracks the change batches that are waiting in the hub's inbox.
 #[derive(Default)]
 struct Backlog {
     bytes: AtomicUsize,
-    /// A batch has found no room.
+    /// Set when `apply` has dropped a batch because the inbox was full.
     has_gap: AtomicBool,
 }
 
-/// The handle of `apply` to the hub. It never waits.
+/// The handle through which `apply` passes changes to the hub. It never blocks.
 pub struct HubInput {
-    /// Locked by the thread of the hub during a turn.
+    /// The hub itself, for direct delivery. The hub's thread holds the lock during each iteration.
     hub: Arc<Mutex<Hub>>,
     events: Sender<HubEvent>,
     backlog: Arc<Backlog>,
@@ -86,12 +88,12 @@ pub struct HubInput {
 }
 
 impl HubInput {
-    /// Sends changes that readers can already see. If the hub is far behind, it does not get them and reads them from
-    /// the store. Without any stream the hub is not woken.
+    /// Queues changes for the hub. Readers must already be able to see them. If the inbox is full, the batch is
+    /// dropped, and the hub later reads the changes from the store. If there are no streams, the hub is not woken.
     pub fn publish(&mut self, revision: Revision, changes: Vec<Change>) {
         let after = std::mem::replace(&mut self.last_revision, revision);
-        // The hub counts a new stream before it reads the start revision of the stream's watchers. So either the stream
-        // is visible here, or its watchers start after these changes.
+        // The hub counts a new stream before it reads the start revision for the stream's watchers. With a fence on
+        // both sides, either the stream is counted here, or its watchers start after these changes.
         fence(Ordering::SeqCst);
         if self.stats.streams.load(Ordering::Relaxed) == 0 {
             return;
@@ -102,14 +104,15 @@ impl HubInput {
         let batch = HubEvent::Batch(WatchBatch { after, revision, changes });
         let is_sent =
             is_below_limit && self.events.try_send_quietly_below(self.queued_batches, batch).is_ok();
-        // The next batch would reveal the gap, but there may never be one. So the hub is told, once for each turn.
+        // Notify the hub of a dropped batch, at most once per hub iteration. The next batch would reveal the gap, but
+        // there may never be one.
         if !is_sent && !self.backlog.has_gap.swap(true, Ordering::AcqRel) {
             self.events.send_unbounded(HubEvent::Wake);
         }
     }
 
-    /// Delivers changes that readers can already see. The work of an idle hub is done on this thread, which is cheaper
-    /// than a wake-up.
+    /// Delivers changes that readers can already see. If the hub is idle, the calling thread serves the watchers
+    /// itself, which is cheaper than waking the hub's thread. Otherwise, the changes are queued as in `publish`.
     ///
     /// # Errors
     /// A disk error.
@@ -117,14 +120,16 @@ impl HubInput {
         self.deliver_after(&mut Outbox::default(), revision, changes)
     }
 
-    /// Like `deliver`, but sends `replies` first. A thread that gets a reply and an event is woken once.
+    /// Sends `replies`, and then delivers changes as `deliver` does. If the hub is idle, a front-end thread that gets
+    /// both a reply and an event is woken only once.
     pub(crate) fn deliver_after(
         &mut self,
         replies: &mut Outbox,
         revision: Revision,
         changes: Vec<Change>,
     ) -> Result<(), mvcc::Error> {
-        // `apply` must not wait for the lock, and these changes must not overtake batches in the inbox.
+        // Deliver directly only if the lock is free and the inbox is empty: `apply` must not block, and these changes
+        // must not overtake queued batches.
         if self.stats.streams.load(Ordering::Relaxed) > 0
             && let Some(mut hub) = self.hub.try_lock()
             && self.events.is_empty()
@@ -143,10 +148,11 @@ impl HubInput {
         Ok(())
     }
 
-    /// A received snapshot is visible. Every watcher continues from its next revision by reading the store.
+    /// Notifies the hub that a received snapshot at `revision` is visible to readers. Every watcher then continues from
+    /// its next revision by reading the store.
     pub fn installed(&mut self, revision: Revision) {
         self.last_revision = revision;
-        // This rare event must not be lost, so it ignores the limit of the inbox.
+        // This rare message must not be lost, so it bypasses the inbox limit.
         if let Err(error) = self.events.try_send_below(usize::MAX, HubEvent::SnapshotInstalled) {
             tracing::debug!(refused = %error, "the hub has ended before a received snapshot");
         }
@@ -159,21 +165,21 @@ impl Drop for HubInput {
     }
 }
 
-/// Runs the `Hub`, one turn at a time.
+/// Runs the `Hub` in a loop, on the hub's own thread.
 pub struct HubThread {
     hub: Arc<Mutex<Hub>>,
     events: Receiver<HubEvent>,
-    /// Events from the inbox that are not handled yet. Empty between two turns.
+    /// Messages taken from the inbox but not yet handled. Empty between iterations.
     taken: VecDeque<HubEvent>,
     is_stopped: bool,
     backlog: Arc<Backlog>,
     stats: Arc<HubStats>,
 }
 
-/// Creates a hub at the reader's revision, with the handles for `apply` and the services.
+/// Creates a hub at the reader's revision, and returns it with the handles for `apply` and for the RPC services.
 pub fn connect(reader: Reader, options: HubOptions) -> (HubThread, HubInput, HubHandle) {
     let queued_batches = options.limits.queued_batches;
-    // Counts requests twice, because the request to close a stream needs no permit.
+    // Reserve twice the request limit, because requests to close a stream need no permit.
     let (sender, events) = bounded(queued_batches + 2 * MAX_QUEUED_REQUESTS);
     let backlog = Arc::new(Backlog::default());
     let stats = Arc::new(HubStats::default());
@@ -198,7 +204,7 @@ pub fn connect(reader: Reader, options: HubOptions) -> (HubThread, HubInput, Hub
 }
 
 impl HubThread {
-    /// Runs until `apply` has ended and all its changes are delivered or queued.
+    /// Runs the hub until `apply` has stopped and all its changes have been delivered or queued.
     ///
     /// # Errors
     /// A disk error.
@@ -215,7 +221,8 @@ impl HubThread {
         }
     }
 
-    /// The time of the next turn if no event comes, and whether changes can wait until then.
+    /// Returns when the next iteration is due if no message arrives, and whether new batches can wait until then. They
+    /// can if all watchers are behind.
     fn next_wakeup(&self) -> (Instant, bool) {
         let hub = self.hub.lock();
         let wait = if hub.is_closing() || hub.can_catch_up() {
@@ -229,8 +236,8 @@ impl HubThread {
         (hub.next_progress_time().map_or(retry, |due| due.min(retry)), hub.all_are_behind())
     }
 
-    /// Handles all queued events in order, then the timers, then one slice for the watchers that are behind. It never
-    /// waits, so that a simulation can drive it.
+    /// Runs one iteration: handles all queued messages in order, then the timers, and then one store read for watchers
+    /// that are behind. It never waits for input, so that a simulation can drive it.
     ///
     /// # Errors
     /// A disk error.
@@ -253,7 +260,7 @@ impl HubThread {
             hub.handle_missed_changes();
         }
         hub.tick(now);
-        // Sent before the slice for watchers that are behind, because that slice may have to read from disk.
+        // Send before catching up, because catching up may have to read from disk.
         hub.send();
         hub.catch_up()?;
         hub.send();

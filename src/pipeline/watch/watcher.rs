@@ -1,4 +1,4 @@
-//! The hub's data for a watcher and for a stream.
+//! The state that the hub keeps for each watcher and for each watch stream.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -16,41 +16,44 @@ use crate::base::reply_queue::{Outbox, ReplyQueue};
 use crate::state::mvcc::{ChangeKind, KeyRange};
 use crate::wire::EncodedEvent;
 
-/// Limit for the events in the queue of one stream, in bytes.
+/// The limit for the events in one stream's queue, in bytes.
 const MAX_QUEUED_BYTES: usize = 16 << 20;
-/// With more unread responses, the watchers of a stream fall behind. They then get several revisions in one response,
-/// which costs both server and client much less.
+/// When a stream has this many unread responses, its watchers fall behind. They then receive several revisions per
+/// response, which is much cheaper for both server and client.
 const MAX_QUEUED_RESPONSES: usize = 1024;
-/// A stream with at most this many bytes of events is light.
+/// A stream with at most this many bytes of unread events is *light*, and may get events even when the shared memory
+/// budget for events is exhausted.
 const LIGHT_BYTES: usize = 64 << 10;
-/// Watchers share the bytes of an event. Their stream holds at most this many copies at once.
+/// The maximum number of copies of an event that a stream holds at once. Watchers share an event's bytes, so this caps
+/// the memory that is charged for a send.
 const MAX_COPIES: usize = 3;
 
-/// The index of a watcher in the hub.
+/// A watcher's index in `Hub::watchers`. This is not the watch ID that clients see.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct WatcherId(pub usize);
 
-/// The number of a stream. It is never reused.
+/// Identifies a watch stream. IDs are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct StreamId(pub u64);
 
 pub(super) struct Watcher {
     pub stream: StreamId,
-    /// The id on the stream.
+    /// The watch ID that the client sees, unique within the stream.
     pub id: i64,
     pub range: KeyRange,
     pub options: WatchOptions,
-    /// The requested start revision, or else the revision of `Created`. No progress notification names a lower one.
+    /// The requested start revision or, if none was given, the revision in the `Created` response. Progress
+    /// notifications never report a lower one.
     pub start: Revision,
-    /// Changes below this revision are delivered or not wanted. For a watcher in sync this is only a lower bound: it
-    /// has got everything up to the hub's revision.
+    /// The next revision that the watcher needs: earlier changes were delivered or are not wanted. For a watcher that
+    /// is in sync, this is only a lower bound, because it has everything up to the hub's revision.
     pub next: Revision,
     pub in_sync: bool,
-    /// The watcher got events since the last periodic progress notification.
+    /// Whether the watcher has had events since the last check for periodic progress notifications.
     pub got_events: bool,
-    /// Events of the current batch.
+    /// The events that were collected for the watcher but not yet sent.
     pub events: CollectedEvents,
-    /// The revision of the first of these events.
+    /// The revision of the first collected event. The watcher resumes there if its events cannot be sent.
     pub first_unsent: Revision,
     pub _permit: Permit,
 }
@@ -73,7 +76,7 @@ impl Watcher {
         });
     }
 
-    /// A response with events that other watchers get, too.
+    /// Builds a response for this watcher from events that other watchers also receive.
     pub fn shared_response(&self, revision: Revision, events: &Arc<SharedEvents>) -> QueuedResponse {
         let (id, fragments) = (self.id, self.options.fragments);
         let response = HubResponse::Events { id, revision, events: Events::new(), fragments };
@@ -81,38 +84,41 @@ impl Watcher {
     }
 }
 
-/// The content of a stream's queue.
+/// Counts what is in a stream's queue and has not been read yet.
 #[derive(Default)]
 pub(super) struct Unread {
-    /// Of events.
+    /// The total size of the unread events.
     pub bytes: AtomicUsize,
     pub responses: AtomicUsize,
 }
 
-/// Limit for the ids of ended watchers that a stream remembers.
+/// The maximum number of compacted watchers' IDs that a stream remembers.
 const MAX_COMPACTED_IDS: usize = 1 << 16;
 
 pub(super) struct StreamState {
     pub watchers: BTreeMap<i64, WatcherId>,
-    /// Ids of watchers that a compaction has ended. As in etcd, an id stays in use until the client cancels it.
+    /// The IDs of watchers that were cancelled by a compaction. As in etcd, such an ID stays in use until the client
+    /// cancels it.
     pub compacted_ids: BTreeSet<i64>,
     pub next_id: i64,
-    /// Watchers that read the store, by the revision they need next.
+    /// The watchers that must catch up from the store, ordered by the revision that they need next.
     pub behind: BTreeSet<(Revision, WatcherId)>,
-    /// No watcher has requested a later start.
+    /// The highest start revision that any watcher of the stream has requested.
     pub latest_start: Revision,
-    /// The revision of the last `Created` for a watcher without a start revision. The hub may not have reached it yet.
+    /// The revision in the last `Created` response to a watcher without a start revision. The hub may not have reached
+    /// it yet.
     pub latest_created: Revision,
     pub account: Account,
-    /// Whether its last events were small, and were sent. Such a stream may catch up even while others have filled the
-    /// memory for events, so that clients that read nothing do not hold up one that reads.
+    /// Whether the last send succeeded and left at most `LIGHT_BYTES` of unread events. A light stream may catch up
+    /// even while other streams have exhausted the memory budget for events, so that stalled clients do not block one
+    /// that keeps reading.
     pub is_light: bool,
     sender: Sender<Delivery>,
-    /// Responses to requests that found no room in the queue. Their number is limited by the request permits and by the
-    /// number of watchers.
+    /// Responses that must not be dropped but did not fit in the queue. Their number is bounded by the request permits
+    /// and the number of watchers.
     pending: VecDeque<QueuedResponse>,
     unread: Arc<Unread>,
-    /// Delivers responses on the thread that serves the stream. All responses use it, which keeps them in order.
+    /// Delivers responses on the thread that serves the stream. All responses go through it, which keeps them in order.
     reply_queue: ReplyQueue,
 }
 
@@ -143,7 +149,8 @@ impl StreamState {
         self.watchers.contains_key(&id) || self.compacted_ids.contains(&id)
     }
 
-    /// Remembers a watcher that a compaction has ended. Above the limit the smallest id is dropped.
+    /// Records the ID of a watcher that was cancelled by a compaction. Above `MAX_COMPACTED_IDS`, the smallest ID is
+    /// forgotten.
     pub fn record_compacted(&mut self, id: i64) {
         self.compacted_ids.insert(id);
         if self.compacted_ids.len() > MAX_COMPACTED_IDS {
@@ -165,7 +172,7 @@ impl StreamState {
         self.flush(outbox);
     }
 
-    /// Sends all pending responses if the queue has room.
+    /// Sends all pending responses, unless the stream's queue is full.
     pub fn flush(&mut self, outbox: &mut Outbox) {
         if self.pending.is_empty() {
             return;
@@ -182,8 +189,8 @@ impl StreamState {
         }
     }
 
-    /// Whether the queue has room for events. It has none while responses are pending, because a watcher's events must
-    /// not overtake its `Created`.
+    /// Checks whether the stream's queue can accept events. It cannot while responses are pending, because a watcher's
+    /// events must not overtake its `Created` response.
     pub fn has_capacity(&self) -> bool {
         let max_bytes = MAX_QUEUED_BYTES.min(self.account.share_bytes(Lane::Events));
         self.pending.is_empty()
@@ -192,12 +199,13 @@ impl StreamState {
             && self.unread.bytes.load(Ordering::Relaxed) < max_bytes
     }
 
-    /// Whether there is room for a slice of changes, in the queue and in memory.
+    /// Checks whether both the stream's queue and the memory budget can accept events read from the store.
     pub fn can_catch_up(&self) -> bool {
         self.has_capacity() && (self.is_light || self.account.has_capacity_for_events())
     }
 
-    /// Sends events if there is room, and returns their number. All of them together share `shared_bytes`.
+    /// Sends responses if the queue and the memory budget have capacity, and returns the number of events in them.
+    /// `shared_bytes` is the size of the distinct encoded events that the responses refer to.
     pub fn try_send(
         &mut self,
         responses: Vec<QueuedResponse>,
@@ -235,7 +243,7 @@ impl StreamState {
     }
 }
 
-/// A stream's queue, or the memory for events, has no room.
+/// A send failed because the stream's queue is full, or the memory budget for events is exhausted.
 pub(super) struct Full;
 
 impl QueuedResponse {
@@ -243,7 +251,7 @@ impl QueuedResponse {
         Self { answer: response, shared: None, _permit: permit }
     }
 
-    /// Puts the shared events into the answer.
+    /// Copies any shared events into the response itself.
     pub(crate) fn unshare(mut self) -> Self {
         if let (Some(shared), HubResponse::Events { events, .. }) = (self.shared.take(), &mut self.answer) {
             events.clone_from(&shared.events);
@@ -251,7 +259,7 @@ impl QueuedResponse {
         self
     }
 
-    /// Bytes of its events.
+    /// Returns the encoded size of the response's events.
     pub(super) fn bytes(&self) -> usize {
         match (&self.shared, &self.answer) {
             (Some(shared), _) => shared.bytes,

@@ -1,6 +1,8 @@
-//! The sum over all users and roles, which members compare. Its rule must not change, because releases compare it with
-//! each other. It leaves out what may differ between healthy members that came from etcd: the revision, the order and
-//! repetition of permissions, and the passwords that etcd has hashed. Up to etcd 3.4, each member chose its own salt.
+//! The checksum over all users and roles, which members compare to detect divergence. The algorithm must not change,
+//! because members of different releases compare it.
+//!
+//! It omits whatever may differ between healthy members that were migrated from etcd: the auth revision, the order and
+//! duplicates of permissions, and password hashes that etcd created. Up to etcd 3.4, each member chose its own salt.
 
 use std::collections::BTreeSet;
 
@@ -9,22 +11,22 @@ use crate::base::ids::LogIndex;
 use crate::base::recent_checksums::RecentChecksums;
 use crate::storage::checksum;
 
-/// The beginning of a hash from Go's bcrypt. Decklog's hashes begin with `$2b$`.
+/// The prefix of password hashes from Go's bcrypt, which etcd uses. Decklog's hashes start with `$2b$`.
 const ETCD_HASH_PREFIX: &[u8] = b"$2a$";
 
 impl Auth {
-    /// Notes that users and roles were loaded as of this entry.
+    /// Resets the checksum history after users and roles were loaded. `index` is the last entry that they include.
     pub(crate) fn start_checksums(&self, index: LogIndex) {
         *self.checksums.lock() = RecentChecksums::starting_at(index, auth_checksum(&self.now()));
     }
 
-    /// Notes that this entry has changed users or roles.
+    /// Records the new checksum after the entry at `index` has changed users or roles.
     pub(crate) fn record_checksum(&self, index: LogIndex) {
         let auth_checksum = auth_checksum(&self.now());
         self.checksums.lock().record(index, auth_checksum);
     }
 
-    /// See `RecentSums::after`.
+    /// Returns the checksum of users and roles after the applied entry at `index`, or `None` if that entry is too old.
     pub(crate) fn checksum_after(&self, index: LogIndex) -> Option<u64> {
         self.checksums.lock().after(index)
     }

@@ -1,4 +1,4 @@
-//! Users and roles as plain data, with etcd's rules for changes.
+//! Users and roles as plain data, with etcd's rules for changing them.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,8 @@ use crate::wire::authpb::permission::Type;
 use crate::wire::authpb::{Permission, Role, User, UserAddOptions};
 use crate::wire::log::auth_change::Kind as Change;
 
-/// The first byte of a row's key. The switch row has the enabled flag and the revision.
+/// The first byte of a row's key, which gives the kind of row. The status row holds the enabled flag and the auth
+/// revision.
 const STATUS: u8 = b's';
 const USER: u8 = b'u';
 const ROLE: u8 = b'r';
@@ -21,7 +22,7 @@ const ROLE: u8 = b'r';
 #[derive(Clone, Debug, PartialEq)]
 pub struct UserDirectory {
     is_enabled: bool,
-    /// Increases with every change, except when authentication is enabled.
+    /// The auth revision. As in etcd, every change increments it, except for enabling authentication.
     revision: u64,
     users: BTreeMap<String, User>,
     roles: BTreeMap<String, Role>,
@@ -41,7 +42,7 @@ impl Default for UserDirectory {
     }
 }
 
-/// Finds an entry, or returns the error `missing`.
+/// Looks up a user or role by name, or returns the error `missing`.
 fn get<'a, T>(all: &'a BTreeMap<String, T>, name: &str, missing: AuthError) -> Result<&'a T, AuthError> {
     all.get(name).ok_or(missing)
 }
@@ -54,7 +55,8 @@ fn user_row(name: &str, user: Option<&User>) -> TableWrite {
     row(USER, name, user.map(|user| user.encode_to_vec().into()))
 }
 
-/// A copy with its own memory. The keys of a request are parts of its log entry, which a role must not keep alive.
+/// Copies a permission into its own allocations. A request's keys are slices of its raft log entry, which the role
+/// would otherwise keep in memory.
 fn copy_permission(granted: &Permission) -> Permission {
     let [key, range_end] = [&granted.key, &granted.range_end].map(|key| key.to_vec().into());
     Permission { perm_type: granted.perm_type, key, range_end }
@@ -65,7 +67,7 @@ fn role_row(name: &str, role: Option<&Role>) -> TableWrite {
 }
 
 impl UserDirectory {
-    /// Creates the directory from an etcd snapshot.
+    /// Creates the directory from the auth data in an etcd snapshot.
     pub fn new(is_enabled: bool, revision: u64, users: Vec<User>, roles: Vec<Role>) -> Self {
         let name = |name: &Bytes| String::from_utf8_lossy(name).into_owned();
         let mut directory = Self {
@@ -110,7 +112,8 @@ impl UserDirectory {
         Ok(directory)
     }
 
-    /// All rows. There are none before the first change, because earlier releases do not know them.
+    /// Returns all rows of the auth table. Returns none if auth was never used, because earlier releases cannot read
+    /// these rows.
     pub fn rows(&self) -> Vec<TableWrite> {
         if !self.is_used() {
             return Vec::new();
@@ -120,7 +123,8 @@ impl UserDirectory {
         roles.chain([self.status_row()]).chain(users).collect()
     }
 
-    /// Whether this is the row without which authentication is off.
+    /// Checks whether `row` is the status row, which holds the enabled flag and the auth revision. Without that row,
+    /// authentication is off.
     pub(crate) fn is_status_row(row: &TableWrite) -> bool {
         row.table == Table::Auth && row.key.first() == Some(&STATUS)
     }
@@ -156,7 +160,7 @@ impl UserDirectory {
         self.users.get(name)
     }
 
-    /// Sorted by name.
+    /// Returns all users, sorted by name.
     pub fn users(&self) -> impl Iterator<Item = &User> {
         self.users.values()
     }
@@ -165,17 +169,17 @@ impl UserDirectory {
         self.roles.get(name)
     }
 
-    /// Sorted by name.
+    /// Returns all roles, sorted by name.
     pub fn roles(&self) -> impl Iterator<Item = &Role> {
         self.roles.values()
     }
 
-    /// Checks that the caller was identified as a user, at any revision.
+    /// Checks that the caller was authenticated as a user, even if at an outdated auth revision.
     pub(crate) fn check_identified(&self, identity: &Identity) -> Result<(), AuthError> {
         if self.is_enabled && identity.revision == 0 { Err(AuthError::UserEmpty) } else { Ok(()) }
     }
 
-    /// Checks that the caller was identified as a user at the current revision.
+    /// Checks that the caller was authenticated as a user at the current auth revision.
     ///
     /// # Errors
     /// `UserEmpty`, `OldRevision`.
@@ -205,7 +209,7 @@ impl UserDirectory {
         if is_allowed { Ok(()) } else { Err(AuthError::PermissionDenied) }
     }
 
-    /// The keys that the caller may read, as sorted spans that do not overlap.
+    /// Returns the key ranges that the caller may read. They are sorted and do not overlap.
     pub(crate) fn readable(&self, identity: &Identity) -> Result<Vec<KeySpan>, AuthError> {
         self.check_user(identity)?;
         if !self.is_enabled || self.has_role(&identity.user, ROOT) {
@@ -214,7 +218,7 @@ impl UserDirectory {
         Ok(self.permissions.get(&identity.user).map(Permissions::readable).unwrap_or_default().to_vec())
     }
 
-    /// Checks that the caller has the role root.
+    /// Checks that the caller has the root role.
     ///
     /// # Errors
     /// `UserEmpty`, `UserNotFound`, `PermissionDenied`.
@@ -233,10 +237,10 @@ impl UserDirectory {
         self.users.get(user).is_some_and(|user| user.roles.iter().any(|granted| granted == role))
     }
 
-    /// Applies a change if the rules allow it, and returns the changed rows.
+    /// Applies a change if etcd's rules allow it, and returns the changed rows.
     ///
     /// # Errors
-    /// The violated rule. Nothing is changed then.
+    /// The rule that the change violates. The directory is then unchanged.
     pub fn apply(&mut self, change: &Change) -> Result<Vec<TableWrite>, AuthError> {
         let mut rows = match change {
             Change::Enable(_) => return self.enable(),
@@ -263,8 +267,8 @@ impl UserDirectory {
         Ok(rows)
     }
 
-    /// Grants a permission as etcd does. It accepts any type, and replaces only the first permission that begins with
-    /// the same key. The caller checks the range.
+    /// Grants a permission exactly as etcd does. Any permission type is accepted. Only the role's first permission with
+    /// the same start key is considered for an update, so a duplicate may be added. The caller must validate the range.
     pub(super) fn grant_as_etcd(
         &mut self,
         name: &str,
@@ -284,14 +288,14 @@ impl UserDirectory {
         Ok(vec![row, self.finish_change()])
     }
 
-    /// Completes a change, and returns the row with the revision.
+    /// Increments the auth revision, recomputes each user's permissions, and returns the updated status row.
     fn finish_change(&mut self) -> TableWrite {
         self.revision += 1;
         self.merge_permissions();
         self.status_row()
     }
 
-    /// As in etcd, this does not change the revision.
+    /// Enables authentication. As in etcd, this does not increment the auth revision.
     fn enable(&mut self) -> Result<Vec<TableWrite>, AuthError> {
         if self.is_enabled {
             return Ok(Vec::new());
@@ -304,7 +308,7 @@ impl UserDirectory {
         Ok(vec![self.status_row()])
     }
 
-    /// `None` if nothing has changed.
+    /// Applies a change to one user, and returns the changed row, or `None` if nothing changed.
     fn change_user(&mut self, change: &Change) -> Result<Option<TableWrite>, AuthError> {
         let (name, user) = match change {
             Change::UserAdd(request) if request.name.is_empty() => return Err(AuthError::UserEmpty),
@@ -422,7 +426,7 @@ impl UserDirectory {
     }
 }
 
-/// Whether a permission names one key, or a range that is not empty.
+/// Checks whether a permission covers a single non-empty key or a non-empty range.
 pub(super) fn has_valid_range(Permission { key, range_end, .. }: &Permission) -> bool {
     !key.is_empty() && (range_end.is_empty() || range_end.as_ref() == [0] || key < range_end)
 }

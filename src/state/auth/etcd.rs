@@ -1,5 +1,5 @@
-//! The permissions that etcd demands when it applies an entry. They are weaker than Decklog's, and depend on the
-//! release.
+//! The permission checks that etcd performs when it applies an entry. They are weaker than Decklog's, and depend on
+//! etcd's patch version.
 
 use bytes::Bytes;
 
@@ -11,7 +11,7 @@ use crate::state::command::{AuthChange, Kind};
 use crate::wire::etcdserverpb as pb;
 
 impl Authorizer<'_> {
-    /// Checks the permissions for a command as this release of etcd does.
+    /// Checks the permissions for a command as the given etcd version does.
     ///
     /// # Errors
     /// See `check`.
@@ -47,8 +47,8 @@ impl Authorizer<'_> {
     }
 }
 
-/// Whether a transaction names a range that ends before it begins. etcd allows or refuses that by the shape of its tree
-/// of permissions, which Decklog does not know.
+/// Checks whether a transaction contains a range whose end is not after its start. Whether etcd permits such a range
+/// depends on the shape of its permission interval tree, which Decklog cannot know.
 pub(crate) fn has_empty_range(txn: &pb::TxnRequest) -> bool {
     let is_empty = |key: &Bytes, end: &Bytes| !end.is_empty() && end.as_ref() != [0] && end <= key;
     txn.compare.iter().any(|compare| is_empty(&compare.key, &compare.range_end))
@@ -60,7 +60,7 @@ pub(crate) fn has_empty_range(txn: &pb::TxnRequest) -> bool {
         })
 }
 
-/// Whether a command grants a permission that names no key.
+/// Checks whether a command grants a permission with an empty key or an empty range.
 pub(crate) fn grants_empty_range(kind: &Kind) -> bool {
     let Kind::Auth(AuthChange { kind: Some(Change::GrantPermission(request)) }) = kind else { return false };
     request.perm.as_ref().is_some_and(|permission| !has_valid_range(permission))

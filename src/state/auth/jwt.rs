@@ -1,7 +1,8 @@
-//! JSON Web Tokens, signed by this server or by others with the same keys. A token has its user and the auth revision
-//! of the login.
-//! AWS-LC does the cryptography. The token format is implemented here, because no library knows all of etcd's signing
-//! methods.
+//! Signs and verifies JSON Web Tokens. Tokens may also come from other servers that have the same keys. A token
+//! contains the user name and the auth revision at login.
+//!
+//! AWS-LC provides the cryptography. The token format is implemented here, because no library supports all of etcd's
+//! signing methods.
 
 use std::collections::HashMap;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
@@ -23,10 +24,10 @@ use super::Identity;
 use crate::config::{JwtConfig, NamedFile, SigningKind, SigningMethod};
 use crate::net::tls::files;
 
-/// Limit for the cache of verified tokens.
+/// The maximum number of tokens in the cache of verified tokens.
 const MAX_VERIFIED: usize = 10_000;
 
-/// An error in the keys for tokens.
+/// An error in loading the keys that sign or verify tokens.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error(transparent)]
@@ -44,7 +45,7 @@ enum Signer {
     Rsa(&'static dyn RsaEncoding, RsaKeyPair),
     Ecdsa(EcdsaKeyPair),
     Ed25519(Ed25519KeyPair),
-    /// Only other servers sign tokens.
+    /// There is no private key, so this server can only verify tokens that others have signed.
     VerifyOnly,
 }
 
@@ -53,7 +54,7 @@ enum Verifier {
     Public(&'static dyn VerificationAlgorithm, Vec<u8>),
 }
 
-/// The keys from one version of the files.
+/// The signing and verification keys from one version of the key files.
 struct Keys {
     signer: Signer,
     verifier: Verifier,
@@ -63,13 +64,13 @@ pub struct Jwt {
     config: JwtConfig,
     method: SigningMethod,
     keys: ArcSwap<Keys>,
-    /// Previous keys, and the time until which each is accepted.
+    /// Keys that a reload has replaced, each with the time until which its tokens are accepted.
     previous_keys: Mutex<Vec<(std::sync::Arc<Keys>, Instant)>>,
-    /// The contents of the key files, to notice changes.
+    /// The contents of the key files from which `keys` was loaded, to detect changes.
     loaded_files: Mutex<Vec<u8>>,
-    /// The contents at the previous check, to notice a writer that has not finished.
+    /// The contents of the key files at the previous `reload` call, to detect a file that is still being written.
     last_read: Mutex<Vec<u8>>,
-    /// Verified tokens, each with its expiry in Unix seconds.
+    /// A cache of verified tokens, each with its identity and its expiry in Unix seconds.
     verified: Mutex<HashMap<String, (Identity, u64)>>,
 }
 
@@ -84,7 +85,8 @@ impl Keys {
         if let SigningKind::Hmac(algorithm) = kind {
             let file = config.private.as_ref().ok_or(Error::Missing(name))?;
             let secret = files::read(file)?;
-            // Everyone can guess such a secret. HMAC pads with zeros, so they equal the empty key.
+            // Reject a secret of only zeros or whitespace, which anyone could guess. HMAC pads keys with zeros, so an
+            // all-zero secret equals the empty key.
             if secret.iter().all(|byte| *byte == 0 || byte.is_ascii_whitespace()) {
                 return Err(key_error(
                     file,
@@ -173,7 +175,7 @@ impl Jwt {
     /// When the keys cannot be used.
     pub fn load(config: JwtConfig) -> Result<Self, Error> {
         let method = config.method;
-        // In this order, `reload` notices a change between the two reads.
+        // Read the contents before loading the keys, so that `reload` detects a change between the two reads.
         let bytes = Self::read_key_files(&config)?;
         let keys = ArcSwap::from_pointee(Keys::load(&config, method)?);
         let (last_read, bytes) = (Mutex::new(bytes.clone()), Mutex::new(bytes));
@@ -186,8 +188,9 @@ impl Jwt {
         Ok(files.map(files::read).collect::<Result<Vec<_>, _>>()?.concat())
     }
 
-    /// Loads changed key files, and returns whether there were any. A change counts when two calls in a row see it,
-    /// because half a secret is easy to guess. The previous keys are accepted until all their tokens have expired.
+    /// Reloads the key files if they have changed, and returns whether it did. New contents are only used once two
+    /// consecutive calls have seen them, because a partly written secret would be easy to guess. The previous keys are
+    /// accepted until all their tokens have expired.
     ///
     /// # Errors
     /// When the files cannot be used. The current keys then stay in use.
@@ -213,7 +216,7 @@ impl Jwt {
         Ok(true)
     }
 
-    /// Signs a token for a user. `None` if this server has no signing key.
+    /// Signs a token for a user. Returns `None` if this server has no signing key.
     pub fn sign(&self, identity: &Identity) -> Option<String> {
         let header = json!({ "alg": self.method.name, "typ": "JWT" });
         let expiry = unix_seconds() + self.config.ttl.as_secs();
@@ -223,7 +226,7 @@ impl Jwt {
         Some(format!("{text}.{}", BASE64.encode(signature_bytes)))
     }
 
-    /// The identity in a valid token.
+    /// Verifies a token, and returns the identity in it, or `None` if the token is invalid or has expired.
     pub fn check(&self, token: &str) -> Option<Identity> {
         let now = unix_seconds();
         if let Some((identity, expiry)) = self.verified.lock().get(token) {
@@ -253,7 +256,7 @@ impl Jwt {
         {
             return None;
         }
-        // `None` for a claim that is no number. It must not count as absent, or the token would never expire.
+        // Returns `None` for a claim that is not a number. Treating it as absent would make the token valid forever.
         let number = |claim: &str, absent: Option<u64>| match claims.get(claim) {
             Some(value) => value.as_f64().map(|number| number as u64),
             None => absent,

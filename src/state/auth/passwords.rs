@@ -1,5 +1,6 @@
-//! Hashing and checking of passwords, which is slow on purpose. It has its own threads and bounded queues. A login is a
-//! request like any other, until there is a flood of them. A flood runs at low priority, and so delays mostly itself.
+//! Hashes and verifies passwords with bcrypt, which is deliberately slow, on dedicated threads with bounded queues.
+//! Logins normally run at the same priority as other requests. During a flood of logins, the excess runs at low
+//! priority, so that it mostly delays other logins.
 
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, OnceLock};
@@ -10,9 +11,9 @@ use tokio::sync::{Semaphore, oneshot};
 
 use crate::base::yielding;
 
-/// Passwords that may wait in a queue.
+/// The maximum number of unfinished password jobs.
 const MAX_QUEUED: usize = 256;
-/// More unfinished passwords than this are a flood.
+/// Once this many password jobs are unfinished, further ones run on the low-priority threads.
 const FLOOD_THRESHOLD: usize = 32;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -27,20 +28,20 @@ pub enum PasswordError {
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// Cheap to clone.
+/// A handle to the threads that hash and verify passwords. Cheap to clone.
 #[derive(Clone)]
 pub struct Passwords {
     cost: u32,
     queues: Arc<Queues>,
 }
 
-/// Each queue and its threads are created for its first password.
+/// The job queues for normal and low priority. Each queue and its threads are created on first use.
 struct Queues {
     normal: OnceLock<SyncSender<Job>>,
     flood: OnceLock<SyncSender<Job>>,
-    /// Each unfinished job has a clone.
+    /// Counts the unfinished jobs through its reference count: each job holds a clone.
     unfinished: Arc<()>,
-    /// Each unfinished job has a permit, so further callers wait for room.
+    /// Each unfinished job holds a permit, so callers wait while `MAX_QUEUED` jobs are unfinished.
     permits: Arc<Semaphore>,
 }
 
@@ -106,7 +107,8 @@ impl Passwords {
     }
 }
 
-/// Starts one thread for every four cores, but at least one. Each begins with `set_priority`.
+/// Starts one worker thread per four cores, but at least one, and returns their queue. Each thread first calls
+/// `set_priority`.
 fn start_threads(set_priority: fn()) -> SyncSender<Job> {
     let (queue, jobs) = sync_channel(MAX_QUEUED);
     let jobs = Arc::new(Mutex::new(jobs));
@@ -126,7 +128,7 @@ fn start_threads(set_priority: fn()) -> SyncSender<Job> {
 
 fn work(jobs: &Mutex<Receiver<Job>>) {
     loop {
-        // The lock is released before the job starts.
+        // A separate statement, so that the queue's lock is released before the job runs.
         let next = jobs.lock().recv();
         match next {
             Ok(job) => job(),

@@ -1,4 +1,4 @@
-//! The keys that a user may read and write, merged from all roles.
+//! Computes the key ranges that a user may read and write, merged from all of the user's roles.
 
 use bytes::Bytes;
 
@@ -13,7 +13,7 @@ pub enum Access {
     Write,
 }
 
-/// Sorted spans that neither overlap nor touch.
+/// Sorted key ranges that neither overlap nor touch.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Spans(Vec<KeySpan>);
 
@@ -23,7 +23,8 @@ pub struct Permissions {
     write: Spans,
 }
 
-/// The keys that a request names. A single key ends at the next possible key.
+/// Converts etcd's `key` and `range_end` to a half-open range. For a single key, the range ends at the next possible
+/// key.
 fn span(key: &Bytes, range_end: &Bytes) -> KeySpan {
     let end = match range_end.as_ref() {
         [] => Some([key.as_ref(), &[0]].concat().into()),
@@ -33,7 +34,7 @@ fn span(key: &Bytes, range_end: &Bytes) -> KeySpan {
     (key.clone(), end)
 }
 
-/// Whether one end comes before another. `None` comes after all keys.
+/// Checks whether the range end `end` comes before `other`. `None` means unbounded, and comes after all keys.
 fn is_before(end: Option<&Bytes>, excluded: Option<&Bytes>) -> bool {
     match (end, excluded) {
         (Some(end), Some(excluded)) => end < excluded,
@@ -69,7 +70,7 @@ impl Spans {
 impl Permissions {
     pub fn of<'a>(permissions: impl Iterator<Item = &'a Permission> + Clone) -> Self {
         let of = |excluded: Type| {
-            // etcd stores a permission of an unknown type, and it allows nothing.
+            // etcd can store a permission of an unknown type. Such a permission allows nothing.
             let allows = move |granted_permission: &&Permission| {
                 Type::try_from(granted_permission.perm_type).is_ok_and(|kind| kind != excluded)
             };
@@ -95,7 +96,7 @@ mod tests {
 
     use super::*;
 
-    /// Few different keys, so that ranges overlap.
+    /// Generates keys from a small set, so that ranges often overlap.
     fn key() -> impl Strategy<Value = Bytes> {
         proptest::collection::vec(prop_oneof![Just(b'a'), Just(b'b'), Just(0)], 1..3).prop_map(Into::into)
     }
@@ -123,7 +124,7 @@ mod tests {
             let permissions = Permissions::of(granted.iter());
             let wanted = span(&requested, &requested_end);
             prop_assume!(wanted.1.as_ref().is_none_or(|to| *to > wanted.0));
-            // All keys of up to four letters, and one key after them.
+            // Enumerate all keys of up to four letters, and one key that sorts after all of them.
             let letters = [0, b'a', b'b', 0xff];
             let mut keys = vec![vec![0xff; 9]];
             let mut last = vec![Vec::new()];

@@ -1,5 +1,8 @@
-//! Sessions of simple tokens. Every member learns of a login through the log, and forgets a session that is not used.
-//! Sessions are not in the store. After a restart, a member learns of a session when it is next announced.
+//! The sessions behind simple tokens. Every member learns of a login through the raft log, and expires sessions that
+//! are not used. A member on which a session is used periodically *announces* it to the others by proposing the login
+//! again.
+//!
+//! Sessions are not stored. After a restart, a member learns of a session when it is next announced.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,26 +12,26 @@ use parking_lot::Mutex;
 
 use crate::base::capacity::shrink_if_sparse;
 
-/// All sessions. Cheap to clone; all clones share one state.
+/// The sessions of all simple tokens, keyed by token. Cheap to clone; all clones share one state.
 #[derive(Clone, Default)]
 pub struct Sessions(Arc<Mutex<HashMap<String, Session>>>);
 
 struct Session {
     user: String,
     last_used: Instant,
-    /// The time of the last announcement to the other members.
+    /// When the session was last announced to the other members, which keeps it from expiring there.
     last_announced: Instant,
 }
 
 impl Sessions {
-    /// Starts a session, or extends one that is used on another member.
+    /// Starts a session, or extends one that is in use on another member.
     pub fn begin(&self, token: String, user: String) {
         let now = Instant::now();
         self.0.lock().insert(token, Session { user, last_used: now, last_announced: now });
     }
 
-    /// The user of a token, and whether the session must be announced to the other members. That happens every half
-    /// `ttl`.
+    /// Looks up an unexpired session and marks it as used. Returns its user, and whether the caller must announce it to
+    /// the other members to keep it alive there. An announcement is due every `ttl / 2`.
     pub fn find(&self, token: &str, ttl: Duration, now: Instant) -> Option<(String, bool)> {
         let mut sessions = self.0.lock();
         let session =

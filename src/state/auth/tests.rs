@@ -1,4 +1,4 @@
-//! The rules for users and roles, and the permissions that commands need.
+//! Tests of the rules for changing users and roles, and of the permissions that commands need.
 
 use super::*;
 use crate::base::ids::LeaseId;
@@ -32,7 +32,8 @@ fn grant(role: &str, key: &'static str, range_end: &'static str, kind: Type) -> 
     Change::GrantPermission(pb::AuthRoleGrantPermissionRequest { name: role.to_owned(), perm })
 }
 
-/// Authentication with two users. `user` may read the keys that begin with a or b, and may write those with b.
+/// Returns an `Auth` with authentication enabled, and the users `root` and `user`. `user` may read keys that start with
+/// a or b, and write keys that start with b.
 fn enabled() -> Auth {
     let auth = Auth::default();
     let all = [
@@ -115,7 +116,7 @@ fn auth_state_is_recovered_from_the_store() {
     assert!(Auth::default().rows().is_empty(), "earlier releases do not know these rows");
 }
 
-/// Every part of a command needs a permission, also in nested transactions and in branches that do not run.
+/// Every operation of a command needs permission, even in nested transactions and in branches that do not run.
 #[test]
 fn a_command_needs_permission_for_all_its_keys() {
     let (auth, leases) = (enabled(), Leases::default());
@@ -210,7 +211,7 @@ fn password_change_or_auth_disable_invalidates_sessions() {
     assert!(auth.now().user("named").is_some_and(|user| user.password.is_empty()));
 }
 
-/// Applies a login as `apply` does.
+/// Checks and applies a login command, as the state machine does.
 fn apply_login(auth: &Auth, login: Command) -> Result<(), AuthError> {
     let by = login.requester.map(|by| Identity { user: by.user, revision: by.auth_revision });
     let kind = login.kind.expect("a login");

@@ -1,9 +1,13 @@
-//! Entries in etcd's form. They reach the log by an import, and while the cluster is mixed.
-//! Such an entry keeps its bytes, so that etcd's members can get it back. A wrapper tells it from an `EntryBatch`.
+//! Raft log entries in etcd's format. They enter the raft log through an import, and while the cluster is mixed. Such
+//! an entry keeps its original bytes, so that it can be sent back to etcd members. A wrapper distinguishes it from
+//! Decklog's own `EntryBatch`.
 //!
-//! While the cluster is mixed, each command is an entry of its own. etcd's entries cannot name a term, so a command that
-//! is bound to one is appended only by that term's leader. Leases have no checkpoints then, because etcd's leader would
-//! not clear them. Incarnations are not enforced, because etcd has none.
+//! While the cluster is mixed:
+//!
+//! - Each command is a separate entry.
+//! - etcd's entries cannot carry `only_in_term`, so only the leader of that term may append such a command.
+//! - Leases have no checkpoints, because an etcd leader would not clear them.
+//! - Incarnations (the random IDs of data directories) are not enforced, because etcd has none.
 
 mod decode;
 mod encode;
@@ -26,21 +30,22 @@ pub(crate) use decode::v2_write;
 pub(crate) use encode::encode_entry;
 pub(crate) use patches::EtcdPatch;
 
-/// The keys of the protobuf fields 4 and 5, which `EntryBatch` reserves for the wrapper.
+/// The encoded protobuf tags of fields 4 and 5, which `EntryBatch` reserves for wrapping etcd's entries.
 const NORMAL_KEY: u8 = 4 << 3 | 2;
 const CONF_CHANGE_KEY: u8 = 5 << 3 | 2;
 
-/// Tells etcd's entries from those of earlier releases, which have no mark. Their request ids lack this bit. In etcd's
-/// ids it is the highest bit of the member's start time, and is set from April 2022 to September 2039.
+/// The request ID bit that distinguishes etcd's entries from those of earlier Decklog releases, which do not mark their
+/// entries in the header. Those releases leave the bit clear. In etcd's IDs, it is the highest bit of the member's
+/// start time, and is set from April 2022 to September 2039.
 const ETCD_ID_BIT: u64 = 1 << 47;
 
-/// The kinds of a `ConfChange`.
+/// The values of etcd's `raftpb.ConfChangeType`.
 const ADD_VOTER: u32 = 0;
 const REMOVE: u32 = 1;
 const UPDATE: u32 = 2;
 const ADD_LEARNER: u32 = 3;
 
-/// The kinds of entries that etcd writes, with its numbers.
+/// The entry types that etcd writes, numbered as in `raftpb.EntryType`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum EtcdEntryKind {
     Normal = 0,
@@ -53,15 +58,15 @@ impl EtcdEntryKind {
     }
 }
 
-/// The program that proposed an entry in etcd's form.
+/// The implementation that proposed an entry in etcd's format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Proposer {
-    /// Also for all membership changes.
+    /// etcd proposed the entry. All membership changes also count as etcd's, whoever proposed them.
     Etcd,
     Decklog,
 }
 
-/// A member in etcd's JSON.
+/// A member as etcd encodes it in JSON.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct EtcdMember {
@@ -74,7 +79,7 @@ pub(crate) struct EtcdMember {
     pub name: String,
     #[serde(rename = "clientURLs", skip_serializing_if = "Vec::is_empty")]
     pub client_urls: Vec<String>,
-    /// Only in a `ConfChange`.
+    /// Whether the change promotes a learner. Only set in the context of a `ConfChange`.
     #[serde(rename = "isPromote", skip_serializing_if = "std::ops::Not::not")]
     pub is_promotion: bool,
 }
@@ -98,7 +103,8 @@ impl From<EtcdMember> for Member {
     }
 }
 
-/// The data of Decklog's entry for an entry of etcd. The empty entry of a new leader is the same in both.
+/// Wraps the data of an etcd entry for Decklog's raft log. A new leader's empty entry is the same in both formats, so
+/// it stays unwrapped.
 pub(crate) fn wrap(kind: EtcdEntryKind, data: Bytes) -> Bytes {
     let key = match kind {
         EtcdEntryKind::Normal if data.is_empty() => return data,
@@ -112,7 +118,8 @@ pub(crate) fn wrap(kind: EtcdEntryKind, data: Bytes) -> Bytes {
     wrapped.freeze()
 }
 
-/// Reverses `wrap`. `None` for an entry that only Decklog can read.
+/// Extracts the type and data of an etcd entry, reversing `wrap`. Returns `None` for an entry that only Decklog can
+/// read.
 pub(crate) fn unwrap(data: &Bytes) -> Option<(EtcdEntryKind, Bytes)> {
     let kind = match data.first() {
         None => return Some((EtcdEntryKind::Normal, Bytes::new())),
@@ -124,7 +131,7 @@ pub(crate) fn unwrap(data: &Bytes) -> Option<(EtcdEntryKind, Bytes)> {
     (decode_varint(&mut rest).ok()? == rest.len() as u64).then_some((kind, rest))
 }
 
-/// The number by which the proposer of a wrapped entry finds its caller.
+/// Returns the request ID in a wrapped etcd entry, which the proposing member uses to find the waiting caller.
 pub(crate) fn request_id(data: &Bytes) -> Option<u64> {
     match unwrap(data)? {
         (EtcdEntryKind::Normal, data) => Some(HeaderOnly::decode(data).ok()?.header?.id),
@@ -132,14 +139,15 @@ pub(crate) fn request_id(data: &Bytes) -> Option<u64> {
     }
 }
 
-/// The grant or the revocation in a wrapped entry.
+/// Returns the lease grant or revocation in a wrapped etcd entry, if it has one.
 pub(crate) fn lease_change(data: &Bytes) -> Option<LeaseChange> {
     let (EtcdEntryKind::Normal, data) = unwrap(data)? else { return None };
     let LeaseChangeOnly { grant, revocation } = LeaseChangeOnly::decode(data).ok()?;
     LeaseChange::from_requests(grant, revocation)
 }
 
-/// `None` for an entry that is empty, or that only Decklog can read.
+/// Returns whether etcd or Decklog proposed an entry in etcd's format. Returns `None` if the entry is empty or in
+/// Decklog's own format.
 #[inline]
 pub(crate) fn proposer(data: &Bytes) -> Option<Proposer> {
     let header = match unwrap(data).filter(|(_, data)| !data.is_empty())? {
@@ -150,7 +158,7 @@ pub(crate) fn proposer(data: &Bytes) -> Option<Proposer> {
     Some(if is_from_decklog { Proposer::Decklog } else { Proposer::Etcd })
 }
 
-/// Whether a transaction has such an operation, in any branch and at any depth.
+/// Checks whether any operation of a transaction, in any branch and at any depth, satisfies `predicate`.
 pub(crate) fn any_operation(txn: &TxnRequest, predicate: &dyn Fn(&Request) -> bool) -> bool {
     operations(txn).any(|operation| {
         predicate(operation)
@@ -158,7 +166,7 @@ pub(crate) fn any_operation(txn: &TxnRequest, predicate: &dyn Fn(&Request) -> bo
     })
 }
 
-/// Whether a transaction has a put that is not nested.
+/// Checks whether either branch of a transaction contains a put, ignoring nested transactions.
 pub(crate) fn has_top_level_put(txn: &TxnRequest) -> bool {
     operations(txn).any(|operation| matches!(operation, Request::RequestPut(_)))
 }

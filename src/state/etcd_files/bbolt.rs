@@ -1,5 +1,6 @@
-//! The file format of bbolt. A file is a tree of buckets. Each bucket is a tree of pairs, sorted by key. Trees consist
-//! of pages. A page has a header and elements of 16 bytes, then the keys and values. Numbers are little endian.
+//! The file format of bbolt, etcd's storage engine. A file is a tree of buckets, and each bucket is a B+tree of
+//! key-value pairs. Trees consist of pages. A page has a header, then 16-byte elements, and then the keys and values.
+//! Numbers are little-endian.
 
 mod read;
 mod write;
@@ -10,18 +11,18 @@ pub use write::{BucketWriter, Layout, Page, PageWriter};
 
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
-/// Sizes of a page header and of an element.
+/// The sizes of a page header and of an element.
 const HEADER_BYTES: usize = 16;
 const ELEMENT_BYTES: usize = 16;
 const BRANCH: u16 = 1;
 const LEAF: u16 = 2;
 const META: u16 = 4;
-/// Flag of an element whose value is a bucket.
+/// The flag that marks a leaf element whose value is a bucket.
 const BUCKET: u32 = 1;
-/// Bytes in a meta page before its checksum.
+/// The size of a meta page's fields before its checksum, excluding the page header.
 const META_BYTES: usize = 56;
 
-/// FNV-1a with 64 bits.
+/// Computes the 64-bit FNV-1a hash, which bbolt uses as the checksum of meta pages.
 fn checksum(bytes: &[u8]) -> u64 {
     bytes
         .iter()

@@ -1,4 +1,4 @@
-//! The rows of etcd's database that describe its cluster: members, versions, and the last applied entry.
+//! Reads the rows of etcd's database that describe the cluster: its members, its versions, and the last applied entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,11 +15,11 @@ use crate::wire::etcdserverpb::Member;
 
 #[derive(Debug, Default)]
 pub(crate) struct StoredCluster {
-    /// The last entry whose effect is in the database. etcd 3.4 stores no term, so that is 0.
+    /// The last entry that was applied to the database. etcd 3.4 does not store the term, which is then 0.
     pub position: LogPosition,
-    /// With the cluster version as `mixed`, and the target of an enabled downgrade.
+    /// The members, together with the cluster version (in `mixed`) and the target version of an enabled downgrade.
     pub members: Membership,
-    /// From etcd 3.6 on.
+    /// The version of the database's schema. Only etcd 3.6 and later store it.
     pub storage_version: Option<String>,
 }
 
@@ -57,13 +57,13 @@ impl StoredCluster {
     }
 }
 
-/// The major and minor number of a version such as `3.5.0` or `3.5`.
+/// Parses the major and minor numbers of a version such as `3.5.0` or `3.5`.
 pub(crate) fn minor_version(version: &str) -> Option<(u32, u32)> {
     let mut numbers = version.split('.').map(|number| number.parse().ok());
     Some((numbers.next()??, numbers.next()??))
 }
 
-/// An id in hexadecimal digits.
+/// Parses a hexadecimal member ID.
 pub(super) fn parse_id(digits: &[u8]) -> Option<MemberId> {
     u64::from_str_radix(str::from_utf8(digits).ok()?, 16).ok().map(MemberId)
 }

@@ -1,5 +1,6 @@
-//! The folder `member/` of a stopped member of etcd. Reading finds the database that belongs to the log, and the
-//! members. It refuses whatever a conversion would lose. Writing makes a folder from which etcd starts.
+//! Reads and writes the `member/` directory of a stopped etcd member. Reading finds the database that matches the WAL,
+//! determines the members, and rejects any data that a conversion would lose. Writing creates a directory from which
+//! etcd can start.
 
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -17,19 +18,19 @@ use crate::storage::disk::{make_directory, private_file};
 use crate::storage::wal::{HardState, Owner, WalEntry};
 use crate::wire::etcd_raft::EtcdEntry;
 
-/// The newest version of etcd whose files are known.
+/// The newest etcd version whose file formats are supported.
 const NEWEST_VERSION: (u32, u32) = (3, 7);
-/// From this version on, etcd believes the members in its database.
+/// From this version on, etcd takes the member list from its database instead of its v2 store.
 const MEMBERS_IN_DATABASE: (u32, u32) = (3, 6);
 const SNAP: &str = "snap";
 const DATABASE: &str = "db";
-/// The kinds of entries in Decklog's log.
+/// The entry types in Decklog's WAL.
 const NORMAL_ENTRY: u8 = 0;
 const CONF_CHANGE_ENTRY: u8 = 2;
-/// An error names this many v2 keys.
+/// The maximum number of v2 keys that an error message lists.
 const MAX_LISTED_KEYS: usize = 3;
 
-/// Why a directory of etcd cannot be converted.
+/// Why an etcd data directory cannot be converted.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DirectoryError {
     #[error(transparent)]
@@ -68,19 +69,20 @@ pub(crate) enum DirectoryError {
     NotAMember(MemberId),
 }
 
-/// A stopped member of etcd.
+/// The contents of a stopped etcd member's data directory.
 pub(crate) struct StoppedEtcd {
     pub wal: EtcdWal,
     pub database_path: PathBuf,
     pub database: Restore,
-    /// The last entry in the database, and the members after it.
+    /// The last entry that was applied to the database. `members` is the membership at that entry.
     pub applied: LogPosition,
     pub members: Membership,
-    /// The last entry that is certain to stay. For a lone member, that is the last one of the log.
+    /// The last entry that is known to be committed. For a cluster's only member, that is the last entry in the WAL.
     pub committed: LogPosition,
-    /// The members after `committed`, with the cluster version as `mixed`.
+    /// The membership after the entry `committed`, with the cluster version in `mixed`.
     pub committed_members: Membership,
-    /// No entry of the log needs or names another member.
+    /// Whether this is the cluster's only member, and no uncommitted entry adds another. All entries in the WAL then
+    /// count as committed.
     pub is_alone: bool,
 }
 
@@ -91,7 +93,7 @@ impl DirectoryError {
 }
 
 impl StoppedEtcd {
-    /// Reads the folder `member` that belongs to a log. Changes nothing.
+    /// Reads the `member` directory that belongs to `wal`, without modifying anything.
     ///
     /// # Errors
     /// See `DirectoryError`.
@@ -99,7 +101,7 @@ impl StoppedEtcd {
         let (snap_dir, snapshot) = (member.join(SNAP), wal.snapshot.index);
         let mut database_path = snap_dir.join(DATABASE);
         let mut database = Restore::open(&database_path, None)?;
-        // etcd may have stopped before it replaced its database by the one that the leader had sent.
+        // etcd may have stopped after receiving a snapshot from the leader, but before replacing its database with it.
         let received = snap_dir.join(format!("{:016x}.snap.db", snapshot.0));
         if database.cluster()?.position.index < snapshot && received.exists() {
             (database, database_path) = (Restore::open(&received, None)?, received);
@@ -141,10 +143,10 @@ impl StoppedEtcd {
 }
 
 impl EtcdWal {
-    /// An entry in the form of Decklog's log.
+    /// Reads an entry, and wraps it for Decklog's WAL.
     ///
     /// # Errors
-    /// `EntryType`, and those of `entry`.
+    /// `EntryType`, or an error from `entry`.
     pub fn wrapped_entry(&self, index: u64) -> Result<WalEntry, DirectoryError> {
         let EtcdEntry { term, kind, data, .. } = self.entry(index)?;
         let etcd_kind = EtcdEntryKind::from_number(kind).ok_or(DirectoryError::EntryType { index, kind })?;
@@ -152,8 +154,8 @@ impl EtcdWal {
         Ok(WalEntry { index, term, kind, data: etcd::wrap(etcd_kind, data) })
     }
 
-    /// Whether `etcdutl snapshot restore` wrote this log, and no election has followed. It then has an entry for each
-    /// member, and a snapshot after them.
+    /// Checks whether `etcdutl snapshot restore` wrote this WAL, and no election has taken place since. Such a WAL has
+    /// one entry per member, followed by a snapshot.
     pub fn is_fresh_from_restore(&self) -> bool {
         let adds_member =
             |index| self.entry(index).is_ok_and(|entry| entry.kind == EtcdEntryKind::ConfChange as u32);
@@ -163,14 +165,15 @@ impl EtcdWal {
     }
 }
 
-/// An entry of Decklog's log in etcd's form. `None` for an entry that only Decklog can read.
+/// Converts an entry of Decklog's WAL to an etcd entry. Returns `None` if only Decklog can read the entry.
 pub(crate) fn unwrap_entry(entry: &WalEntry) -> Option<EtcdEntry> {
     let (kind, data) = etcd::unwrap(&entry.data)?;
     Some(EtcdEntry { index: entry.index, term: entry.term, kind: kind as u32, data })
 }
 
-/// Writes the files of a member into two existing folders. `tail` has the entries after the state. Returns the path and
-/// the size of the database. All is durable when this returns.
+/// Writes an etcd member's database, `.snap` file and WAL into the existing directories `member` and `wal_dir`. `tail`
+/// holds the entries that follow `state`. Returns the path and size of the database. All files are durable when this
+/// returns.
 ///
 /// # Errors
 /// `Io`, `Snapshot`.
@@ -190,8 +193,8 @@ pub(crate) fn write_member(
     Ok((path, bytes))
 }
 
-/// The newest snapshot whose file is sound, as etcd chooses it, and its v2 store. The log has all entries after it.
-/// `stored` are the members of the database.
+/// Finds the newest raft snapshot with an intact `.snap` file, as etcd does, and returns its position and v2 store. The
+/// WAL has all entries after that snapshot. `stored` is the membership in the database.
 fn newest_v2_store(
     wal: &EtcdWal,
     snap_dir: &Path,
@@ -213,7 +216,7 @@ fn newest_v2_store(
     })
 }
 
-/// Refuses v2 keys that are left at the end of the log. `store` has those up to `after`.
+/// Fails if any v2 keys may still exist after the last entry of the WAL. `store` is the v2 store at the entry `after`.
 fn check_v2_keys(wal: &EtcdWal, after: LogPosition, store: Option<&V2Store>) -> Result<(), DirectoryError> {
     let mut keys = V2Keys::new(store.into_iter().flat_map(V2Store::user_keys));
     for index in after.index.0 + 1..=wal.last() {
@@ -229,7 +232,8 @@ fn check_v2_keys(wal: &EtcdWal, after: LogPosition, store: Option<&V2Store>) -> 
     Err(DirectoryError::V2Keys { count: keys.len(), named: named.join(", ") })
 }
 
-/// The members after an entry, from the source that etcd believes. `stored` are those of the database.
+/// Returns the membership after the entry at `index`, from the source that etcd itself would use: the database from 3.6
+/// on, and otherwise the v2 store and the WAL. `stored` is the membership in the database.
 fn members_at(
     index: u64,
     wal: &EtcdWal,
@@ -246,7 +250,8 @@ fn members_at(
     replay(wal, after.index.0 + 1..=index, before)
 }
 
-/// Applies the entries to the members and the cluster version. Fails for any entry that `apply` could not decode.
+/// Applies a range of WAL entries to the membership and the cluster version. Fails on any entry that `apply` could not
+/// decode.
 fn replay(
     wal: &EtcdWal,
     entries: RangeInclusive<u64>,

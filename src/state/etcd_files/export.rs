@@ -1,5 +1,6 @@
-//! Exports a state as a database file of etcd, while writes continue. The meta pages at the start depend on the last
-//! pages, so the state is read twice. That costs less than a second copy on a busy disk.
+//! Exports the replicated state as an etcd database file, while writes continue. The meta pages at the start of the
+//! file depend on its last pages, so streaming an export reads the state twice. That is cheaper than writing a
+//! temporary copy to a busy disk.
 
 use std::fs::File;
 use std::io::{BufWriter, Write};
@@ -22,7 +23,7 @@ use crate::state::snapshot::{Error, SnapshotSource};
 use crate::storage::{self, Table};
 use crate::wire::etcdserverpb::Member;
 
-/// The buckets of etcd 3.7, sorted. etcd needs all of them.
+/// The buckets of etcd 3.7, sorted. etcd requires all of them.
 const BUCKETS: [&str; 10] = [
     "alarm",
     "auth",
@@ -36,11 +37,12 @@ const BUCKETS: [&str; 10] = [
     "meta",
 ];
 const KEYS: &str = "key";
-/// The numbers of the fields with names of users and roles.
+/// The protobuf field numbers that hold user or role names, in `authpb.User` and `authpb.Role`.
 pub(super) const NAMES_IN_USER: [u32; 2] = [1, 3];
 pub(super) const NAMES_IN_ROLE: [u32; 1] = [1];
 const BUFFER_BYTES: usize = 1 << 20;
-/// The oldest version that etcd stores. etcd 3.5 ignores it, and etcd 3.6 would refuse a later one.
+/// The storage version written to snapshots, which is the oldest that etcd ever stores. etcd 3.5 ignores it, and etcd
+/// 3.6 would reject a later one.
 pub(crate) const STORAGE_VERSION: &str = "3.6.0";
 
 /// etcd's `leasepb.Lease`.
@@ -58,11 +60,12 @@ pub struct Export {
     state: SnapshotSource,
     cluster_version: Option<String>,
     storage_version: Option<String>,
-    /// A member of etcd without lease checkpoints would never clear a remaining time.
+    /// Whether to export the remaining TTLs of lease checkpoints. An etcd member that runs without lease checkpoints
+    /// would never clear them.
     has_checkpoints: bool,
 }
 
-/// Called for each page with its number.
+/// A callback that receives each page with its number.
 type PageSink<'a> = dyn FnMut(u64, &Page) -> Result<(), Error> + 'a;
 
 impl Export {
@@ -75,7 +78,8 @@ impl Export {
         }
     }
 
-    /// The database of a member of etcd, instead of a snapshot for any version. Its cluster version is `mixed`.
+    /// Creates an export for the database of an etcd member, rather than a snapshot that any etcd version can restore.
+    /// The cluster version is taken from `Membership::mixed`.
     pub(crate) fn for_member(state: SnapshotSource) -> Self {
         let cluster_version = state.members().mixed().map(str::to_owned);
         let is_stored = |version: &String| minor_version(version) >= minor_version(STORAGE_VERSION);
@@ -87,7 +91,8 @@ impl Export {
         }
     }
 
-    /// Writes and syncs an empty file, and reads the state only once. `written` gets the bytes so far. Returns the size.
+    /// Writes the database into the empty `file` and fsyncs it, reading the state only once. Calls `written` with the
+    /// number of bytes written so far. Returns the size of the database.
     ///
     /// # Errors
     /// `Io`, `Snapshot`.
@@ -118,10 +123,10 @@ impl Export {
         self.pages(&mut |_, _| Ok(()))
     }
 
-    /// Passes all pages after the meta pages to `take`.
+    /// Passes every encoded page that follows the meta pages to `emit`, in file order.
     ///
     /// # Errors
-    /// `Expired`, disk errors, and the errors of `take`.
+    /// `Expired`, a disk error, or an error from `emit`.
     pub fn write(&self, emit: &mut dyn FnMut(Vec<u8>) -> Result<(), Error>) -> Result<Layout, Error> {
         self.pages(&mut |number, page| emit(page.encode(number)))
     }
@@ -158,7 +163,7 @@ impl Export {
         Ok(())
     }
 
-    /// The sorted entries of a small bucket.
+    /// Returns the sorted entries of a bucket. Returns none for the `key` bucket, which `add_changes` streams instead.
     fn entries(&self, bucket: &str) -> Result<Vec<(Bytes, Bytes)>, Error> {
         let members = self.state.members();
         let mut entries: Vec<(Bytes, Bytes)> = match bucket {
@@ -189,7 +194,8 @@ impl Export {
         Ok(entries)
     }
 
-    /// The entries of a bucket for authentication. There are no users or roles before the first change.
+    /// Returns the entries of the bucket `auth`, `authRoles` or `authUsers`. The last two are empty if auth was never
+    /// used.
     fn auth(&self, bucket: &str) -> Result<Vec<(Bytes, Bytes)>, Error> {
         let rows = self.state.table(Table::Auth).map(|(key, value)| (key.clone(), value.clone()));
         let users = UserDirectory::of_rows(rows)?;
@@ -232,7 +238,7 @@ impl Export {
     }
 }
 
-/// The key of a change: the revision, the number within it, and `t` for a deletion.
+/// Encodes a key of etcd's `key` bucket: the main revision, `_`, the sub revision, and `t` for a tombstone.
 fn revision_key(at: FullRevision, is_tombstone: bool) -> Bytes {
     let mut key = BytesMut::with_capacity(18);
     key.put_i64(at.main.0);
@@ -244,7 +250,8 @@ fn revision_key(at: FullRevision, is_tombstone: bool) -> Bytes {
     key.freeze()
 }
 
-/// The entry of a user or a role, which has names in these fields.
+/// Encodes the bucket entry of a user or role, restoring any invalid UTF-8 in the names. `fields` lists the protobuf
+/// fields that hold names.
 fn named_entry(name: &Bytes, message: &impl Message, fields: &[u32]) -> (Bytes, Bytes) {
     let value = names::translate_fields(message.encode_to_vec().into(), fields, names::unescape);
     (names::unescape(name.clone()), value.expect("the message was just encoded"))
@@ -259,7 +266,7 @@ fn lease_entry(StoredLease { id, ttl, remaining }: StoredLease) -> (Bytes, Bytes
     (Bytes::copy_from_slice(&id.0.to_be_bytes()), lease.encode_to_vec().into())
 }
 
-/// As in etcd, empty fields are left out.
+/// Encodes a member's entry in the `members` bucket. As in etcd, empty fields are omitted.
 fn member_entry(member: &Member) -> (Bytes, Bytes) {
     let mut fields = Map::new();
     fields.insert("id".to_owned(), member.id.into());

@@ -1,4 +1,4 @@
-//! EtcdEntry points for the fuzz targets of etcd's log and v2 store. They are no part of the API.
+//! Entry points for fuzzing the readers of etcd's WAL and v2 store. They are not part of the public API.
 
 use std::path::Path;
 
@@ -11,7 +11,7 @@ use crate::state::members::Membership;
 use crate::storage::wal::{HardState, Owner};
 use crate::wire::etcd_raft::EtcdEntry;
 
-/// Writes a log with a snapshot and an entry into a folder. Returns the v2 store of the snapshot.
+/// Writes an etcd WAL with one snapshot and one entry into `dir`. Returns the snapshot's v2 store.
 pub fn write(dir: &Path, position: LogPosition, members: &Membership) -> Bytes {
     let (index, term) = (position.index.0, position.term.0);
     let owner = Owner { member: MemberId(1), cluster: ClusterId(2) };
@@ -21,7 +21,7 @@ pub fn write(dir: &Path, position: LogPosition, members: &Membership) -> Bytes {
     v2_store(members)
 }
 
-/// Whether the log in a folder and all its entries can be read.
+/// Returns whether the etcd WAL in `dir` and all its entries can be read.
 pub fn read_log(dir: &Path) -> bool {
     EtcdWal::read(dir).is_ok_and(|wal| {
         assert!(wal.first() <= wal.snapshot.index.0 + 1 && wal.position(wal.last()).is_some());
@@ -30,7 +30,7 @@ pub fn read_log(dir: &Path) -> bool {
     })
 }
 
-/// Whether a v2 store has valid members and nothing else.
+/// Returns whether `json` is a v2 store with valid members and no client keys.
 pub fn read_v2_store(json: &[u8]) -> bool {
     let store = serde_json::from_slice::<V2Store>(json);
     store.is_ok_and(|store| store.user_keys().is_empty() && store.members().is_some())

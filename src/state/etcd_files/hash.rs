@@ -1,5 +1,5 @@
-//! HashKV of a database file, computed from the file alone. It shares no code with the key space, so that each of the
-//! two can check the other. Memory grows with the keys, not with their values.
+//! Computes HashKV directly from an etcd database file. It shares no code with the key space's HashKV, so that each
+//! implementation can verify the other. Memory use grows with the keys, but not with their values.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -11,19 +11,20 @@ use crate::base::ids::{FullRevision, Revision};
 use crate::state::mvcc::HashKv;
 use crate::wire::KeyValue;
 
-/// The history of a key up to the hashed revision.
+/// A summary of one key's history, up to the revision being hashed.
 #[derive(Default)]
 struct KeyHistory {
-    /// The pair that is visible at the compacted revision.
+    /// The version of the key that is visible at the compaction revision.
     at_compaction: Option<FullRevision>,
-    /// The pair that is visible at the hashed revision.
+    /// The version of the key that is visible at the revision being hashed.
     visible: Option<FullRevision>,
-    /// The hashed revision deletes the key. It then counts as absent, even if a put follows.
+    /// Whether the revision being hashed deletes the key. The key then counts as absent, even if a put follows in that
+    /// revision.
     is_deleted_at_hash_revision: bool,
 }
 
-/// The hash that a server on this file gives for `revision`, after it has finished an open compaction. Zero means
-/// the newest revision, and so does any later one.
+/// Returns the HashKV that a server running on this file would report for `revision`, once it has finished any
+/// interrupted compaction. Zero, or a revision beyond the newest, selects the newest revision.
 ///
 /// # Errors
 /// `Io`, `Damaged`.
@@ -55,8 +56,8 @@ pub(crate) fn hash_kv(path: &Path, revision: i64) -> Result<HashKv, Error> {
     Ok(HashKv { hash, compacted, revision })
 }
 
-/// The pairs up to the compacted revision that count, sorted. They are those that are still visible. If no key is
-/// visible at all, they are those that the compaction has left.
+/// Returns the sorted revisions, up to the compaction revision, that the hash includes. These are the versions that are
+/// still visible at `revision`. If no key at all is visible there, they are the versions that the compaction kept.
 fn hashed_compacted_pairs(
     file: &File,
     keys: &BucketRoot,
@@ -66,7 +67,7 @@ fn hashed_compacted_pairs(
     if compacted <= Revision(0) {
         return Ok(Vec::new());
     }
-    // The keys are copied. A slice would keep its whole page in memory.
+    // Copy the keys, because a slice would keep its whole page in memory.
     let mut histories: HashMap<Box<[u8]>, KeyHistory> = HashMap::new();
     file.visit(keys, &mut |key, pair| {
         let (at, is_tombstone) = decode_revision(file, &key)?;

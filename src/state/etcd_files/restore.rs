@@ -1,4 +1,4 @@
-//! Restores the state in a snapshot for a new cluster. Only the members are new.
+//! Restores the state from an etcd snapshot file for a new cluster. Everything is kept except the membership.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
@@ -21,13 +21,13 @@ use crate::storage::{StoredChange, TableWrite};
 use crate::wire::KeyValue;
 use crate::wire::authpb::User;
 
-/// The length of a revision, without the mark of a deletion.
+/// The length of an encoded revision in etcd's `key` bucket, without the tombstone marker.
 pub(super) const REVISION_BYTES: usize = 17;
 
 pub struct Restore {
     file: File,
     keys: BucketRoot,
-    /// All tables except the keys and the members.
+    /// The rows of all Decklog tables, except for the keys and the members.
     pub(crate) rows: Vec<TableWrite>,
     revision: Revision,
     compacted: Revision,
@@ -38,9 +38,10 @@ pub struct Restore {
 }
 
 impl Restore {
-    /// Loads everything except the keys. `bump` raises the revision, and marks all earlier ones as compacted. Some
-    /// clients may have seen revisions after the snapshot. They then cannot mistake a new revision for one that they
-    /// know.
+    /// Opens a snapshot, and loads everything except the keys.
+    ///
+    /// `bump` is added to the revision, and all earlier revisions are marked as compacted. This protects clients that
+    /// saw revisions after the snapshot from mistaking a new revision for one that they already know.
     ///
     /// # Errors
     /// `Io`, `Damaged`.
@@ -84,8 +85,8 @@ impl Restore {
             })?;
         }
         rows.extend(UserDirectory::new(has_auth, auth_revision, users, roles).rows());
-        // In etcd, a key without its lease never expires. The longest lease has the same effect, and leaves the pair as
-        // it is.
+        // In etcd, a key whose lease is missing never expires. A placeholder lease with the longest TTL has the same
+        // effect, and leaves the key-value pair unchanged.
         let (missing_leases, pair_bytes) = scan_keys(&file, &keys, &leases)?;
         rows.extend(
             missing_leases.iter().map(|&id| StoredLease { id, ttl: MISSING_TTL, remaining: 0 }.row()),
@@ -98,7 +99,7 @@ impl Restore {
             revision = Revision(bumped.ok_or_else(|| file.damaged("its revision is too high to be raised"))?);
             scheduled = Some(revision);
         }
-        // The server finishes a compaction that was interrupted.
+        // Keep an interrupted compaction scheduled, so that the server finishes it.
         let scheduled = scheduled.max(finished);
         rows.extend(meta_rows(revision, scheduled, finished));
         let compacted = scheduled.unwrap_or(Revision(-1));
@@ -106,7 +107,7 @@ impl Restore {
         Ok(Self { file, keys, rows, revision, compacted, is_bumped, has_auth, missing_leases, pair_bytes })
     }
 
-    /// The cluster that the file is from.
+    /// Reads the members, versions and applied position of the cluster that wrote the file.
     ///
     /// # Errors
     /// `Io`, `Damaged`.
@@ -118,12 +119,13 @@ impl Restore {
         self.revision
     }
 
-    /// The first revision that no compaction has touched.
+    /// Returns the oldest revision that can still be read, given the last compaction.
     pub(crate) fn oldest_revision(&self) -> Revision {
         self.compacted.max(Revision(1))
     }
 
-    /// The wanted pairs that existed at a revision. After each pair, `read` gets the part of `pair_bytes` that is done.
+    /// Returns the key-value pairs that existed at `revision` and whose keys satisfy `is_wanted`. After each stored
+    /// pair, calls `on_progress` with the bytes read so far, out of `pair_bytes`.
     ///
     /// # Errors
     /// `Io`, `Damaged`.
@@ -138,9 +140,9 @@ impl Restore {
             bytes += (key.len() + pair.len()) as u64;
             on_progress(bytes);
             let (at, is_deletion) = decode_revision(&self.file, &key)?;
-            // Copied, because a slice would keep its whole page in memory.
+            // Decode from a borrowed slice to copy the data. A `Bytes` slice would keep its whole page in memory.
             let pair = KeyValue::decode(&*pair).map_err(|error| self.file.damaged(error.to_string()))?;
-            // The pair without a key is the mark of a raised revision.
+            // Skip pairs with an empty key, which only mark a revision bump.
             if at.main <= revision && !pair.key.is_empty() && is_wanted(&pair.key) {
                 if is_deletion {
                     pairs.remove(&pair.key)
@@ -153,25 +155,26 @@ impl Restore {
         Ok(pairs.into_values().collect())
     }
 
-    /// Whether authentication is on.
+    /// Returns whether authentication is enabled in the snapshot.
     pub(crate) fn has_auth(&self) -> bool {
         self.has_auth
     }
 
-    /// The size of all pairs with their revisions.
+    /// Returns the total size of all stored key-value pairs, including their revision keys.
     pub(crate) fn pair_bytes(&self) -> u64 {
         self.pair_bytes
     }
 
-    /// The leases that keys refer to, but that the file lacks. The restored state has them, with the longest TTL.
+    /// Returns the leases that keys refer to, but that the file does not contain. The restored state has a placeholder
+    /// with the longest TTL for each.
     pub(crate) fn missing_leases(&self) -> &BTreeSet<LeaseId> {
         &self.missing_leases
     }
 
-    /// Writes everything to a store, with the members of the new cluster.
+    /// Writes the snapshot's complete state to `store`, with `members` as the membership of the new cluster.
     ///
     /// # Errors
-    /// `Io`, `Damaged`, and disk errors of the store.
+    /// `Io`, `Damaged`, or a disk error in the store.
     pub fn fill(
         self,
         store: IncomingSnapshot,
@@ -181,7 +184,8 @@ impl Restore {
         self.fill_with_progress(store, (position, members), &mut |_| {})
     }
 
-    /// The same as `fill`. After each pair, `copied` gets the part of `pair_bytes` that is done.
+    /// Writes the snapshot's complete state to `store`, as `fill` does. After each key-value pair, calls `copied` with
+    /// the bytes copied so far, out of `pair_bytes`.
     pub(crate) fn fill_with_progress(
         self,
         mut store: IncomingSnapshot,
@@ -209,7 +213,8 @@ impl Restore {
     }
 }
 
-/// The leases of live keys that are not among `known`, and the size of all pairs.
+/// Scans the `key` bucket. Returns the leases that live keys refer to but that are not in `known`, and the total size
+/// of all key-value pairs.
 fn scan_keys(
     file: &File,
     keys: &BucketRoot,
@@ -219,7 +224,7 @@ fn scan_keys(
     let mut bytes = 0;
     file.visit(keys, &mut |revision, pair| {
         bytes += (revision.len() + pair.len()) as u64;
-        // A deletion has no lease.
+        // A tombstone has no lease, so it removes its key from `missing`.
         let KeyValue { key, lease, .. } = decode(file, pair)?;
         if lease != 0 && !known.contains(&LeaseId(lease)) {
             missing.insert(key.to_vec(), LeaseId(lease));
@@ -235,12 +240,13 @@ pub(super) fn decode<M: Message + Default>(file: &File, bytes: Bytes) -> Result<
     M::decode(bytes).map_err(|error| file.damaged(error.to_string()))
 }
 
-/// Decodes a user or a role, which has names in these fields.
+/// Decodes a user or role, first escaping any invalid UTF-8 in the names. `fields` lists the protobuf fields that hold
+/// names.
 fn decode_named<M: Message + Default>(file: &File, bytes: Bytes, fields: &[u32]) -> Result<M, Error> {
     decode(file, names::translate_fields(bytes, fields, names::escape).map_err(|why| file.damaged(why))?)
 }
 
-/// Decodes a revision, and whether it is a deletion.
+/// Decodes a key of etcd's `key` bucket into its revision, and whether it is a tombstone.
 pub(super) fn decode_revision(file: &File, mut key: &[u8]) -> Result<(FullRevision, bool), Error> {
     let is_tombstone = match key.len() {
         REVISION_BYTES => false,

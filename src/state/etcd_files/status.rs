@@ -1,4 +1,4 @@
-//! The summary of a snapshot, as `etcdutl snapshot status` shows it, and the check of its digest.
+//! Summarizes a snapshot file as `etcdutl snapshot status` does, and verifies its SHA-256 digest.
 
 use std::collections::HashSet;
 use std::fs;
@@ -13,32 +13,32 @@ use super::bbolt::File;
 use crate::wire::KeyValue;
 
 const DIGEST_BYTES: u64 = 32;
-/// Every page size is a multiple of this. The remaining bytes are the digest.
+/// Every bbolt page size is a multiple of this, so the remainder of the file size shows whether a digest is appended.
 const SECTOR_BYTES: u64 = 512;
 const READ_BYTES: usize = 1 << 20;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotStatus {
-    /// CRC-32C of all buckets.
+    /// The CRC-32C over the names, keys and values of all buckets.
     pub hash: u32,
     pub revision: i64,
-    /// The number of keys that exist at this revision.
+    /// The number of keys that exist at the snapshot's revision.
     pub keys: usize,
     /// The size of the file without its digest.
     pub bytes: u64,
-    /// Empty if the snapshot has no version.
+    /// The storage version, or an empty string if the snapshot has none.
     pub version: String,
 }
 
 impl SnapshotStatus {
-    /// Reads the whole file.
+    /// Reads a whole snapshot file, and computes its status.
     ///
     /// # Errors
     /// `Io`, `Damaged`.
     pub fn of(path: &Path) -> Result<Self, Error> {
         let file = File::open(path)?;
         let mut status = Self { hash: 0, revision: 0, keys: 0, bytes: file.bytes(), version: String::new() };
-        // The keys are copied. A slice would keep its whole page in memory.
+        // Copy the keys, because a slice would keep its whole page in memory.
         let mut live: HashSet<Box<[u8]>> = HashSet::new();
         for (name, bucket) in file.buckets()? {
             status.hash = crc32c::crc32c_append(status.hash, &name);
@@ -66,20 +66,21 @@ impl SnapshotStatus {
     }
 }
 
-/// Compares a saved snapshot with the digest at its end.
+/// Verifies a snapshot file against the SHA-256 digest at its end.
 ///
 /// # Errors
-/// `NoDigest`, `WrongDigest`, `Io`; `Damaged` for a truncated file, or one of another kind.
+/// `NoDigest`, `WrongDigest`, `Io`; `Damaged` if the file is truncated or is not a snapshot.
 pub fn check_digest(path: &Path) -> Result<(), Error> {
     check_digest_with_progress(path, &mut |_| {})
 }
 
-/// The same. `checked` gets the bytes so far.
+/// Verifies a snapshot file against its digest, and calls `checked` with the number of bytes read so far.
 pub(crate) fn check_digest_with_progress(path: &Path, checked: &mut dyn FnMut(u64)) -> Result<(), Error> {
     checked_digest(path, checked).map(drop)
 }
 
-/// The same, and returns the digest.
+/// Verifies a snapshot file against its digest, and returns the digest. Calls `checked` with the number of bytes read
+/// so far.
 pub(crate) fn checked_digest(path: &Path, checked: &mut dyn FnMut(u64)) -> Result<[u8; 32], Error> {
     let database = File::open(path)?;
     let io_error = |source| Error::Io { path: path.display().to_string(), source };

@@ -1,5 +1,5 @@
-//! The keys that clients may have in etcd's v2 store, after a snapshot and the writes that follow it. A key counts
-//! unless it is certain to be gone, because a conversion would lose it.
+//! Tracks which client keys may exist in etcd's v2 store, given a snapshot and the writes that follow it. A conversion
+//! would lose these keys, so a key counts as present unless it is certain to be gone.
 
 use std::collections::BTreeMap;
 
@@ -7,18 +7,18 @@ use bytes::Bytes;
 
 use crate::wire::etcd_raft::LoggedV2Request;
 
-/// The folder of clients' keys. It cannot be deleted.
+/// The v2 directory that holds clients' keys. It cannot be deleted.
 const KEYS: &str = "/1";
-/// The expiry of a key that may have no TTL.
+/// The expiry time for a key that has, or may have, no TTL.
 const NEVER: i64 = i64::MAX;
 
-/// The paths are those of the store.
+/// The keys that may exist in the v2 store, by their internal path, which includes the `/1` prefix.
 pub(super) struct V2Keys(BTreeMap<String, PossibleKey>);
 
 struct PossibleKey {
-    /// `None` if it depends on a condition.
+    /// The key's value, or `None` if it is unknown, for example after a conditional write.
     value: Option<Bytes>,
-    /// The latest possible time, in nanoseconds since 1970.
+    /// The latest time at which the key may expire, in nanoseconds since 1970.
     expiry: i64,
 }
 
@@ -35,7 +35,7 @@ impl V2Keys {
         let needs_key = request.previous_exists.unwrap_or(has_compare) || request.refresh;
         match request.method.as_str() {
             "SYNC" => self.0.retain(|_, key| key.expiry > request.time),
-            // The name of the new key is an index of the store, which is not known here.
+            // A POST names the new key after the v2 store's index, which is not known here, so use `*` instead.
             "POST" if !request.is_folder => self.record_possible_write(format!("{path}/*"), expiry),
             "PUT" if request.is_folder || needs_key || request.previous_exists.is_some() => {
                 let creates_key = !request.is_folder && !needs_key;
@@ -61,7 +61,7 @@ impl V2Keys {
         }
     }
 
-    /// The keys as clients name them, sorted.
+    /// Returns the sorted key names as clients see them, without the `/1` prefix.
     pub fn names(&self) -> Vec<&str> {
         self.0.keys().map(|path| path.strip_prefix(KEYS).unwrap_or(path)).collect()
     }

@@ -1,5 +1,5 @@
-//! The data of etcd's raft snapshots: its v2 store, a tree of keys as JSON. Up to 3.5, etcd believes the members and
-//! the cluster version in this tree, and not those in the database. A `.snap` file holds such a snapshot.
+//! Reads and writes etcd's v2 store: a JSON tree of keys that is the data of etcd's raft snapshots and `.snap` files.
+//! Up to 3.5, etcd takes the members and the cluster version from this tree, not from its database.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,7 +18,7 @@ use crate::state::members::Membership;
 use crate::storage::disk::{fsync_parent, private_file};
 use crate::wire::etcd_raft::{ConfState, EtcdSnapshot, SnapshotMetadata};
 
-/// The folder of the cluster's own keys, and that of users' keys.
+/// The top-level v2 directories for cluster metadata and for clients' keys.
 const CLUSTER: &str = "0";
 const KEYS: &str = "1";
 
@@ -36,7 +36,7 @@ struct SnapFile {
 struct Node {
     path: String,
     value: String,
-    /// `None` for a key.
+    /// The children of a directory, or `None` if the node is a key.
     children: Option<BTreeMap<String, Node>>,
 }
 
@@ -47,7 +47,8 @@ pub(super) struct V2Store {
     root: Node,
 }
 
-/// The data of a raft snapshot with these members. `mixed` is the cluster version.
+/// Builds the data of an etcd raft snapshot: a v2 store with these members, and with `Membership::mixed` as the cluster
+/// version.
 pub(crate) fn v2_store(members: &Membership) -> Bytes {
     let mut root = Node { path: "/".to_owned(), ..Node::default() };
     root.child(KEYS).children = Some(BTreeMap::new());
@@ -70,14 +71,14 @@ pub(crate) fn v2_store(members: &Membership) -> Bytes {
     json!({ "Root": root, "CurrentVersion": 2 }).to_string().into()
 }
 
-/// Raft's description of the state with these members.
+/// Builds the raft snapshot metadata for the given position and members.
 pub(crate) fn snapshot_metadata(position: LogPosition, members: &Membership) -> SnapshotMetadata {
     let conf_state =
         ConfState { voters: members.voters(), learners: members.learners(), ..ConfState::default() };
     SnapshotMetadata { conf_state, index: position.index.0, term: position.term.0 }
 }
 
-/// Writes the `.snap` file of the state with these members. It is durable when this returns.
+/// Writes a `.snap` file for the given position and members into `dir`. The file is durable when this returns.
 pub(super) fn write_snap_file(dir: &Path, position: LogPosition, members: &Membership) -> Result<(), Error> {
     let snapshot = EtcdSnapshot { data: v2_store(members), metadata: snapshot_metadata(position, members) };
     let data = snapshot.encode_to_vec();
@@ -92,12 +93,13 @@ pub(super) fn write_snap_file(dir: &Path, position: LogPosition, members: &Membe
     write().map_err(|source| Error::io(&path, source))
 }
 
-/// The members in the data of a raft snapshot, with the cluster version as `mixed`. `None` if they are invalid.
+/// Reads the members and the cluster version (as `mixed`) from the data of an etcd raft snapshot. Returns `None` if the
+/// data is invalid.
 pub(crate) fn members_in_v2_store(data: &[u8]) -> Option<Membership> {
     serde_json::from_slice::<V2Store>(data).ok()?.members()
 }
 
-/// Whether the data of a raft snapshot has keys that clients wrote with the v2 API.
+/// Checks whether the data of an etcd raft snapshot contains keys that clients wrote with the v2 API.
 pub(crate) fn has_v2_keys(data: &[u8]) -> bool {
     serde_json::from_slice::<V2Store>(data).is_ok_and(|store| !store.user_keys().is_empty())
 }
@@ -107,7 +109,7 @@ pub(super) fn snap_path(dir: &Path, position: LogPosition) -> PathBuf {
 }
 
 impl V2Store {
-    /// Reads a `.snap` file. `None` if its snapshot has no data.
+    /// Reads the v2 store from a `.snap` file. Returns `None` if the snapshot has no data.
     pub fn read(path: &Path) -> Result<Option<Self>, DirectoryError> {
         let damaged = |error: &dyn std::fmt::Display| DirectoryError::damaged(path, error.to_string());
         let bytes = Bytes::from(fs::read(path).map_err(|source| Error::io(path, source))?);
@@ -120,7 +122,7 @@ impl V2Store {
         store.transpose().map_err(|error| damaged(&error))
     }
 
-    /// The members, with the cluster version as `mixed`. `None` if they are invalid.
+    /// Returns the members and the cluster version (as `mixed`), or `None` if a member is invalid.
     pub fn members(&self) -> Option<Membership> {
         let below = |name| self.root.get(CLUSTER).and_then(|cluster| cluster.get(name));
         let children = |name| below(name).into_iter().flat_map(Node::children);
@@ -139,7 +141,7 @@ impl V2Store {
         Some(Membership::new(members).with_removed(removed).with_mixed(version))
     }
 
-    /// The paths and values that clients have written with the v2 API, including v2 users.
+    /// Returns the paths and values that clients have written with the v2 API, including v2 users.
     pub fn user_keys(&self) -> Vec<(&str, &str)> {
         let outside = self.root.children().filter(|(name, _)| *name != CLUSTER);
         let (mut keys, mut unvisited) = (Vec::new(), outside.map(|(_, node)| node).collect::<Vec<_>>());
@@ -162,7 +164,7 @@ impl Node {
         self.children.iter().flatten()
     }
 
-    /// Makes this node a folder that has this child.
+    /// Returns the child with this name, creating it if necessary. This node becomes a directory.
     fn child(&mut self, name: &str) -> &mut Self {
         let path = format!("{}/{name}", self.path.trim_end_matches('/'));
         self.children

@@ -1,5 +1,5 @@
-//! etcd's raft log. A segment is a row of records. Each has a length field, a protobuf message, and padding to a
-//! multiple of 8 bytes. One CRC32C runs over the data of all records of all segments.
+//! The file format of etcd's WAL. A segment is a sequence of records. Each has a length field, a protobuf message, and
+//! padding to a multiple of 8 bytes. A single running CRC-32C covers the data of all records in all segments.
 
 mod read;
 #[cfg(test)]
@@ -13,16 +13,17 @@ pub(crate) use write::write_wal;
 
 use crate::wire::etcd_raft::ConfState;
 
-/// The kinds of records.
+/// The record types of etcd's WAL.
 const METADATA: i64 = 1;
 const ENTRY: i64 = 2;
 const STATE: i64 = 3;
-/// The first record of a segment. It has the checksum of the segments before it.
+/// The type of each segment's first record, which holds the running checksum of the previous segments.
 const CHECKSUM: i64 = 4;
 const SNAPSHOT: i64 = 5;
 
 const LENGTH_BYTES: u64 = 8;
-/// The length field has the size of the record in its low bits. Above them are the padding, and a flag for it.
+/// The number of low bits of the length field that hold the record's size. The top byte holds the padding length, and a
+/// flag that is set if there is padding.
 const SIZE_BITS: u32 = 56;
 const HAS_PADDING: u64 = 0x80;
 
@@ -37,7 +38,7 @@ struct Record {
     data: Bytes,
 }
 
-/// etcd's `etcdserverpb.Metadata`: the owner of a log.
+/// etcd's `etcdserverpb.Metadata`: the member and cluster that own a WAL.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Metadata {
     #[prost(uint64, tag = "1")]
@@ -46,7 +47,7 @@ struct Metadata {
     cluster: u64,
 }
 
-/// etcd's `walpb.Snapshot`: a start needs no entry up to this one.
+/// etcd's `walpb.Snapshot`: records a raft snapshot, so that a restart needs no entries up to its index.
 #[derive(Clone, PartialEq, prost::Message)]
 struct SnapshotRecord {
     #[prost(uint64, tag = "1")]
@@ -57,7 +58,7 @@ struct SnapshotRecord {
     conf_state: Option<ConfState>,
 }
 
-/// The name of a segment has its number, and the index of its first entry.
+/// Returns a segment's file name, which consists of its sequence number and the index of its first entry.
 fn segment_name(number: u64, index: u64) -> String {
     format!("{number:016x}-{index:016x}.wal")
 }

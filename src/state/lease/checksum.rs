@@ -1,16 +1,19 @@
-//! The sum over all leases, which members compare. Its rule must not change, because releases compare it with each other.
-//! It leaves out what may differ between healthy members that came from etcd: checkpoints, short TTLs, and the leases
-//! that stand in for missing ones. The keys of a lease are part of HashKV.
+//! The checksum over all leases, which members compare to detect divergence. The algorithm must not change, because
+//! members of different releases compare it.
+//!
+//! It omits whatever may differ between healthy members that were migrated from etcd: checkpoints, the exact value of
+//! short TTLs, and placeholders for missing leases. The keys attached to a lease are covered by HashKV.
 
 use super::{Leases, MISSING_TTL};
 use crate::base::ids::{LeaseId, LogIndex};
 use crate::base::recent_checksums::RecentChecksums;
 use crate::storage::checksum::mix_bits;
 
-/// Each member of etcd raises a TTL to 1.5 times its own election timeout, which is at most 50 seconds.
+/// TTLs up to this many seconds count as equal. Each etcd member raises a short TTL to 1.5 times its own election
+/// timeout, and that timeout is at most 50 seconds.
 const MAX_RAISED_TTL: i64 = 75;
 
-/// The share of one lease in the sum.
+/// Returns the value that one lease adds to the checksum.
 pub(super) fn contribution(id: LeaseId, ttl: i64) -> u64 {
     if ttl == MISSING_TTL {
         return 0;
@@ -19,7 +22,8 @@ pub(super) fn contribution(id: LeaseId, ttl: i64) -> u64 {
 }
 
 impl Leases {
-    /// Notes that the leases were loaded as of this entry.
+    /// Computes the checksum and resets its history after the leases were loaded. `index` is the last entry that they
+    /// include.
     pub(crate) fn start_checksums(&self, index: LogIndex) {
         let inner = &mut *self.0.lock();
         inner.checksum =
@@ -27,13 +31,13 @@ impl Leases {
         inner.checksums = RecentChecksums::starting_at(index, inner.checksum);
     }
 
-    /// Notes that this entry has granted or revoked a lease.
+    /// Records the current checksum after the entry at `index` has granted or revoked a lease.
     pub(crate) fn record_checksum(&self, index: LogIndex) {
         let inner = &mut *self.0.lock();
         inner.checksums.record(index, inner.checksum);
     }
 
-    /// See `RecentSums::after`.
+    /// Returns the lease checksum after the applied entry at `index`, or `None` if that entry is too old.
     pub(crate) fn checksum_after(&self, index: LogIndex) -> Option<u64> {
         self.0.lock().checksums.after(index)
     }

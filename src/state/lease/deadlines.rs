@@ -1,4 +1,4 @@
-//! The deadlines of leases, for the leader. The leases themselves are in `Leases`.
+//! Tracks when each lease expires, for the leader. The replicated lease state is in `Leases`.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Instant;
@@ -11,8 +11,8 @@ use crate::base::ids::LeaseId;
 pub(super) struct Deadlines {
     by_lease: HashMap<LeaseId, Instant>,
     by_deadline: BTreeSet<(Instant, LeaseId)>,
-    /// Leases without a deadline yet, because `apply` has no clock. The next call of `start` sets it. A follower may
-    /// never make that call, so a lease must also leave this map when it ends.
+    /// Leases that have no deadline yet, because `apply` must not read the clock. The next `start` call sets their
+    /// deadlines. A follower may never make that call, so `remove` must also delete from this map.
     unstarted: HashMap<LeaseId, ()>,
 }
 
@@ -21,7 +21,7 @@ impl Deadlines {
         self.unstarted.insert(id, ());
     }
 
-    /// Starts the time of every lease that was added since the last call.
+    /// Sets the deadline of every lease that was added since the last call, counting from `now`.
     pub fn start(&mut self, leases: &HashMap<LeaseId, Lease>, now: Instant) {
         for id in std::mem::take(&mut self.unstarted).into_keys() {
             if let Some(lease) = leases.get(&id) {
@@ -64,7 +64,7 @@ mod tests {
     use super::super::Leases;
     use super::*;
 
-    /// Only a leader starts the deadlines.
+    /// Only a leader starts deadlines, so a follower holds its leases in `unstarted`. Both must release them.
     #[test]
     fn revoked_leases_free_their_memory_on_every_member() {
         for is_leader in [false, true] {

@@ -1,5 +1,6 @@
-//! The rules for the wanted size of a cluster whose names end in numbers, such as `db-0` and `db-1`. With a size of N,
-//! the members 0 to N-1 are wanted. Pure: the caller tells which members are sound.
+//! The rules for resizing a cluster whose member names end in ordinals, such as `db-0` and `db-1`. With a size of N,
+//! the members 0 to N-1 are *wanted*, and the leader removes the others. This module does no I/O: the caller reports
+//! which members are healthy.
 
 use std::collections::BTreeMap;
 
@@ -10,19 +11,19 @@ use crate::wire::log::member_change::Kind as Change;
 
 use super::NO_MEMBER;
 
-/// A change of the size is an update of no member, whose name is this text and the size. It has no kind of its own,
-/// because the library's list of kinds is closed.
+/// A size change is encoded as an update of the member `NO_MEMBER`, whose name is this prefix followed by the size. It
+/// cannot have its own kind of `MemberChange`, because adding a variant would break the library's public API.
 const SIZE_PREFIX: &str = "size=";
 
-/// The leader's next step towards the wanted size.
+/// The leader's next step in shrinking the cluster to its wanted size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SizeStep {
     Remove(MemberId),
-    /// Only the leader is left to be removed. This successor does it.
+    /// Only the leader remains to be removed. It transfers leadership to this member, which then removes it.
     TransferLeadership(MemberId),
 }
 
-/// Why a size does not fit the names of the members.
+/// Why a cluster size cannot be used with the current member names.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum SizeRefusal {
     #[error(
@@ -31,7 +32,7 @@ pub(crate) enum SizeRefusal {
     NoNumber(String),
     #[error("the names of members {0} and {1} end in the same number: restart one with another --name")]
     SameNumber(String, String),
-    /// This may pass, because the member may be joining.
+    /// A wanted ordinal has no member. This may be temporary, because that member may still be joining.
     #[error(
         "no member has the number {missing}, so member {unwanted} is still needed. Numbers start at 0: start that \
          member, or use member remove"
@@ -39,36 +40,39 @@ pub(crate) enum SizeRefusal {
     Missing { missing: u64, unwanted: String },
 }
 
-/// The number at the end of a name.
+/// Parses the number at the end of a member name, such as 2 in `db-2`.
 pub(crate) fn ordinal(name: &str) -> Option<u64> {
     let before = name.trim_end_matches(|letter: char| letter.is_ascii_digit());
     name[before.len()..].parse().ok()
 }
 
-/// Without a size, or without a number, every name is wanted.
+/// Checks whether a member with this name belongs in a cluster of `size` members. Always true if no size is set, or if
+/// the name does not end in a number.
 pub(crate) fn is_wanted(name: &str, size: Option<u32>) -> bool {
     ordinal(name).zip(size).is_none_or(|(number, size)| number < u64::from(size))
 }
 
-/// The size does not apply to a standby, whatever its name is.
+/// Checks whether a member belongs in a cluster of `size` members. A standby always does, whatever its name.
 pub(crate) fn is_member_wanted(member: &Member, size: Option<u32>) -> bool {
     member.is_standby() || is_wanted(&member.name, size)
 }
 
-/// The membership change that stores a size. `None` clears it.
+/// Builds the membership change that stores a cluster size, or clears it for `None`.
 pub(crate) fn resize_change(size: Option<u32>) -> MemberChange {
     let name = format!("{SIZE_PREFIX}{}", size.unwrap_or(0));
     let update = Member { id: NO_MEMBER, name, ..Member::default() };
     MemberChange { kind: Some(Change::Update(update)), ..MemberChange::default() }
 }
 
-/// The size in a change from `change_to`, or 0 if it clears the size. `None` for any other change.
+/// Extracts the size from a change built by `resize_change`, where 0 clears the size. Returns `None` for any other
+/// change.
 pub(crate) fn size_in_change(change: &Change) -> Option<u32> {
     let Change::Update(Member { id: NO_MEMBER, name, .. }) = change else { return None };
     name.strip_prefix(SIZE_PREFIX)?.parse().ok()
 }
 
-/// Checks a new size. Names that count from 1, or that end in a part of an address, must not cost a cluster its voters.
+/// Checks that a new size is consistent with the member names. Otherwise, names that count from 1, or that end in part
+/// of an IP address, could make the leader remove voters that are still needed.
 pub(crate) fn check(members: &[Member], size: u32) -> Result<(), SizeRefusal> {
     let mut names = BTreeMap::new();
     for member in members.iter().filter(|member| !member.name.is_empty() && !member.is_standby()) {
@@ -94,8 +98,11 @@ pub(crate) fn check(members: &[Member], size: u32) -> Result<(), SizeRefusal> {
     }
 }
 
-/// Learners go first, then voters that are not sound, then the highest numbers, and the leader last. A voter goes only
-/// if a quorum of the remaining ones is sound. A member is sound if it is connected and keeps up with the log.
+/// Returns the leader's next step in removing unwanted members, or `None` if there is no safe step.
+///
+/// Learners are removed first, then unhealthy voters, then the highest ordinals, and the leader last. A voter is only
+/// removed if a quorum of the remaining voters is healthy. Here, healthy means connected and keeping up with the raft
+/// log.
 pub(crate) fn next_step(
     members: &[Member],
     size: Option<u32>,
@@ -112,7 +119,7 @@ pub(crate) fn next_step(
     }
     let remaining = || members.iter().filter(|member| !member.is_learner && member.id != next.id);
     let healthy = || remaining().filter(|member| is_healthy(member));
-    // Without a wanted voter that works, the last steps could not follow.
+    // Require a healthy voter that will remain. Without one, nobody could take over leadership and finish the resize.
     let successor = healthy().find(|member| is_wanted(&member.name, size))?;
     if healthy().count() <= remaining().count() / 2 {
         return None;
@@ -129,7 +136,7 @@ mod tests {
     use crate::state::members::{Members, Membership};
     use crate::storage::{MemoryStore, Store, StoreBatch};
 
-    /// Voters with these names. Their ids count from 100.
+    /// Creates voters with the given names, and IDs that count up from 100.
     fn voters(names: &[&str]) -> Vec<Member> {
         let member = |(id, name): (u64, &&str)| Member { id, name: (*name).to_owned(), ..Member::default() };
         (100..).zip(names).map(member).collect()
@@ -156,7 +163,7 @@ mod tests {
         assert_eq!(check(&voters(&["a0", "b0"]), 3), Err(same));
     }
 
-    /// Five voters, with each size, each leader, and each set of members that are down.
+    /// Shrinks five voters, for every combination of size, leader and members that are down.
     #[test]
     fn no_step_loses_quorum() {
         let cases = (1..=5).flat_map(|size| (100..105).map(move |leader| (size, MemberId(leader))));

@@ -1,6 +1,6 @@
-//! Compaction. The compacted revision takes effect at once. The index is then pruned leaf by leaf, and the
-//! store slice by slice. Owns which revisions are scheduled and finished. Both survive a crash, so that a
-//! restart continues the removal.
+//! Compaction of the index and the store. The compacted revision takes effect immediately. The index is then pruned
+//! leaf by leaf, and the dropped changes are removed from the store in steps. The scheduled and finished revisions are
+//! both persisted, so removal resumes after a crash.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -36,13 +36,14 @@ impl Keyspace {
         Ok(())
     }
 
-    /// Requires the store to remove everything that the newest compaction has dropped, regardless of the cost.
+    /// Requires every change that the newest compaction dropped to be removed from the store, regardless of cost, as a
+    /// request with `physical` demands.
     pub(crate) fn mark_compaction_physical(&self) {
         self.shared.physical_compaction.store(self.view.compacted.0, Ordering::Relaxed);
     }
 
-    /// Prunes up to `leaves` leaves of the index for the newest compaction, and passes those without history.
-    /// Returns `true` while there are more.
+    /// Prunes up to `leaves` leaves of the index for the newest compaction, skipping leaves that have no old versions
+    /// or tombstones. Returns `true` while more remain.
     pub fn prune(&mut self, leaves: usize) -> bool {
         for _ in 0..leaves {
             let Some(from) = self.prune_from.take() else {
@@ -59,47 +60,51 @@ impl Keyspace {
 }
 
 impl Reader {
-    /// See `Keyspace::mark_compaction_physical`.
+    /// Returns the revision of the last compaction that a client requested with `physical`, or -1.
     pub(crate) fn physical_compaction(&self) -> Revision {
         Revision(self.shared.physical_compaction.load(Ordering::Relaxed))
     }
 }
 
-/// Removes from the store the changes that one compaction dropped. Belongs to the only thread that writes the
-/// store.
+/// Removes the changes that one compaction dropped from the store. Only the thread that writes the store may use it.
 pub struct Compaction {
     snapshot: Snapshot,
+    /// The change at which removal continues, or `None` once it has finished.
     next: Option<FullRevision>,
     removed: u64,
-    /// The previous compaction, if it left dropped changes in the store. `removed` does not count these again.
+    /// The revision of the previous compaction if that one was partial. The changes that it dropped but left in the
+    /// store are not counted again in `removed`.
     previous_partial: Option<Revision>,
     phase: Phase,
     pass: Pass,
 }
 
-/// To remove one small version, the store copies its whole block. On a nearly full disk, that could hold up a compaction
-/// long before it reaches the bulk of the garbage. So it takes two passes there.
+/// The current pass of a compaction over the store. Removing one small version means copying its whole block, which on
+/// a nearly full disk could stall the compaction long before it reaches most of the garbage. There, it makes two
+/// passes, and the first takes only the cheap removals.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Pass {
     Single,
-    /// Hashes everything, but removes only what needs little copying. Deletions stay, because after a crash, an older
-    /// version without its deletion would bring the key back.
+    /// The first of two passes, which hashes every change but removes only those that need little copying. It keeps all
+    /// tombstones, because after a crash, an older version without its tombstone would bring the key back.
     First {
         from: FullRevision,
     },
     Second,
-    /// Like `First`, but a later compaction removes the rest. On disk, this looks like an interrupted compaction.
+    /// A single pass that removes only changes that need little copying, and keeps all tombstones. A later compaction
+    /// removes the remainder. On disk, this looks like an interrupted compaction.
     Partial,
 }
 
 enum Phase {
     NotStarted,
-    /// The index tells in which revisions there is nothing to remove.
+    /// The index is being compared with the digests to find the revision ranges that have nothing to remove.
     Counting(Census),
     Removing(DigestRewrite),
 }
 
-/// Gives the digests back, also if the compaction is abandoned. Without them, the next one would read everything again.
+/// Returns the digests (checksums of revision ranges) to the key space, even if the compaction is abandoned. Without
+/// them, the next compaction would read the whole store again.
 impl Drop for Compaction {
     fn drop(&mut self) {
         *self.snapshot.view.backend.digests.lock() =
@@ -114,11 +119,12 @@ impl Drop for Compaction {
 }
 
 impl Compaction {
-    /// Begins to remove the changes that the newest published compaction dropped.
+    /// Starts removing the changes that the newest published compaction dropped.
     pub fn begin(reader: &Reader) -> Self {
         let mut snapshot = reader.snapshot();
-        // Any index from the compaction on can tell which versions stay. But under random writes, an index that is held
-        // soon shares no node with the newest one, and doubles the memory. The hash holds one already, so that is used.
+        // Any index from the time of the compaction or later shows which versions to keep. Under random writes,
+        // however, a retained index soon shares no nodes with the newest one and doubles memory use. The compaction's
+        // incomplete hash already retains an index, so reuse that one.
         if let Some(index) = snapshot.shared.hashes.index_at_compaction(&snapshot.view) {
             snapshot.view = Arc::new(index);
         }
@@ -132,9 +138,9 @@ impl Compaction {
         }
     }
 
-    /// Begins to remove from `store` the changes that the compaction at `revision` dropped. Returns `None` when
-    /// a newer compaction is already published. The removal would then take versions whose replacements may not
-    /// be in the store yet. Also returns `None` when the published view uses another store.
+    /// Starts removing from `store` the changes that the compaction at `revision` dropped. Returns `None` if the
+    /// published view uses another store, or if a newer compaction is already published. In the latter case, removal
+    /// would delete versions whose replacements may not be in the store yet, and a crash would lose both.
     pub fn begin_at(reader: &Reader, store: &Arc<dyn Store>, revision: Revision) -> Option<Self> {
         let compaction = Self::begin(reader);
         let is_same_store = Arc::ptr_eq(&compaction.snapshot.view.backend.store, store);
@@ -145,20 +151,21 @@ impl Compaction {
         self.snapshot.compacted()
     }
 
-    /// Changes removed so far.
+    /// Returns the number of dropped changes found so far, including any that a partial compaction leaves in the store.
     pub fn removed(&self) -> u64 {
         self.removed
     }
 
-    /// Whether the removal is blocked, because a pinned snapshot still needs the changes.
+    /// Checks whether removal is blocked because a pinned snapshot still needs the changes.
     pub fn waits(&self) -> bool {
         self.snapshot.view.backend.pins.blocks_compaction(self.revision(), Instant::now())
     }
 
-    /// Examines about `limit` more changes. Returns `true` while there are more. Does nothing while it `waits`.
+    /// Examines about `limit` more changes. Returns `true` while more remain. Does nothing while a pin blocks the
+    /// removal.
     ///
     /// # Errors
-    /// A storage error. The removal can then be started again.
+    /// A storage error. The removal can then be restarted.
     pub fn step(&mut self, limit: usize) -> Result<bool, Error> {
         let Some(from) = self.next else {
             return Ok(false);
@@ -169,7 +176,7 @@ impl Compaction {
         let through = self.revision();
         let hashes = self.snapshot.shared.hashes.incomplete(through);
         let Some(mut guards) = hashes.iter().map(|hash| hash.try_lock()).collect::<Option<Vec<_>>>() else {
-            // A reader is completing a hash, and needs all changes until it is done.
+            // A reader is completing a compaction hash, and no change may be removed until it is done.
             return Ok(true);
         };
         self.step_census(&guards);
@@ -183,8 +190,8 @@ impl Compaction {
         let view = &self.snapshot.view;
         let to_read = std::mem::take(&mut rewrite.to_read);
         let removal = Removal { ranges: &to_read, from, through, limit, effort };
-        // HashKV covers changes that are about to go, so one pass both hashes and removes. Revisions with nothing to
-        // remove are not read, and their digests stand in for them.
+        // HashKV covers changes that are about to be removed, so a single pass both hashes and removes. Revision ranges
+        // with nothing to remove are not read; their precomputed checksums (digests) are added to the hash instead.
         let next = view.backend.store.remove(&removal, &mut |stored| match decode(stored) {
             Ok(pair) => {
                 rewrite
@@ -196,7 +203,8 @@ impl Compaction {
                     rewrite.add_leftover();
                 }
                 for hash in &mut guards {
-                    // The hash of an earlier compaction may still be incomplete, and follows its own index.
+                    // An earlier compaction's hash may still be incomplete. Its own index decides which changes it
+                    // includes.
                     hash.add(stored, |index| match index.compacted == through {
                         true => kept,
                         false => index.keeps(stored.at, &pair.key),
@@ -237,18 +245,20 @@ impl Compaction {
         }
     }
 
-    /// Call this before the first step. `leftovers_of` is the previous compaction, if that was partial.
+    /// Makes this compaction partial or a sweep. Call it before the first step. `previous_partial` is the revision of
+    /// the previous compaction if that one was partial.
     pub(crate) fn plan(&mut self, is_partial: bool, previous_partial: Option<Revision>) {
         self.pass = if is_partial { Pass::Partial } else { Pass::Single };
         self.previous_partial = previous_partial;
     }
 
-    /// Whether dropped changes may stay in the store. Any other compaction is a *sweep*.
+    /// Checks whether this compaction may leave dropped changes in the store. A compaction that removes them all is a
+    /// *sweep*.
     pub(crate) fn is_partial(&self) -> bool {
         self.pass == Pass::Partial
     }
 
-    /// See `Pass`.
+    /// Splits the rest of a sweep into two passes: first the removals that need little copying, then all others.
     pub(crate) fn use_two_passes(&mut self) {
         if let (Pass::Single, Some(from)) = (self.pass, self.next) {
             self.pass = Pass::First { from };
@@ -259,7 +269,8 @@ impl Compaction {
         if let Pass::First { from } = self.pass { Some(from) } else { None }
     }
 
-    /// Runs a step of the census, unless it is complete.
+    /// Runs one step of the census, which finds the revision ranges that need not be read. Does nothing once it is
+    /// complete.
     fn step_census(&mut self, guards: &[HashGuard<'_>]) {
         let view = &self.snapshot.view;
         let mut census = match std::mem::replace(&mut self.phase, Phase::NotStarted) {
@@ -274,7 +285,8 @@ impl Compaction {
         self.phase = if census.step(view) {
             Phase::Counting(census)
         } else {
-            // If a sweep skipped a leftover put but removed its tombstone, the key would return after a restart.
+            // A sweep must read ranges where a partial compaction left dropped changes. If it skipped a leftover put
+            // but removed the put's tombstone, the key would reappear after a restart.
             let must_read = |digest: &Digest| digest.has_leftovers && !self.is_partial();
             let may_skip =
                 |digest: &Digest| !must_read(digest) && guards.iter().all(|hash| hash.can_skip(digest));
@@ -282,19 +294,21 @@ impl Compaction {
         };
     }
 
-    /// The meta rows that mark the compaction as finished. The caller writes them with the next store batch.
+    /// Returns the meta rows that record the compaction as finished. The caller writes them with the next store batch.
     ///
     /// # Errors
     /// A storage error.
     pub fn finished(&self) -> Result<Vec<TableWrite>, Error> {
         let hashes = self.snapshot.shared.hashes.row(self.revision())?;
-        // Without this row, the next startup sweeps, also in earlier releases.
+        // A partial compaction omits `compact-finished`, so the next startup completes the removal, even with an
+        // earlier release.
         let swept = (!self.is_partial()).then(|| meta(COMPACT_FINISHED, self.revision()));
         Ok(hashes.into_iter().chain(swept).collect())
     }
 }
 
-/// Whether the compaction at `previous` kept a change. An index that has been pruned since then may wrongly deny it.
+/// Checks whether the compaction at `previous` kept the change at `at`. May wrongly return `false` if the index has
+/// been pruned for a later compaction.
 fn survived(view: &View, previous: Revision, at: FullRevision, key: &[u8]) -> bool {
     at.main > previous || view.tree.get(key).is_some_and(|history| history.survives(at, previous))
 }

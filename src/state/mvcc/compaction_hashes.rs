@@ -1,7 +1,8 @@
-//! HashKV at the revisions of compactions. As in etcd, a compaction hashes the changes that it finds. The hash
-//! is therefore the same before and after the removal, and on members that have not finished it. Owns the
-//! newest of these hashes. A compaction completes its own hash while it removes changes. A reader may complete
-//! it sooner.
+//! Keeps the HashKV values of the most recent compactions. As in etcd, a compaction hashes the changes that exist when
+//! it starts, so the hash is the same before and after removal, and on members that have not finished removing.
+//!
+//! A hash is *incomplete* until all of its changes have been read. The compaction completes it while removing changes,
+//! unless a reader that needs it does so first.
 
 use std::collections::VecDeque;
 use std::ops::{ControlFlow, Range};
@@ -18,17 +19,18 @@ use super::{Error, decode};
 use crate::base::ids::{FullRevision, Revision};
 use crate::storage::{self, StoredChange, Table, TableWrite};
 
-/// The number of hashes that are kept, as in etcd.
+/// The number of compaction hashes that are kept, as in etcd.
 const MAX_KEPT: usize = 10;
-/// In a larger store, an incomplete hash is expensive: it keeps an old index in memory, and completing it reads the
-/// store. Such a hash may be left out, as after a restart. Members then do not compare that compaction.
+/// Above this store size, an incomplete compaction hash may be discarded, as it is by a restart. It is expensive,
+/// because it keeps an old index in memory and completing it reads the store. Members then do not compare that
+/// compaction.
 pub(super) const LARGE_STORE_BYTES: u64 = 256 << 20;
-/// The meta row with the complete hashes. Each takes 24 bytes: its revision, the previously compacted revision,
-/// and the hash.
+/// The key of the meta row that stores the complete hashes. Each takes 24 bytes: its revision, the previous compacted
+/// revision, and the hash.
 pub(super) const ROW: &[u8] = b"compact-hashes";
 
-/// The kept hashes, in ascending order of revision. They need a lock, because `apply` adds hashes, while the
-/// store's thread and readers complete them. It is held only to look at these ten entries.
+/// The hashes of recent compactions, in ascending revision order. They need a lock because `apply` adds hashes while
+/// the store thread and readers complete them. It is held only briefly, to access at most ten entries.
 #[derive(Default)]
 pub(super) struct CompactionHashes(Mutex<VecDeque<Entry>>);
 
@@ -52,19 +54,21 @@ impl CompactionHashes {
     pub fn add(&self, hash: IncompleteHash) {
         let mut entries = self.0.lock();
         let oldest = if entries.len() == MAX_KEPT { entries.pop_front() } else { None };
-        // The first incomplete hash is that of the running compaction.
+        // The first incomplete hash belongs to the running compaction and must stay. In a large store, the new hash
+        // replaces the second one, whose compaction is still waiting.
         let mut incomplete =
             (0..entries.len()).filter(|position| matches!(entries[*position], Entry::Incomplete(_)));
         let waiting =
             incomplete.nth(1).filter(|_| hash.index.backend.store.sizes().in_use > LARGE_STORE_BYTES);
         let replaced = waiting.and_then(|position| entries.remove(position));
         entries.push_back(Entry::Incomplete(Arc::new(hash)));
-        // Dropping an index may take long, so it happens without the lock.
+        // Freeing an index can be slow, so release the lock before dropping the discarded hashes.
         drop(entries);
         drop((oldest, replaced));
     }
 
-    /// The hash of the compaction at `revision`, if it is kept. Reads the store if the hash is incomplete.
+    /// Returns the hash of the compaction at `revision`, if it is still kept. Reads the store if the hash is
+    /// incomplete.
     ///
     /// # Errors
     /// A storage error.
@@ -77,14 +81,14 @@ impl CompactionHashes {
         }
     }
 
-    /// Returns `None` when the hash was discarded in the meantime. A compaction may then have removed changes
-    /// that it needs.
+    /// Completes a hash by reading the store, and records the result. Returns `None` if the hash was discarded in the
+    /// meantime, because a compaction may then have removed changes that it needs.
     fn complete(&self, incomplete: &IncompleteHash) -> Result<Option<HashKv>, Error> {
         let hash = incomplete.complete()?;
         let mut entries = self.0.lock();
         let entry = entries.iter_mut().find(|entry| entry.revision() == hash.revision);
         let replaced = entry.map(|entry| std::mem::replace(entry, Entry::Complete(hash)));
-        // Dropping an index may take long, so it happens without the lock.
+        // Freeing an index can be slow, so release the lock before dropping the replaced entry.
         drop(entries);
         Ok(replaced.is_some().then_some(hash))
     }
@@ -96,7 +100,7 @@ impl CompactionHashes {
         })
     }
 
-    /// The incomplete hashes of compactions up to `revision`.
+    /// Returns the incomplete hashes of compactions up to `revision`.
     pub fn incomplete(&self, revision: Revision) -> Vec<Arc<IncompleteHash>> {
         let entries = self.0.lock();
         let older = entries.iter().take_while(|entry| entry.revision() <= revision);
@@ -107,13 +111,14 @@ impl CompactionHashes {
         incomplete.collect()
     }
 
-    /// The index that the incomplete hash of the compaction of `view` keeps in memory, if there is one.
+    /// Returns the index as it was at the newest compaction of `view`, if that compaction's incomplete hash still
+    /// retains it.
     pub fn index_at_compaction(&self, view: &View) -> Option<View> {
         let index = self.incomplete(view.compacted).last()?.index.clone();
         (index.compacted == view.compacted && Arc::ptr_eq(&index.backend, &view.backend)).then_some(index)
     }
 
-    /// Completes all hashes up to `revision` and returns their meta row, or `None` without any.
+    /// Completes all hashes up to `revision` and returns their meta row, or `None` if there are no hashes.
     ///
     /// # Errors
     /// A storage error.
@@ -124,7 +129,7 @@ impl CompactionHashes {
         Ok(self.complete_row(revision))
     }
 
-    /// The meta row of those hashes up to `revision` that are complete.
+    /// Returns the meta row for the complete hashes up to `revision`, omitting incomplete ones.
     pub fn complete_row(&self, revision: Revision) -> Option<TableWrite> {
         let mut value = Vec::new();
         for entry in self.0.lock().iter() {
@@ -143,7 +148,7 @@ impl CompactionHashes {
     /// Restores the hashes from their meta row, for a key space that is compacted at `compacted`.
     ///
     /// # Errors
-    /// `Damaged` when the row does not fit this key space.
+    /// `Damaged` if the row is malformed or inconsistent with `compacted`.
     pub fn from_row(row: Option<&Bytes>, compacted: Revision) -> Result<Self, storage::Error> {
         let damaged = |detail: &str| {
             let position = "the meta row compact-hashes".to_owned();
@@ -169,7 +174,7 @@ impl CompactionHashes {
         Ok(Self(entries.into()))
     }
 
-    /// Replaces all hashes by those of a received key space.
+    /// Replaces all hashes with those from a received snapshot.
     pub fn replace(&self, other: &Self) {
         let new = std::mem::take(&mut *other.0.lock());
         let old = std::mem::replace(&mut *self.0.lock(), new);
@@ -177,13 +182,14 @@ impl CompactionHashes {
     }
 }
 
-/// The hash of the changes that a compaction finds, while some of them are not added yet.
+/// The hash of a compaction, while some of its changes have yet to be added.
 pub(super) struct IncompleteHash {
     /// The index at the time of the compaction.
     index: View,
     /// The revision of the previous compaction.
     previous: Revision,
-    /// Readers hold this lock while they complete the hash. No compaction removes changes in that time.
+    /// The hash computed so far. A reader holds this lock while completing the hash, which keeps compactions from
+    /// removing changes.
     progress: Mutex<Progress>,
 }
 
@@ -194,7 +200,7 @@ struct Progress {
     next: FullRevision,
 }
 
-/// The exclusive right to add changes to an incomplete hash.
+/// A lock guard that grants exclusive access for adding changes to an incomplete hash.
 pub(super) struct HashGuard<'a> {
     incomplete: &'a IncompleteHash,
     progress: MutexGuard<'a, Progress>,
@@ -206,12 +212,12 @@ impl IncompleteHash {
         Self { index, previous, progress: Mutex::new(progress) }
     }
 
-    /// Returns `None` while a reader completes the hash.
+    /// Locks the hash for adding changes. Returns `None` while a reader is completing it.
     pub fn try_lock(&self) -> Option<HashGuard<'_>> {
         Some(HashGuard { incomplete: self, progress: self.progress.try_lock()? })
     }
 
-    /// Adds all missing changes.
+    /// Reads and adds all remaining changes, and returns the final hash.
     fn complete(&self) -> Result<HashKv, Error> {
         let mut guard = HashGuard { incomplete: self, progress: self.progress.lock() };
         let (before, revision) = (*guard.progress, self.index.compacted);
@@ -228,7 +234,8 @@ impl IncompleteHash {
             }
         });
         if let Some(error) = read.err().or(failed) {
-            // A compaction could not continue from the middle of a digest.
+            // Roll back the progress. It might end inside a revision range that the compaction skips and can only add
+            // as a whole.
             *guard.progress = before;
             return Err(error);
         }
@@ -237,21 +244,23 @@ impl IncompleteHash {
 }
 
 impl HashGuard<'_> {
-    /// If this is the hash of the compaction at `revision`: the index before that compaction pruned it, and the
-    /// revision of the previous compaction.
+    /// Returns the index before pruning and the previous compacted revision, if this hash belongs to the compaction at
+    /// `revision`.
     pub fn unpruned_index(&self, revision: Revision) -> Option<(Tree, Revision)> {
         let IncompleteHash { index, previous, .. } = self.incomplete;
         (index.compacted == revision).then(|| (index.tree.clone(), *previous))
     }
 
-    /// Whether this hash needs all changes of a digest, or none of them.
+    /// Checks whether the changes of `digest` can go unread, which requires that this hash needs either all or none of
+    /// them.
     pub fn can_skip(&self, digest: &Digest) -> bool {
         let Range { start, end } = digest.revisions;
         let is_inside = |at: FullRevision| start < at && at < end;
         !is_inside(self.progress.next) && !is_inside(self.end())
     }
 
-    /// Adds the changes of the next digest, which the newest compaction keeps. The older ones keep them, too.
+    /// Adds the checksum of the next digest instead of its changes, if the hash needs them. The newest compaction keeps
+    /// all of these changes, so earlier compactions keep them too.
     pub fn add_digest(&mut self, digest: &Digest) {
         let Range { start, end } = digest.revisions;
         if self.progress.next <= start && end <= self.end() {
@@ -263,14 +272,14 @@ impl HashGuard<'_> {
         FullRevision::start_of(Revision(self.incomplete.index.compacted.0 + 1))
     }
 
-    /// Adds the next change of the store, if it counts. `keeps` tells whether the compaction of the given index
+    /// Adds the next stored change if it belongs in the hash. `keeps` reports whether the compaction of the given index
     /// keeps the change.
     pub fn add(&mut self, stored: &StoredChange, keeps: impl FnOnce(&View) -> bool) {
         let IncompleteHash { index, previous, .. } = self.incomplete;
         if stored.at < self.progress.next || stored.at.main > index.compacted {
             return;
         }
-        // Changes up to the previous compaction count only if this compaction keeps them, too.
+        // A change at or below the previous compacted revision is hashed only if this compaction keeps it.
         if stored.at.main > *previous || keeps(index) {
             self.progress.hash = hash::append(self.progress.hash, stored);
         }

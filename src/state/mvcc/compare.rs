@@ -1,5 +1,5 @@
-//! Evaluates the compares of a transaction on the state before it. Owns etcd's rules for missing keys, ranges
-//! and unset targets. Changes nothing.
+//! Evaluates a transaction's compares against the state before the transaction, following etcd's rules for missing
+//! keys, key ranges and unset targets.
 
 mod single_pass;
 
@@ -15,7 +15,8 @@ use crate::wire::KeyValue;
 use crate::wire::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::wire::etcdserverpb::{Compare, RangeRequest, TxnRequest};
 
-/// The compares of ranges that a transaction evaluates one by one. Further ones share one pass over the keys.
+/// The number of range compares that a transaction evaluates individually. Any further ones are evaluated together in a
+/// single pass over the keys.
 const MAX_SINGLE_RANGES: usize = 2;
 
 /// A state that a transaction can read: a reader's snapshot, or the command that is being applied.
@@ -24,14 +25,14 @@ pub trait Readable {
     /// `Compacted`, `FutureRevision`, a storage error.
     fn range(&self, request: &RangeRequest) -> Result<RangeResult, Error>;
 
-    /// Every existing key of the range, in order. Without `values`, only the fields that the index knows are
-    /// set.
+    /// Returns every existing key in the range, in order. Unless `values` is set, the value and lease are omitted,
+    /// because the index does not have them.
     ///
     /// # Errors
     /// A storage error.
     fn pairs(&self, range: &KeyRange, values: bool) -> Result<Vec<KeyValue>, Error>;
 
-    /// Whether `holds` is true for each of these pairs; `None` without any.
+    /// Checks whether `holds` is true for every existing key in the range. Returns `None` if the range has no keys.
     ///
     /// # Errors
     /// A storage error.
@@ -104,7 +105,7 @@ impl Readable for TxnWrite<'_> {
     }
 }
 
-/// Whether every compare holds.
+/// Checks whether every compare succeeds.
 ///
 /// # Errors
 /// A storage error.
@@ -117,12 +118,13 @@ pub fn all_hold(state: &impl Readable, compares: &[Compare]) -> Result<bool, Err
     Ok(true)
 }
 
-/// Evaluates the compares of a transaction, and of those nested in it. Its compares of ranges together read a key at
-/// most four times. Otherwise one request could occupy `apply` for minutes.
+/// Evaluates the compares of a transaction and its nested transactions. All range compares together read each key at
+/// most four times. Without that bound, one request could occupy `apply` for minutes.
 pub(super) struct CompareEvaluator<'a> {
     txn: &'a TxnRequest,
+    /// The number of range compares seen so far.
     ranges: usize,
-    /// The addresses of the compares of ranges that fail.
+    /// Pointers that identify the failing range compares. `None` until the single pass over all of them has run.
     failed: Option<BTreeSet<*const Compare>>,
 }
 
@@ -160,7 +162,7 @@ fn needs_values(compare: &Compare) -> bool {
     matches!(compare.target(), CompareTarget::Value | CompareTarget::Lease)
 }
 
-/// A missing key has no value to compare. All its other fields count as 0.
+/// Evaluates a compare whose key or range is missing. A value compare fails, and all other fields count as 0.
 fn holds_without_keys(compare: &Compare) -> bool {
     compare.target() != CompareTarget::Value && pair_holds(compare, &KeyValue::default())
 }
@@ -193,7 +195,7 @@ fn expected_value(expected: Option<&TargetUnion>) -> Bytes {
     }
 }
 
-/// The number to compare with. A number given for another target counts as unset.
+/// Returns the number that a compare expects. An operand given for a different target counts as unset, which is 0.
 fn expected_number(expected: Option<&TargetUnion>, target: CompareTarget) -> i64 {
     match (expected, target) {
         (Some(TargetUnion::Version(number)), CompareTarget::Version)

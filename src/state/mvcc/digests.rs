@@ -1,9 +1,12 @@
-//! Digests of the changes in the store. They let a compaction skip the revisions in which it drops nothing, and still
-//! compute HashKV over them, because checksums of the kind CRC32C can be joined.
+//! Digests, which let a compaction skip the revisions in which it drops nothing. A *digest* is the count and checksum
+//! of the changes in a revision range. The compaction can still compute HashKV over skipped ranges, because CRC32C
+//! checksums can be combined.
 //!
-//! A compaction only ever removes changes. So a digest is still true if the index keeps as many changes in its
-//! revisions as it has counted, or has lost none of them. Digests are only in memory. They are made when changes are
-//! written, when a start verifies them, and when a compaction reads them. Revisions without a digest are read.
+//! A compaction only removes changes, so a digest remains *valid* if the index keeps as many changes in its range as
+//! the digest counted, or has lost none of them. The *census* checks this before removal starts.
+//!
+//! Digests exist only in memory. They are computed when changes are written, verified after startup, or read by a
+//! compaction. A compaction reads all revisions that have no valid digest.
 
 mod new;
 
@@ -21,19 +24,21 @@ use crate::storage::checksum::ChecksumSuffix;
 pub(super) use new::NewDigests;
 pub(crate) use new::StoreDigester;
 
-/// A digest covers about one block of the store, which a compaction reads as a whole.
+/// The target size of a digest: about one store block, which a compaction always reads whole.
 const DIGEST_BYTES: u64 = if cfg!(test) { 256 } else { 15 << 10 };
-/// Keys or versions that one step counts. The store writes no batch meanwhile.
+/// The number of keys or versions that one census step examines. The store cannot write a batch during a step.
 const KEYS_PER_STEP: usize = if cfg!(test) { 150 } else { 1 << 18 };
 
-/// The changes in some revisions that no compaction has dropped. It may begin and end within a transaction.
+/// The count and checksum of the changes in a revision range that no compaction has dropped. The range may start or end
+/// in the middle of a transaction.
 #[derive(Clone, Debug)]
 pub(super) struct Digest {
     pub revisions: Range<FullRevision>,
     changes: u32,
-    /// Such a digest has small blocks, which are worth joining with their neighbours.
+    /// Whether the digest covers few bytes. Its blocks are then small, and worth merging when a neighbour is rewritten.
     is_small: bool,
-    /// The store may still have dropped changes in these revisions, so a sweep must read them.
+    /// Whether the store may still hold dropped changes in this range. A compaction that must remove them all cannot
+    /// skip it.
     pub has_leftovers: bool,
     pub hash: ChecksumSuffix,
 }
@@ -41,29 +46,32 @@ pub(super) struct Digest {
 /// The digests that one compaction leaves for the next.
 #[derive(Default)]
 pub(super) struct Digests {
-    /// In order, and without overlaps.
+    /// The digests in revision order, without overlaps.
     list: Vec<Digest>,
-    /// The revision of that compaction, if it has finished. All digests were true then.
+    /// The revision of the compaction that left these digests, if it finished. All of them were valid at that point.
     valid_at: Option<Revision>,
 }
 
-/// Finds the digests whose changes a compaction keeps, in steps.
+/// Compares the index with the digests, in steps, to find the revision ranges in which a compaction drops nothing.
 pub(super) struct Census {
     digests: Vec<Digest>,
-    /// For each digest, the changes that were found so far: the lost ones with `unpruned`, and else the kept ones.
+    /// For each digest, the number of changes found so far: dropped changes if `unpruned` is set, and kept changes
+    /// otherwise.
     found: Vec<u32>,
-    /// An index that still has all changes of the digests, and the revision of the compaction that left them. Only keys
-    /// with history lose changes, so the census can pass most keys of a large store.
+    /// An index that still has every change in the digests, and the revision of the compaction that left the digests.
+    /// With it, the census counts dropped changes. Only keys with old versions or tombstones have any, so most keys of
+    /// a large store are skipped.
     unpruned: Option<(Tree, Revision)>,
     next_key: Vec<u8>,
 }
 
 impl Census {
-    /// `unpruned` is the index before this compaction pruned it, with the revision of the previous compaction. No
-    /// compaction has touched the revisions of `new`, which is sorted by their starts.
+    /// Starts a census of `digests` and `new`. `new` must be sorted by start revision, and cover only revisions that no
+    /// compaction has touched. `unpruned` is the index before this compaction pruned it, with the previous compacted
+    /// revision.
     pub fn new(mut digests: Digests, new: Vec<Digest>, unpruned: Option<(Tree, Revision)>) -> Self {
         if digests.list.is_empty() {
-            // After a start, these cover the whole store, so they are not copied.
+            // After startup, the new digests cover the whole store, so move them instead of copying.
             digests.list = new;
             digests.list.shrink_to_fit();
         } else {
@@ -75,7 +83,7 @@ impl Census {
         Self { found: vec![0; digests.list.len()], digests: digests.list, unpruned, next_key: Vec::new() }
     }
 
-    /// Counts the changes of some more keys. Returns `true` while there are more.
+    /// Counts the changes of the next group of keys. Returns `true` while more keys remain.
     pub fn step(&mut self, view: &View) -> bool {
         if self.digests.is_empty() {
             return false;
@@ -95,7 +103,8 @@ impl Census {
             let kept = |entry: Entry<'_>| Some(entry.history().kept_at(view.compacted)?.modified());
             changes.extend(entries.by_ref().take(KEYS_PER_STEP).filter_map(kept));
         }
-        // A search for each key would wait for memory at every step.
+        // Sort the changes to match them with the digests in one pass. A search for each change would cause a cache
+        // miss at every step.
         changes.sort_unstable();
         let mut digests = self.digests.iter().zip(&mut self.found).peekable();
         for revision in changes {
@@ -107,7 +116,8 @@ impl Census {
         entries.next().map(|entry| self.next_key = entry.key().to_vec()).is_some()
     }
 
-    /// The digests that the compaction need not read. `may_skip` can exclude more of them.
+    /// Ends the census and selects the digests whose changes the compaction need not read. `may_skip` can veto each
+    /// one.
     pub fn finish(self, through: Revision, may_skip: impl Fn(&Digest) -> bool) -> DigestRewrite {
         let end = FullRevision::start_of(Revision(through.0 + 1));
         let expected = |digest: &Digest| if self.unpruned.is_some() { 0 } else { digest.changes };
@@ -134,7 +144,7 @@ impl Census {
     }
 }
 
-/// The revisions of those versions that the compaction at `previous` has kept, and the one at `through` drops.
+/// Returns the revisions of a key's versions that the compaction at `previous` kept and the one at `through` drops.
 fn dropped_between(
     history: History<'_>,
     previous: Revision,
@@ -146,16 +156,19 @@ fn dropped_between(
     versions.filter(move |at| (at.main > previous || Some(*at) == kept_before) && Some(*at) != kept)
 }
 
-/// Makes the digests of a compaction, from the unchanged ones and the changes that it reads between them.
+/// Builds the digests that a compaction leaves behind, from the unchanged digests and the changes that it reads between
+/// them.
 pub(super) struct DigestRewrite {
     /// The revisions that the compaction must read.
     pub to_read: Vec<Range<FullRevision>>,
-    /// First the unchanged digests that the compaction has not passed yet, then those that it has passed or made. Two
-    /// lists would take twice the memory.
+    /// First the unchanged digests that the compaction has yet to reach, then those that it has skipped or built. Two
+    /// separate lists would take twice the memory.
     ring: VecDeque<Digest>,
+    /// The number of digests at the front of `ring` that the compaction has yet to reach.
     upcoming: usize,
     open: OpenDigest,
-    /// The first change that was not added yet. After a full disk, the store offers some changes again.
+    /// The first change that has not been added. It filters duplicates, because the store visits some changes again
+    /// after a full disk.
     next: FullRevision,
 }
 
@@ -174,7 +187,8 @@ impl OpenDigest {
         Self { start, ..Self::default() }
     }
 
-    /// A large change ends its digest. If it is overwritten, a compaction then reads its block and no other.
+    /// Adds a change to the digest. A large change fills the digest, so that after it is overwritten, a compaction
+    /// reads only its block.
     fn add(&mut self, change: &StoredChange) {
         let bytes = hashed_bytes(change);
         self.changes += 1;
@@ -183,7 +197,7 @@ impl OpenDigest {
         self.is_full = self.bytes >= DIGEST_BYTES || bytes >= DIGEST_BYTES / 2;
     }
 
-    /// Ends this digest before `end`, and begins the next one there.
+    /// Closes this digest just before `end` and returns it. The next digest starts at `end`.
     fn close(&mut self, end: FullRevision) -> Digest {
         let Self { start, changes, bytes, checksum, has_leftovers, .. } =
             std::mem::replace(self, Self::at(end));
@@ -210,7 +224,7 @@ impl DigestRewrite {
         }
     }
 
-    /// Passes the unchanged digests that begin before `revision`. `passed` gets each of them.
+    /// Skips the unchanged digests that start before `revision`, and calls `on_skip` for each.
     pub fn skip_to(&mut self, revision: FullRevision, mut on_skip: impl FnMut(&Digest)) {
         while self.upcoming > 0
             && self.ring[0].revisions.start < revision
@@ -236,12 +250,12 @@ impl DigestRewrite {
         self.next = kept.at.successor();
     }
 
-    /// Records that the next change is dropped, but may stay in the store.
+    /// Records that the next change is dropped but may remain in the store.
     pub fn add_leftover(&mut self) {
         self.open.has_leftovers = true;
     }
 
-    /// Ends the open digest before `end`.
+    /// Closes the open digest just before `end`.
     pub fn close(&mut self, end: FullRevision) {
         if self.open.start >= end {
             return;
@@ -256,7 +270,8 @@ impl DigestRewrite {
         }
     }
 
-    /// A ring touches all of its memory, so it grows in small steps.
+    /// Appends a digest, growing the capacity in small steps. A ring buffer eventually touches all of its capacity, so
+    /// spare capacity costs real memory.
     fn push(&mut self, digest: Digest) {
         if self.ring.len() == self.ring.capacity() {
             self.ring.reserve_exact(self.ring.len() / 4 + 1);
@@ -264,7 +279,8 @@ impl DigestRewrite {
         self.ring.push_back(digest);
     }
 
-    /// The digests that the compaction at `through` leaves. If it has not finished, it would have continued at `next`.
+    /// Returns the digests that the compaction at `through` leaves for the next one. `next` is the change at which an
+    /// unfinished compaction would have continued.
     pub fn finish(mut self, through: Revision, next: Option<FullRevision>) -> Digests {
         if let Some(next) = next {
             let finished = self.ring.range(self.upcoming..).take_while(|digest| digest.revisions.end <= next);
@@ -278,7 +294,7 @@ impl DigestRewrite {
     }
 }
 
-/// The number of bytes that `hash::append` adds: etcd's key for the revision, and the pair.
+/// Returns the number of bytes that `hash::append` hashes for a change: etcd's revision key and the pair.
 fn hashed_bytes(change: &StoredChange) -> u64 {
     17 + u64::from(change.tombstone) + etcd_pair(change).len() as u64
 }

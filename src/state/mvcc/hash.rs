@@ -1,5 +1,5 @@
-//! HashKV: etcd's checksum of the key space, identical bit for bit. Owns the rule for which changes are hashed
-//! (etcd's `hashByRev`). The hashed bytes are those of etcd's storage format. The hashes of compactions are in
+//! HashKV, the checksum of the key space, which is bit-for-bit identical to etcd's. This module decides which changes
+//! are hashed (etcd's `hashByRev`), and hashes them in etcd's storage format. Hashes at compacted revisions are in
 //! `compaction_hashes`.
 
 use std::ops::ControlFlow;
@@ -11,24 +11,24 @@ use super::{Error, decode, etcd_pair};
 use crate::base::ids::{FullRevision, Revision};
 use crate::storage::StoredChange;
 
-/// The name of etcd's bucket of revisions. Every hash begins with it.
+/// The name of the bbolt bucket in which etcd stores revisions. Every hash starts with it.
 const BUCKET: &[u8] = b"key";
-/// A hash delays the removal of compacted changes for at most this time.
+/// The longest time for which computing a hash may delay the removal of compacted changes.
 const PIN_TIME: Duration = Duration::from_secs(60 * 60);
 
 /// The result of `Maintenance.HashKV`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HashKv {
     pub hash: u32,
-    /// -1 before the first compaction.
+    /// The compacted revision, or -1 before the first compaction.
     pub compacted: Revision,
     /// The revision that was hashed.
     pub revision: Revision,
 }
 
 impl Reader {
-    /// The hash of all changes up to `revision`. 0 means the current revision, and below 0 there are no
-    /// changes. At the revision of a compaction, this is the hash that the compaction took, while that is kept.
+    /// Returns the hash of all changes up to `revision`. 0 means the current revision, and a negative revision hashes
+    /// no changes. At the revision of a recent compaction, returns the hash that the compaction recorded.
     ///
     /// # Errors
     /// `Compacted`, `FutureRevision`, a storage error.
@@ -36,19 +36,20 @@ impl Reader {
         Ok(self.hash_kv_while(revision, &|| true)?.expect("the hash is always wanted"))
     }
 
-    /// The same, but `None` as soon as the hash is no longer wanted.
+    /// Computes HashKV at `revision`, but stops and returns `None` as soon as `is_wanted` returns `false`.
     pub(crate) fn hash_kv_while(
         &self,
         revision: i64,
         is_wanted: &dyn Fn() -> bool,
     ) -> Result<Option<HashKv>, Error> {
         loop {
-            // The snapshot is taken first. The hashes of its compactions were added before it was published.
+            // Take the snapshot before looking up the hash. A compaction's hash is registered before its view is
+            // published, so the lookup cannot miss a compaction that the snapshot has.
             let snapshot = self.snapshot();
             if let Some(kept) = self.shared.hashes.at(Revision(revision))? {
                 return Ok(Some(kept));
             }
-            // This fails only if a compaction was published a moment ago.
+            // Pinning fails only if a compaction was published since the snapshot was taken. Retry with a new one.
             let Ok(pin) = snapshot.pin(Instant::now() + PIN_TIME) else { continue };
             let hashed = snapshot.hash_changes(revision, is_wanted)?;
             let is_complete = pin.holds(Instant::now()) || snapshot.has_newest_compaction();
@@ -56,14 +57,15 @@ impl Reader {
         }
     }
 
-    /// The hash of the newest compaction that has completed it. Reads no data.
+    /// Returns the newest compaction hash that is complete, without reading the store.
     pub(crate) fn newest_compaction_hash(&self) -> Option<HashKv> {
         self.shared.hashes.newest_complete()
     }
 }
 
 impl Snapshot {
-    /// Like `Reader::hash_kv`, for this snapshot and without the hashes of compactions.
+    /// Computes HashKV at `revision` from this snapshot's changes. Unlike `Reader::hash_kv`, it never returns a hash
+    /// that a compaction recorded.
     ///
     /// # Errors
     /// `Compacted`, also when a newer compaction was published in the meantime; `FutureRevision`; a storage
@@ -73,7 +75,8 @@ impl Snapshot {
         if revision < 0 || self.has_newest_compaction() { Ok(hashed) } else { Err(Error::Compacted) }
     }
 
-    /// A newer compaction may have removed changes. Without a pin, the hash would depend on its progress.
+    /// Checks that no compaction was published after this snapshot. A newer one may have removed changes, so an
+    /// unpinned read would depend on how far that removal has progressed.
     pub(crate) fn has_newest_compaction(&self) -> bool {
         self.shared.view.load().compacted == self.view.compacted
     }
@@ -109,13 +112,13 @@ impl Snapshot {
         early_result.unwrap_or(Ok(Some(HashKv { hash, compacted, revision: at })))
     }
 
-    /// Whether any key exists. Without one, the hash follows another rule.
+    /// Checks whether any key exists. If none does, HashKV selects changes by a different rule.
     pub(crate) fn has_keys(&self) -> bool {
         self.any_live(self.view.revision)
     }
 
-    /// As in etcd, a key does not count in a revision that deletes it and puts it again. At the compacted revision it
-    /// does, because the index may have lost that deletion.
+    /// Checks whether any key exists at `at`. As in etcd, a key that is deleted and put again in that same revision
+    /// does not count. It does count at the compacted revision, because the index may have lost the tombstone.
     fn any_live(&self, at: Revision) -> bool {
         let is_put_again = |history: &History<'_>| {
             at > self.view.compacted
@@ -151,18 +154,19 @@ impl Snapshot {
     }
 }
 
+/// The inputs that decide whether HashKV at revision `at` includes a change.
 struct HashScope {
     at: Revision,
     compacted: Revision,
     any_live: bool,
 }
 
-/// The hash without any changes.
+/// Returns the hash of a key space with no changes.
 pub(super) fn initial() -> u32 {
     crc32c::crc32c(BUCKET)
 }
 
-/// The hash with one more change: etcd's key for its revision, then its pair. The key has 8 bytes for the main
+/// Extends `hash` with one change: etcd's bbolt key for its revision, then its pair. That key has 8 bytes for the main
 /// revision, `_`, 8 bytes for the sub-revision, and `t` for a deletion.
 pub(super) fn append(hash: u32, stored: &StoredChange) -> u32 {
     let FullRevision { main, sub } = stored.at;

@@ -1,5 +1,5 @@
-//! The versions of one key, as far as the index knows them without the store. Owns which version is visible at
-//! a revision, and which versions survive a compaction.
+//! The versions of one key, as recorded in the index, without their values. This module decides which version is
+//! visible at a revision, and which versions survive a compaction.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use crate::base::ids::{FullRevision, Revision};
 pub struct PairLocation {
     main: Revision,
     sub: u32,
-    /// Bytes of the encoded pair; 0 when unknown.
+    /// The size of the encoded pair, or 0 for a deletion or an unknown size.
     bytes: u32,
 }
 
@@ -19,19 +19,20 @@ impl PairLocation {
         FullRevision { main: self.main, sub: self.sub }
     }
 
-    /// Whether the length is known. It is not for some old versions of 16 MiB or more.
+    /// Checks whether the pair's length is known. The index does not record it for superseded versions of 16 MiB or
+    /// more.
     pub fn has_length(&self) -> bool {
         self.bytes > 0
     }
 
-    /// Bytes of the encoded pair.
+    /// Returns the size of the encoded pair in bytes, or 0 for a deletion or an unknown size.
     pub fn length(&self) -> usize {
         self.bytes as usize
     }
 }
 
-/// A location, and the position of its pair in the answer, packed into one integer. Integers sort faster. They
-/// keep the store's order.
+/// A pair's location in the store and its position in the response, packed into one integer because integers sort
+/// faster. Values sort in store order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NumberedLocation(u128);
 
@@ -61,12 +62,12 @@ pub struct Version {
     pub location: PairLocation,
     /// Revision of the put that created the key; 0 for a deletion.
     pub created: Revision,
-    /// Puts since the creation, including this one; 0 for a deletion.
+    /// The number of puts since the key was created, including this one; 0 for a deletion.
     pub version: i64,
 }
 
 impl Version {
-    /// `bytes` is the size of the encoded pair.
+    /// Creates the version for a put whose encoded pair has `bytes` bytes.
     pub fn put(modified: FullRevision, bytes: usize, created: Revision, version: i64) -> Self {
         let bytes = u32::try_from(bytes).unwrap_or(0);
         Self { location: PairLocation { main: modified.main, sub: modified.sub, bytes }, created, version }
@@ -80,7 +81,7 @@ impl Version {
         self.location.revision()
     }
 
-    /// The revision since which the key has existed, or has been deleted.
+    /// Returns the revision at which the key was created, or for a tombstone, deleted.
     pub fn since(&self) -> Revision {
         if self.is_tombstone() { self.location.main } else { self.created }
     }
@@ -90,13 +91,13 @@ impl Version {
     }
 }
 
-/// Runs of this length are not merged any more, because the put would wait for the copy.
+/// Runs of old versions stop being merged at this length, because a put would wait too long for the copy.
 const LONG_RUN: usize = 4096;
 
-/// The number of a key within its leaf, below 256. It does not change when other keys are inserted.
+/// Identifies a key within its index leaf. Unlike the key's position, it does not change when other keys are inserted.
 pub type KeyNumber = u8;
 
-/// A version with the number of its key. It takes no more memory than a `Version`.
+/// A superseded version together with the number of its key. It is no larger than a `Version`.
 #[derive(Clone, Copy, Debug)]
 struct OldVersion {
     main: Revision,
@@ -125,9 +126,9 @@ impl OldVersion {
     }
 }
 
-/// All versions of a leaf's keys, except the newest of each. They are kept in runs, and each run is sorted by
-/// key. Later runs have the newer versions of a key. A new version is merged only with short runs, so it copies
-/// few others, even while clones are in use. A clone costs one reference count for each run, not for each key.
+/// All versions of a leaf's keys, except the newest version of each. They are stored in immutable *runs*, each sorted
+/// by key, with a key's newer versions in later runs. A new version is merged only with short runs, so a put copies
+/// little, even while clones are in use. Cloning costs one reference count per run, not per key.
 #[derive(Clone, Debug, Default)]
 pub struct OlderVersions {
     runs: Vec<Arc<[OldVersion]>>,
@@ -155,7 +156,7 @@ impl OlderVersions {
         self.runs.is_empty()
     }
 
-    /// The versions of one key in each run, oldest first.
+    /// Returns the versions of `key` as one slice per run, oldest first.
     fn in_each_run(&self, key: KeyNumber) -> impl DoubleEndedIterator<Item = &[OldVersion]> {
         self.runs.iter().filter_map(move |run| {
             let tail = &run[run.partition_point(|old| old.key < key)..];
@@ -164,14 +165,14 @@ impl OlderVersions {
         })
     }
 
-    /// The newest version of a key at or below `revision`.
+    /// Returns the newest version of `key` at or below `revision`.
     fn at(&self, key: KeyNumber, revision: Revision) -> Option<Version> {
         let versions = self.in_each_run(key).rev().find(|versions| versions[0].main <= revision)?;
         let after = versions.partition_point(|old| old.main <= revision);
         Some(versions[after - 1].version())
     }
 
-    /// The same versions with new key numbers. Versions are dropped when `number` returns `None`.
+    /// Returns a copy with the key numbers mapped by `number`. Versions for which it returns `None` are dropped.
     pub fn renumbered(&self, number: impl Fn(KeyNumber, FullRevision) -> Option<KeyNumber>) -> Self {
         let renumber = |old: &OldVersion| {
             number(old.key, old.version().modified()).map(|key| OldVersion { key, ..*old })
@@ -184,7 +185,7 @@ impl OlderVersions {
         Self { runs: runs.collect() }
     }
 
-    /// Adds the older versions of other keys.
+    /// Appends the older versions from another leaf, whose key numbers must differ from this leaf's.
     pub fn append(&mut self, others: Self) {
         self.runs.extend(others.runs);
     }
@@ -213,12 +214,12 @@ impl<'a> History<'a> {
         Self { newest, key, older }
     }
 
-    /// All versions, oldest first.
+    /// Returns all versions of the key, oldest first.
     pub fn versions(&self) -> impl Iterator<Item = Version> + use<'a> {
         self.older.in_each_run(self.key).flatten().map(OldVersion::version).chain([self.newest])
     }
 
-    /// The version visible at `revision`: the newest one at or below it, which may be a deletion.
+    /// Returns the version visible at `revision`: the newest one at or below it, which may be a deletion.
     #[inline]
     pub fn at(&self, revision: Revision) -> Option<Version> {
         if self.newest.location.main <= revision {
@@ -227,9 +228,9 @@ impl<'a> History<'a> {
         self.older.at(self.key, revision)
     }
 
-    /// Whether a compaction at `revision` keeps the version changed at `modified`. It keeps all newer versions,
-    /// and the one visible at `revision`. A visible deletion is kept only if it happened exactly at `revision`.
-    /// A watch that starts there has to see it.
+    /// Checks whether a compaction at `revision` keeps the version written at `modified`. A compaction keeps all
+    /// versions above `revision` and the one visible at `revision`. A visible deletion is kept only if it happened
+    /// exactly at `revision`, because a watch that starts there must see it.
     pub fn survives(&self, modified: FullRevision, revision: Revision) -> bool {
         if modified.main > revision {
             return true;
@@ -237,13 +238,13 @@ impl<'a> History<'a> {
         self.kept_at(revision).is_some_and(|kept| kept.modified() == modified)
     }
 
-    /// The one version at or below `revision` that a compaction there keeps.
+    /// Returns the only version at or below `revision` that a compaction at `revision` keeps, if any.
     pub fn kept_at(&self, revision: Revision) -> Option<Version> {
         self.at(revision).filter(|visible| !is_dropped(visible, revision))
     }
 
-    /// The effect of a compaction at `revision`, or `None` when it changes nothing. The rule is that of
-    /// `survives`.
+    /// Returns the effect of a compaction at `revision` on this key, or `None` if it changes nothing. It follows the
+    /// same rule as `survives`.
     pub fn compact(&self, revision: Revision) -> Option<Compacted> {
         let visible = self.at(revision)?;
         let is_dropped = is_dropped(&visible, revision);
@@ -294,7 +295,7 @@ mod tests {
         assert!(cut.at(key, Revision(606)).is_none());
     }
 
-    /// A put never waits for a copy of the whole history, however long it is.
+    /// A put never copies the whole history, however long the history is.
     #[test]
     fn long_runs_are_not_copied() {
         let mut older = OlderVersions::default();

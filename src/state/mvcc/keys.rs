@@ -1,5 +1,4 @@
-//! Sorted byte strings in one block of memory: the keys of a tree node. Owns their bytes and offsets. Knows
-//! nothing of their values.
+//! The sorted keys of one index node, stored in a single buffer with an array of end offsets.
 
 use std::cmp::Ordering;
 use std::hint::black_box;
@@ -12,9 +11,9 @@ pub struct Keys {
     ends: Vec<u32>,
 }
 
-/// Loads the memory of `items` into the processor's cache, with one read per cache line. These reads overlap,
-/// while a search would wait for each one. `part` reads from an item. The processor's prefetch instructions are
-/// not faster. The same method gains nothing for the store's blocks and their pairs.
+/// Loads `items` into the CPU cache by calling `read_item` once per cache line. These loads overlap, whereas a binary
+/// search would wait for each in turn. Prefetch instructions are no faster. The technique gains nothing for the store's
+/// blocks and their pairs.
 pub fn prefetch<T>(items: &[T], read_item: impl Fn(&T) -> usize) {
     let (mut at, mut folded) = (0, 0);
     while let Some(item) = items.get(at) {
@@ -46,12 +45,13 @@ impl Keys {
         prefetch(&self.bytes, |byte| usize::from(*byte));
     }
 
-    /// The index of `key`, or the index at which to insert it.
+    /// Returns `Ok` with the index of `key`, or `Err` with the index at which to insert it.
     pub fn find(&self, key: &[u8]) -> Result<usize, usize> {
         self.find_from(0, key)
     }
 
-    /// Like `find`, among the keys from `first` on.
+    /// Binary searches the keys from index `first` on. Returns `Ok` with the index of `key`, or `Err` with the index at
+    /// which to insert it.
     pub fn find_from(&self, first: usize, key: &[u8]) -> Result<usize, usize> {
         let (mut low, mut high) = (first, self.len());
         while low < high {

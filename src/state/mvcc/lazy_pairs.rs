@@ -1,5 +1,5 @@
-//! Answers that are too large to be held in memory. Their pairs are read in parts while they are sent. Owns the
-//! size of these parts.
+//! Responses that are too large to hold in memory. Their key-value pairs are read from the store in parts while the
+//! response is being sent.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -14,25 +14,26 @@ use super::source::{ReadOptions, Source};
 use super::transfer::CompactionPin;
 use super::tree::Tree;
 
-/// An answer with more bytes of pairs than this is read while it is sent.
+/// A response with more than this many bytes of pairs is read in parts while it is being sent.
 pub(super) const MAX_LOADED_BYTES: usize = 16 << 20;
-/// The approximate size of a part, in bytes of pairs.
+/// The approximate number of bytes of pairs that a large response reads at a time.
 const PART_BYTES: usize = 1 << 20;
-/// Compactions keep the pairs of an answer for this time, plus one second per MiB. The limit applies to each
-/// part, and to all parts together.
+/// A streamed response's pairs are protected from compaction for this time plus one second per MiB. The limit applies
+/// both to each part and to the whole response.
 const PIN_TIME: Duration = Duration::from_secs(30);
 /// The size of the block that the store reads to get one pair.
 const BLOCK_BYTES: usize = 16 << 10;
-/// Only one of this many parts is examined to decide whether an answer is read in parts.
+/// Only one in this many parts is examined to estimate whether a response's pairs are scattered across the store.
 const SAMPLE_STRIDE: usize = 16;
 
-/// The pairs that a response still lacks, in its order. Each has a known size.
+/// The pairs that a response still lacks, in response order. Each has a known size.
 #[derive(Default)]
 pub(super) struct UnreadPairs {
     pub locations: Vec<PairLocation>,
-    /// Their size as encoded fields.
+    /// The total size of the pairs as encoded protobuf fields.
     pub bytes: usize,
-    /// The locations of the range with the most pairs. Ranges that overlap would look scattered together.
+    /// The positions in `locations` of the key range with the most pairs. Only that range is checked for scattering,
+    /// because overlapping ranges would look scattered when taken together.
     longest: Range<usize>,
 }
 
@@ -52,13 +53,13 @@ impl UnreadPairs {
     }
 }
 
-/// The pairs of a large answer, which are read while it is sent.
+/// The pairs of a large response, which are read in parts while the response is being sent.
 pub struct LazyPairs {
-    /// The snapshot without its index.
+    /// The snapshot to read the pairs from, with its index replaced by an empty one.
     snapshot: Snapshot,
     /// Protects the pairs from compactions until all of them have been read.
     pin: Option<CompactionPin>,
-    /// The time at which the pin ends at the latest.
+    /// The latest time to which the pin can be extended.
     pin_deadline: Instant,
     locations: Vec<PairLocation>,
     /// The number of pairs that have been read.
@@ -67,7 +68,7 @@ pub struct LazyPairs {
     part_bytes: usize,
 }
 
-/// The size of the parts in which an answer is read.
+/// The number of bytes of a large response that may be read at a time.
 pub struct MemoryPermit(usize);
 
 impl Reader {
@@ -78,10 +79,10 @@ impl Reader {
 }
 
 impl LazyPairs {
-    /// `pin` protects the pairs until the time that it is given.
+    /// Prepares to read the pairs in parts. `pin` must protect them from compaction until the time passed to it.
     ///
     /// # Errors
-    /// Those of `pin`.
+    /// Any error from `pin`.
     pub(super) fn new(
         snapshot: &Snapshot,
         UnreadPairs { locations, longest, .. }: UnreadPairs,
@@ -89,14 +90,16 @@ impl LazyPairs {
     ) -> Result<Self, Error> {
         let pin = Some(pin(Instant::now() + PIN_TIME)?);
         let pin_deadline = Instant::now() + pin_time(bytes_of(&locations));
-        // The locations suffice from here on. A slow client would otherwise keep an old index in memory.
+        // Drop the index, since only the locations are needed now. A slow client would otherwise keep an old index in
+        // memory.
         let view = View { tree: Tree::default(), ..View::clone(&snapshot.view) };
         let snapshot = Snapshot { view: Arc::new(view), shared: snapshot.shared.clone() };
         let needed_memory = needed_memory(&locations[longest]);
         Ok(Self { snapshot, pin, pin_deadline, locations, read: 0, needed_memory, part_bytes: PART_BYTES })
     }
 
-    /// The bytes of all pairs, if reading them in small parts would load the same blocks repeatedly.
+    /// Returns the total size of the pairs if they are so scattered that reading them in small parts would load the
+    /// same blocks repeatedly.
     pub fn needed_memory(&self) -> Option<usize> {
         self.needed_memory
     }
@@ -110,18 +113,19 @@ impl LazyPairs {
         self.part_bytes = bytes.max(PART_BYTES);
     }
 
-    /// The memory of the locations.
+    /// Returns the memory used by the list of pair locations.
     pub(crate) fn location_bytes(&self) -> usize {
         self.locations.capacity() * size_of::<PairLocation>()
     }
 
-    /// The most memory of one part.
+    /// Returns an upper bound on the memory that one part needs.
     pub(crate) fn max_part_bytes(&self) -> usize {
         let largest = self.locations.iter().map(PairLocation::length).max().unwrap_or(0);
         bytes_of(&self.locations).min(self.part_bytes + largest)
     }
 
-    /// Reads the next pairs, after the previous ones were sent. Returns them as encoded fields, and none at the end.
+    /// Reads the next part, once the previous one has been sent. Returns its pairs as encoded protobuf fields, or an
+    /// empty list at the end.
     ///
     /// # Errors
     /// `Compacted` when the client took too long; a storage error.
@@ -148,7 +152,7 @@ impl LazyPairs {
     }
 }
 
-/// The time that a client may take for `bytes`.
+/// Returns how long a client may take to receive `bytes` before its pairs lose protection from compaction.
 fn pin_time(bytes: usize) -> Duration {
     PIN_TIME + Duration::from_secs((bytes >> 20) as u64)
 }
@@ -157,13 +161,13 @@ fn bytes_of(locations: &[PairLocation]) -> usize {
     locations.iter().map(|location| location.length()).sum()
 }
 
-/// Returns the bytes of all pairs, if reading them in parts would load more than twice as much. That happens
-/// when the pairs were written in another order than that of the answer. Many parts then load the same blocks.
+/// Returns the total size of the pairs if reading them in parts would load more than twice that amount. This happens
+/// when the pairs were written in a different order from the response's, so that many parts load the same blocks.
 fn needed_memory(locations: &[PairLocation]) -> Option<usize> {
     let main = |location: &PairLocation| location.revision().main.0;
     let (first, last) = (locations.iter().map(main).min()?, locations.iter().map(main).max()?);
     let bytes = bytes_of(locations).max(1);
-    // This assumes that the store has no other pairs between these.
+    // The estimate assumes that the store holds no other pairs between the first and last of these revisions.
     let revisions_in = |size: usize| (last.abs_diff(first) as usize + 1).saturating_mul(size) / bytes;
     let revisions_per_block = i64::try_from(revisions_in(BLOCK_BYTES)).unwrap_or(i64::MAX).max(1);
     let pairs_per_part = (locations.len().saturating_mul(PART_BYTES) / bytes).max(1);

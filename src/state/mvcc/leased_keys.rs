@@ -1,5 +1,6 @@
-//! Which keys are attached to which lease. A large Kubernetes cluster has ten million such keys, its events. So the
-//! keys of a lease are packed into one block of memory, and a key costs its own bytes and about 30 more.
+//! Tracks which keys are attached to which lease. A large Kubernetes cluster has ten million leased keys, its events.
+//! The keys of each lease are therefore packed into one buffer, so a key costs its own length plus about 30 bytes. Hash
+//! tables map each key to its record in that buffer.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -11,14 +12,14 @@ use super::Attachment;
 use crate::base::capacity::shrink_if_sparse;
 use crate::base::ids::LeaseId;
 
-/// All writes wait while a table grows, so the keys are spread over many small tables.
+/// The number of hash tables. All writes block while a table grows, so the keys are spread over many small ones.
 const TABLES: usize = 256;
-/// A record of a list is the length of its key in this many bytes, then the key.
+/// The size of the length prefix that precedes each key in a `KeyList`.
 const LENGTH_BYTES: usize = size_of::<u32>();
 
 #[derive(Default)]
 pub(crate) struct LeasedKeys {
-    /// Empty before the first key.
+    /// The hash tables that locate each attached key. They are allocated when the first key is attached.
     tables: Vec<HashTable<KeyLocation>>,
     hasher: RandomState,
     lists: Vec<KeyList>,
@@ -27,16 +28,16 @@ pub(crate) struct LeasedKeys {
     count: usize,
 }
 
-/// Where the record of an attached key is.
+/// The position of an attached key's record in its lease's list.
 #[derive(Clone, Copy)]
 struct KeyLocation {
-    /// A table can grow without reading its keys.
+    /// The key's hash, stored so that a table can grow without reading the keys.
     hash: u32,
     list: u32,
     start: usize,
 }
 
-/// The records of one lease. Those that no table points to belong to detached keys.
+/// The keys of one lease, as length-prefixed records. A record that no hash table points to belongs to a detached key.
 #[derive(Default)]
 struct KeyList {
     lease: LeaseId,
@@ -50,7 +51,8 @@ struct KeyHash {
     short: u32,
 }
 
-/// A table takes the bucket from the lower bits of a hash, and a tag from the upper ones.
+/// Repeats a 32-bit hash in both halves of a `u64`, because `HashTable` takes the bucket from the low bits and a tag
+/// from the high bits.
 fn widened(hash: u32) -> u64 {
     u64::from(hash) << 32 | u64::from(hash)
 }
@@ -60,7 +62,7 @@ fn key_at(records: &[u8], start: usize) -> &[u8] {
     &rest[..u32::from_le_bytes(*length) as usize]
 }
 
-/// Each key with the start of its record.
+/// Returns each key in `records` with the offset of its record.
 fn keys_in(records: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {
     let mut next = 0;
     std::iter::from_fn(move || {
@@ -71,12 +73,12 @@ fn keys_in(records: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {
 }
 
 impl KeyList {
-    /// Returns the start of the record.
+    /// Appends a key and returns the offset of its record.
     fn push(&mut self, key: &[u8]) -> usize {
         let start = self.records.len();
         let length = u32::try_from(key.len()).expect("a request is smaller than 4 GiB");
         if self.records.capacity() - start < LENGTH_BYTES + key.len() {
-            // Doubling would waste a third of the memory.
+            // Grow by a quarter, because doubling would waste a third of the memory.
             self.records.reserve_exact(LENGTH_BYTES + key.len() + start / 4);
         }
         self.records.extend_from_slice(&length.to_le_bytes());
@@ -96,12 +98,12 @@ impl LeasedKeys {
         self.count
     }
 
-    /// The leases that have keys, in no order.
+    /// Returns the leases that have keys, in no particular order.
     pub fn leases(&self) -> impl Iterator<Item = LeaseId> {
         self.list_of_lease.keys().copied()
     }
 
-    /// Attaches a key to a lease, and detaches it from any other. The id 0 only detaches it.
+    /// Attaches a key to `lease`, and detaches it from any other lease. Lease ID 0 only detaches the key.
     pub fn attach(&mut self, key: &[u8], lease: LeaseId) {
         if self.count == 0 && lease == LeaseId(0) {
             return;
@@ -129,7 +131,7 @@ impl LeasedKeys {
         }
     }
 
-    /// The sorted keys of a lease.
+    /// Returns the keys attached to `lease`, sorted.
     pub fn keys(&self, lease: LeaseId) -> Vec<Bytes> {
         let Some(&list) = self.list_of_lease.get(&lease) else {
             return Vec::new();
@@ -166,7 +168,7 @@ impl LeasedKeys {
         keys
     }
 
-    /// See `shrink_if_sparse`.
+    /// Shrinks a hash table that is nearly empty, so that memory is released after a burst of keys.
     fn shrink_table(&mut self, table: usize) {
         let table = &mut self.tables[table];
         if table.capacity() > 8 * table.len().max(32) {
@@ -190,7 +192,7 @@ impl LeasedKeys {
         })
     }
 
-    /// Frees a list for another lease, and returns its records.
+    /// Frees a list for reuse by another lease, and returns its records.
     fn release(&mut self, list: u32) -> Vec<u8> {
         let KeyList { lease, records, .. } = std::mem::take(&mut self.lists[list as usize]);
         self.list_of_lease.remove(&lease);
@@ -199,7 +201,8 @@ impl LeasedKeys {
         records
     }
 
-    /// A key of this list has left its table. The list is packed again when most of it is unused.
+    /// Accounts for a key of `list` that was removed from its hash table. Frees the list if no keys remain, and repacks
+    /// it if more than half is unused.
     fn record_detached(&mut self, list: u32, key: &[u8]) {
         self.count -= 1;
         let key_list = &mut self.lists[list as usize];
@@ -210,7 +213,8 @@ impl LeasedKeys {
             key_list.detached_bytes = 0;
             let records = std::mem::take(&mut key_list.records);
             for (start, key) in keys_in(&records) {
-                // Records only move to the front, so a moved one is never taken for a later one.
+                // Records only move towards the front, so an updated offset is never mistaken for that of a later
+                // record.
                 let (hash, is_here) = (self.hash(key), |location: &KeyLocation| {
                     (location.list, location.start) == (list, start)
                 });
@@ -233,7 +237,7 @@ mod tests {
     proptest! {
         #![proptest_config(crate::tests::seeds::properties(256))]
 
-        /// A step attaches a key, or removes a lease if it has no key.
+        /// Each random step either attaches a key to a lease or, if the step has no key, removes the lease.
         #[test]
         fn leased_keys_agree_with_a_map(
             steps in prop::collection::vec((prop::option::weighted(0.97, "[ab]{0,5}"), 0..4_i64), 0..500)

@@ -1,4 +1,5 @@
-//! What prefixes use of their quotas. Every number comes from the index, so there is no counter that could drift.
+//! Computes how much of its quota each key prefix uses. All numbers are derived from the index, so there is no separate
+//! counter that could drift.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -23,7 +24,8 @@ impl Reader {
         self.prefix_quotas.as_deref()
     }
 
-    /// The share of the existing keys in `Sizes::in_use`. Nearly all the rest is history.
+    /// Returns the part of `Sizes::in_use` that the newest versions of existing keys take. Nearly all of the remainder
+    /// is history.
     pub(crate) fn live_bytes_in_use(&self) -> u64 {
         let tree = &self.shared.view.load().tree;
         tree.live_bytes(&[], None) + tree.live() * CHANGE_KEY_BYTES
@@ -31,7 +33,8 @@ impl Reader {
 }
 
 impl Snapshot {
-    /// The existing keys with a prefix, or their bytes. Takes logarithmic time.
+    /// Returns the number of existing keys with `prefix`, or their size in bytes, depending on `unit`. Takes
+    /// logarithmic time.
     pub(crate) fn quota_usage(&self, prefix: &[u8], unit: QuotaUnit) -> u64 {
         let (_, end) = prefix::span(prefix);
         match unit {
@@ -40,14 +43,14 @@ impl Snapshot {
         }
     }
 
-    /// The size of a key's stored pair, if the key exists.
+    /// Returns the size of a key's stored pair, if the key exists.
     pub(crate) fn pair_bytes(&self, key: &[u8]) -> Option<usize> {
         let newest = self.view.tree.get(key)?.newest;
         (!newest.is_tombstone()).then(|| newest.location.length())
     }
 
-    /// The fullest quotas that keys with the prefix `wanted` count for. A quota that is only partly `readable` is left
-    /// out, because its sum would tell about other keys.
+    /// Returns up to `rows` of the fullest quotas that apply to keys with the prefix `wanted`. A quota whose prefix is
+    /// not entirely `readable` is omitted, because its usage would reveal information about other keys.
     pub(crate) fn fullest_quotas(
         &self,
         quotas: &PrefixQuotas,
@@ -86,7 +89,8 @@ impl Snapshot {
         PrefixQuotasResponse { quotas: quotas.collect(), more }
     }
 
-    /// The children of `parent` that have keys. After the first key of a child, the search skips to its end.
+    /// Returns the child prefixes of `parent` that have existing keys. After finding one key of a child, the search
+    /// skips to the end of that child.
     fn live_children<'a>(
         &'a self,
         parent: &'a [u8],

@@ -1,5 +1,5 @@
-//! Answers a range: selects keys, sorts them, and reads their pairs. Limit, filters, order and count use the
-//! index where they can. Then only the pairs of the answer are read.
+//! Executes a range request: selects the keys, sorts them and reads their pairs. Limit, filters, order and count use
+//! only the index where possible, so that only the pairs in the response are read from the store.
 
 mod leases;
 
@@ -22,12 +22,12 @@ use crate::wire::{EncodedKeyValue, KeyValue};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeyRange {
     One(Bytes),
-    /// From the first key up to the second, which is excluded. Without a second key, the range has no end.
+    /// The keys from the first one up to, but excluding, the second. Without a second key, the range has no end.
     Span(Bytes, Option<Bytes>),
 }
 
 impl KeyRange {
-    /// etcd's rule: an empty `range_end` selects one key, and the byte 0 means no end.
+    /// Interprets `range_end` as etcd does: empty selects one key, and a single zero byte means no end.
     pub fn new(key: &Bytes, range_end: &Bytes) -> Self {
         match range_end.as_ref() {
             [] => Self::One(key.clone()),
@@ -37,10 +37,10 @@ impl KeyRange {
     }
 }
 
-/// A range that may return more rows than this is counted first.
+/// A range that may return more keys than this is counted first, so that its result is allocated only once.
 const MANY_ROWS: usize = 4096;
 
-/// An estimate stops after about this many keys.
+/// Estimating the cost of a range stops after examining about this many keys.
 const MAX_ESTIMATED_KEYS: usize = 1024;
 
 /// Examining this many keys to count them takes no longer than returning one pair.
@@ -57,6 +57,7 @@ pub struct RangeResult {
     pub pairs: Vec<EncodedKeyValue>,
 }
 
+/// A key selected from the index, with its version at the requested revision.
 type Row<'a> = (&'a [u8], Version);
 
 impl Snapshot {
@@ -66,19 +67,19 @@ impl Snapshot {
         self.source().range(request)
     }
 
-    /// Estimates how many keys a range reads, to choose a thread for it. Examines a limited number of keys, so
-    /// it is cheap, but may be too low for long ranges.
+    /// Estimates how many keys a range reads, to decide which thread runs it. The estimate examines a limited number of
+    /// keys, so it is cheap, but may be too low for long ranges.
     pub fn estimate(&self, request: &RangeRequest) -> u64 {
         self.source().estimate(request)
     }
 
-    /// The same estimate for a read-only transaction. Its compares read keys, too.
+    /// Estimates how many keys a read-only transaction reads, including those read by its compares.
     pub fn estimate_txn(&self, request: &TxnRequest) -> u64 {
         ReadCost::for_txn(self, request).keys
     }
 
-    /// Reads the range piece by piece at one revision, in key order. With another sort target, all pairs are
-    /// read now.
+    /// Returns a cursor that reads the range in chunks at one revision, in key order. If the sort target is not the
+    /// key, all pairs are read immediately.
     ///
     /// # Errors
     /// `Compacted`, `FutureRevision`, a storage error.
@@ -98,21 +99,21 @@ impl Snapshot {
     }
 }
 
-/// A range that is read piece by piece; see `Snapshot::cursor`.
+/// Reads a range in chunks at a fixed revision. Created by `Snapshot::cursor`.
 pub struct RangeCursor {
     snapshot: Snapshot,
     keys_only: bool,
     range: KeyRange,
     at: Revision,
     next: Bytes,
-    /// The remaining pairs, when they are not in key order.
+    /// The remaining pairs, already loaded and sorted, if the sort target is not the key.
     sorted: Option<std::vec::IntoIter<EncodedKeyValue>>,
     remaining: usize,
     count: usize,
 }
 
 impl RangeCursor {
-    /// Returns at most `limit` more pairs, and stops as soon as they have `max_bytes`. Returns none at the end.
+    /// Returns at most `limit` more pairs, stopping once they reach `max_bytes`. Returns an empty list at the end.
     ///
     /// # Errors
     /// `Compacted` when a newer compaction removed a pair; a storage error.
@@ -136,7 +137,7 @@ impl RangeCursor {
         };
         let mut rows = source.rows(&remaining_range, self.at, limit.min(self.remaining));
         let size = |(key, version): &Row<'_>| match version.location.length() {
-            // With its revisions.
+            // Allow 32 bytes for the revision and version fields.
             _ if self.keys_only => key.len() + 32,
             // The length is unknown, because the pair is large.
             0 => max_bytes,
@@ -160,7 +161,7 @@ impl RangeCursor {
         self.remaining == 0
     }
 
-    /// The content of the last message: the whole result without its pairs.
+    /// Returns the result of the whole range without its pairs, for the last message of a stream.
     pub fn summary(&self, request_limit: i64) -> RangeResult {
         let more = usize::try_from(request_limit).is_ok_and(|limit| limit > 0 && limit < self.count);
         let count = i64::try_from(self.count).unwrap_or(i64::MAX);
@@ -175,7 +176,7 @@ pub(super) struct RangeSelection {
 }
 
 impl RangeSelection {
-    /// The bytes of all pairs, read or not. A pair of unknown length counts as endless.
+    /// Returns the size of all selected pairs, read or not, or `usize::MAX` if a pair's length is unknown.
     pub fn bytes(&self) -> usize {
         let read = self.result.pairs.iter().map(|pair| pair.as_bytes().len());
         let unread = self.locations.iter().map(|at| if at.has_length() { at.length() } else { usize::MAX });
@@ -184,13 +185,13 @@ impl RangeSelection {
 }
 
 impl Source<'_> {
-    /// See `Snapshot::estimate`.
+    /// Estimates how many keys a range reads. Examines a limited number of keys, so the result may be too low.
     pub fn estimate(&self, request: &RangeRequest) -> u64 {
         let KeyRange::Span(from, to) = KeyRange::new(&request.key, &request.range_end) else {
             return 1;
         };
         let wanted = match usize::try_from(request.limit) {
-            // One more key tells whether there are more.
+            // The range reads one extra key to determine `more`.
             Ok(limit @ 1..) if can_limit_walk(request) => limit + 1,
             _ => usize::MAX,
         };
@@ -200,7 +201,7 @@ impl Source<'_> {
                 return live;
             }
         }
-        // The range also reads deleted keys that no compaction has removed yet.
+        // The range also visits deleted keys that no compaction has removed yet.
         let older = Some(request.revision).filter(|at| (1..self.view.revision.0).contains(at)).map(Revision);
         let visited =
             self.view.tree.range(&from, to.as_deref()).count_visited(wanted, older, MAX_ESTIMATED_KEYS);
@@ -226,6 +227,7 @@ impl Source<'_> {
         Ok(result)
     }
 
+    /// Selects the keys of a range. Reads pairs from the store only to sort by value.
     pub fn find(&self, request: &RangeRequest) -> Result<RangeSelection, Error> {
         let at = self.resolve(request.revision)?;
         let range = KeyRange::new(&request.key, &request.range_end);
@@ -250,7 +252,7 @@ impl Source<'_> {
         result.more = apply_limit(&mut rows, limit);
         let mut locations = Vec::new();
         match (request.keys_only, request.sort_target()) {
-            // The pairs were read to sort them. As in etcd, they keep their lease.
+            // The pairs had to be read for sorting, so as in etcd, the result includes their leases.
             (true, SortTarget::Value) => result.pairs = self.without_values(&rows)?,
             (true, _) => result.pairs = self.pairs(rows, true)?,
             (false, _) => locations = self.locations(rows),
@@ -258,7 +260,7 @@ impl Source<'_> {
         Ok(RangeSelection { result, locations })
     }
 
-    /// The number of keys in the range that exist at `at`.
+    /// Returns the number of keys in the range that exist at `at`.
     pub fn count(&self, range: &KeyRange, at: Revision) -> usize {
         match range {
             KeyRange::One(_) => self.rows(range, at, 1).len(),
@@ -269,7 +271,7 @@ impl Source<'_> {
         }
     }
 
-    /// The bytes of the pairs that a sort by value reads. Zero if the revision is not available.
+    /// Returns the size of the pairs that sorting this range by value reads, or 0 if the revision is unavailable.
     pub fn sorted_bytes(&self, request: &RangeRequest) -> usize {
         let Ok(at) = self.resolve(request.revision) else { return 0 };
         let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0 && can_limit_walk(request));
@@ -279,12 +281,12 @@ impl Source<'_> {
         bytes.get()
     }
 
-    /// The first `limit` keys of the range that exist at `at`, in order.
+    /// Returns the first `limit` keys in the range that exist at `at`, in order.
     pub fn rows<'a>(&'a self, range: &'a KeyRange, at: Revision, limit: usize) -> Vec<Row<'a>> {
         self.map_visible(range, at, limit, |entry, version| (entry.key(), version))
     }
 
-    /// Calls `wanted` for the first `limit` keys that exist at `at`, and returns the results.
+    /// Calls `convert` for the first `limit` keys that exist at `at`, and returns the results.
     fn map_visible<'a, T>(
         &'a self,
         range: &'a KeyRange,
@@ -303,7 +305,7 @@ impl Source<'_> {
             KeyRange::Span(from, to) => {
                 let mut rows = Vec::new();
                 if limit > MANY_ROWS {
-                    // A vector that grows needs up to three times its final memory.
+                    // Reserve the capacity up front, because a growing vector needs up to three times its final memory.
                     let live = self.view.tree.count_live(from, to.as_deref());
                     rows.reserve_exact(usize::try_from(live).unwrap_or(0).min(limit));
                 }
@@ -327,7 +329,7 @@ impl Source<'_> {
         Ok(rows.into_iter().inspect(|_| steps.step()).map(|row| (&from_index(&row)).into()).collect())
     }
 
-    /// The locations of the pairs of some rows.
+    /// Returns the store location of each selected key's pair.
     fn locations<'a>(&self, rows: impl IntoIterator<Item = Row<'a>>) -> Vec<PairLocation> {
         let steps = self.options.steps();
         rows.into_iter().inspect(|_| steps.step()).map(|(_, version)| version.location).collect()
@@ -364,8 +366,8 @@ impl Source<'_> {
         Ok(())
     }
 
-    /// Every key of the range that exists now, decoded. Without `values`, only the fields that the index knows
-    /// are set.
+    /// Returns every key in the range that currently exists, decoded. Unless `values` is set, the value and lease are
+    /// omitted, because the index does not have them.
     pub fn key_values(&self, range: &KeyRange, values: bool) -> Result<Vec<KeyValue>, Error> {
         let rows = self.rows(range, self.view.revision, usize::MAX);
         if !values {
@@ -374,7 +376,8 @@ impl Source<'_> {
         self.decoded(&rows)
     }
 
-    /// Whether `holds` is true for each pair of `key_values`; `None` without any. Only one pair is in memory at a time.
+    /// Checks whether `holds` is true for every existing key in the range, loading one pair at a time. Returns `None`
+    /// if the range has no keys.
     pub fn all_pairs(
         &self,
         range: &KeyRange,
@@ -402,7 +405,7 @@ impl Source<'_> {
     }
 }
 
-/// Drops the rows beyond `limit` (0 means no limit). Returns whether there were any.
+/// Drops the rows beyond `limit`, where 0 means no limit. Returns whether any were dropped.
 fn apply_limit<T>(rows: &mut Vec<T>, limit: usize) -> bool {
     let is_more = limit > 0 && rows.len() > limit;
     if is_more {
@@ -411,12 +414,13 @@ fn apply_limit<T>(rows: &mut Vec<T>, limit: usize) -> bool {
     is_more
 }
 
-/// Whether whole pairs are returned in key order. Then only their locations are needed from the index.
+/// Checks whether the request returns whole pairs in key order, without filters. Only their locations are then needed
+/// from the index.
 pub(super) fn is_plain(request: &RangeRequest) -> bool {
     can_limit_walk(request) && request.sort_target() == SortTarget::Key && !request.keys_only
 }
 
-/// Whether the limit can end the walk through the index, because no filter or sort order selects other keys.
+/// Checks whether the index scan can stop at the limit, which requires that no filter or sort order is set.
 fn can_limit_walk(request: &RangeRequest) -> bool {
     request.sort_order() == SortOrder::None && !has_filters(request)
 }
@@ -448,7 +452,7 @@ fn sort_by<T, K: Ord>(rows: &mut [T], descend: bool, steps: &YieldCounter, rank:
     });
 }
 
-/// The pair as far as the index knows it: without value and lease.
+/// Builds a pair from the index alone, without value and lease.
 fn from_index((key, version): &Row<'_>) -> KeyValue {
     KeyValue {
         key: Bytes::copy_from_slice(key),

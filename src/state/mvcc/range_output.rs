@@ -1,6 +1,6 @@
-//! The encoded response to a range, or to a transaction of ranges. The index gives the locations and lengths of the
-//! pairs. The response is encoded with gaps for them, and one stream of pairs fills these gaps. Its size decides whether
-//! this happens at once, or while the response is sent.
+//! Encodes the response to a range, or to a transaction of ranges. The index provides the location and length of each
+//! pair, so the response is first encoded with *gaps* where the pairs belong. A single stream of pairs then fills the
+//! gaps, either immediately or, for a large response, while it is being sent.
 
 use std::time::Instant;
 
@@ -23,14 +23,15 @@ use crate::wire::{
 pub enum RangeOutput {
     /// All pairs have been read.
     Complete(Reply),
-    /// The message has gaps. Their pairs are read while it is sent.
+    /// The message still has gaps for its pairs, which are read while it is being sent.
     Lazy(OutgoingMessage, Box<LazyPairs>),
 }
 
-/// Asks whether pairs of this size may be read at once. Otherwise they are read while the response is sent.
+/// A callback that decides whether the given number of bytes of pairs may be loaded at once. If not, they are read
+/// while the response is being sent.
 pub(crate) type MayLoad<'a> = &'a mut dyn FnMut(usize) -> bool;
 
-/// The gaps in the response to a transaction, one for each range.
+/// The space left for unread pairs in a transaction's response: one gap per range, and the pairs that fill the gaps.
 #[derive(Default)]
 pub(super) struct TxnGaps {
     gaps: Vec<usize>,
@@ -38,24 +39,25 @@ pub(super) struct TxnGaps {
 }
 
 impl TxnGaps {
-    /// Returns the response to the next range, and notes the pairs that it lacks.
+    /// Returns the response to the next range, and records the pairs that it still lacks.
     pub fn select(&mut self, snapshot: &Snapshot, request: &RangeRequest) -> Result<RangeResponse, Error> {
         // As in etcd, the inner headers have only the revision.
         let (response, unread) =
             snapshot.select(request, &ResponseHeader::default(), &mut |bytes| bytes <= SMALL_BYTES)?;
         self.gaps.push(unread.bytes);
-        // Checked for each range, because the locations of the others would take memory in vain.
+        // Check the size after each range, to fail before the locations of later ranges waste memory.
         checked_len(self.unread.bytes + unread.bytes)?;
         self.unread.append(unread);
         Ok(response)
     }
 
-    /// Notes that the next range has all its pairs.
+    /// Records that the next range already has all of its pairs.
     pub fn skip(&mut self) {
         self.gaps.push(0);
     }
 
-    /// Encodes the response, with pairs from `snapshot`. For `pin`, see `LazyPairs::new`.
+    /// Encodes the response, with pairs from `snapshot`. If the pairs are read later, `pin` must protect them from
+    /// compaction until the time passed to it.
     pub fn encode(
         self,
         response: TxnResponse,
@@ -72,14 +74,15 @@ impl TxnGaps {
 }
 
 impl Snapshot {
-    /// Like `range`, but encoded. The revision of `header` is filled in.
+    /// Executes a range and returns the encoded response, using `header` with the revision filled in.
     ///
     /// # Errors
-    /// Those of `range`, and `TooLong`. Also `Compacted` when a newer compaction was published.
+    /// The errors of `range`, and `TooLong`. Also `Compacted` if a newer compaction was published.
     pub fn answer(&self, request: &RangeRequest, header: &ResponseHeader) -> Result<RangeOutput, Error> {
         self.respond_within(request, header, &mut |_| true)
     }
 
+    /// Executes a range and returns the encoded response. Pairs are loaded immediately only if `may_load` allows it.
     pub(crate) fn respond_within(
         &self,
         request: &RangeRequest,
@@ -100,7 +103,7 @@ impl Snapshot {
         Ok(RangeOutput::Complete(Reply::Whole(fields.into_buffers().next().unwrap_or_default())))
     }
 
-    /// The answer to a range with `keys_only`, with the leases of its keys.
+    /// Returns the encoded response to a `keys_only` range, including each key's lease.
     pub(crate) fn respond_with_leases(
         &self,
         request: &RangeRequest,
@@ -111,15 +114,17 @@ impl Snapshot {
         Ok(RangeOutput::Complete(Reply::range(response)?))
     }
 
-    /// Like `answer`, for a transaction that has only ranges. Its path must have been chosen on this snapshot.
+    /// Returns the encoded response to a transaction that has only ranges. `path` must have been chosen on this
+    /// snapshot.
     ///
     /// # Errors
-    /// Those of `answer`.
+    /// `Compacted`, `FutureRevision`, `TooLong`, a storage error.
     pub fn answer_txn(&self, path: &TxnPath<'_>, header: &ResponseHeader) -> Result<RangeOutput, Error> {
         self.respond_to_txn_within(path, header, &mut |_| true, &|_| false)
     }
 
-    /// `needs_leases` chooses the ranges for `add_leases`.
+    /// Returns the encoded response to a transaction that has only ranges. Pairs are loaded immediately only if
+    /// `may_load` allows it. `needs_leases` selects the `keys_only` ranges that must include leases.
     pub(crate) fn respond_to_txn_within(
         &self,
         path: &TxnPath<'_>,
@@ -144,7 +149,8 @@ impl Snapshot {
         gaps.encode(response, self, may_load, |until| self.pin(until))
     }
 
-    /// The response to a range. It has either all of its pairs or none.
+    /// Returns the response to a range, and the pairs that it still lacks. The response has either all of its pairs or
+    /// none.
     fn select(
         &self,
         request: &RangeRequest,
@@ -161,7 +167,8 @@ impl Snapshot {
             bytes += field_len(location.length());
             have_lengths &= location.has_length();
         }
-        // A gap needs a length. A single pair is cheaper without a gap.
+        // Read the pairs now if a length is unknown, since no gap could be reserved, or if there is only one pair,
+        // which is cheaper without a gap.
         if !have_lengths || (locations.len() == 1 && bytes <= MAX_LOADED_BYTES && may_load(bytes)) {
             response.kvs = source.encoded(&locations)?;
             return Ok((response, UnreadPairs::default()));
@@ -184,7 +191,7 @@ impl Snapshot {
     }
 }
 
-/// A whole message with gaps for pairs. These come after the header, and before the other fields.
+/// Encodes the whole message into one buffer, with gaps for the pairs between the header and the remaining fields.
 fn in_one_buffer(
     mut response: RangeResponse,
     UnreadPairs { locations, bytes, .. }: &UnreadPairs,

@@ -1,5 +1,6 @@
-//! Reads of the key space: views, snapshots, and the write buffer. That buffer has the changes that the store
-//! has not written yet. The only mutable state here is the pointer to the newest view, and the buffer.
+//! Read access to the key space: views, snapshots, and the write buffer, which holds the changes that the store has not
+//! fsynced yet. A view is immutable. `apply` publishes new data by appending to the buffer and swapping the pointer to
+//! the newest view.
 
 use std::collections::VecDeque;
 use std::ops::{ControlFlow, Deref};
@@ -20,11 +21,10 @@ use crate::base::prefix_quota::PrefixQuotas;
 use crate::storage::{Sizes, Store, StoredChange};
 use crate::wire::EncodedKeyValue;
 
-/// The number of changes that are read from the write buffer under one lock. Answers with no more pairs may
-/// keep one block in memory for each, together 8 MiB.
+/// The maximum number of changes that are read from the write buffer per lock acquisition.
 pub(super) const LOOKUP_BATCH: usize = 512;
 
-/// The index as of one revision, and access to its pairs. Immutable.
+/// An immutable version of the index at one revision, with access to its pairs.
 #[derive(Clone)]
 pub(super) struct View {
     pub revision: Revision,
@@ -34,27 +34,28 @@ pub(super) struct View {
 }
 
 impl View {
-    /// Whether a change is newer than the compaction, or kept by it.
+    /// Checks whether a change is newer than the view's compacted revision, or was kept by that compaction.
     pub fn keeps(&self, at: FullRevision, key: &[u8]) -> bool {
         at.main > self.compacted
             || self.tree.get(key).is_some_and(|history| history.survives(at, self.compacted))
     }
 }
 
-/// The write buffer and the store with the pairs of a view. A received snapshot brings others. Older views
-/// continue to read from theirs.
+/// The write buffer and store that hold a view's pairs. Installing a received snapshot creates a new backend, while
+/// older views continue to read from the old one.
 pub(super) struct Backend {
     pub write_buffer: WriteBuffer,
     pub store: Arc<dyn Store>,
     pub pins: Arc<Pins>,
-    /// A compaction takes them at its first step, and puts new ones back at its end.
+    /// The checksums of revision ranges that the last compaction left. A compaction takes them at its first step, and
+    /// stores updated ones when it ends.
     pub digests: parking_lot::Mutex<super::digests::Digests>,
-    /// Only the store's thread uses them.
+    /// The checksums of revision ranges that no compaction has touched. Only the store thread uses them.
     pub new_digests: parking_lot::Mutex<super::digests::NewDigests>,
 }
 
 impl Backend {
-    /// Visits the changes in `from..end` in store and write buffer, in order, until `visit` stops it.
+    /// Visits the changes in `from..end` from the store and the write buffer, in order, until `visit` breaks.
     pub fn changes(
         &self,
         from: FullRevision,
@@ -63,7 +64,8 @@ impl Backend {
     ) -> Result<(), Error> {
         let mut next = from;
         while next < end {
-            // Changes move from the buffer to the store at any time. Asking the store first could miss one in both.
+            // Check the write buffer first. A change can move from the buffer to the store at any time, so checking the
+            // store first could miss it in both.
             match self.write_buffer.next_changes(next, end) {
                 NextChanges::InStore(store_end) => {
                     let mut flow = ControlFlow::Continue(());
@@ -98,8 +100,8 @@ pub(super) struct SharedKeyspace {
     pub physical_compaction: AtomicI64,
 }
 
-/// The handle to `SharedKeyspace` for the writer and the readers. Only snapshots clone the inner `Arc`, so its count
-/// tells how many are open.
+/// The handle through which the writer and `Reader`s share the key space. Only snapshots clone the inner `Arc`, so its
+/// reference count gives the number of open snapshots.
 pub(super) struct SharedOwner(Arc<SharedKeyspace>);
 
 impl SharedOwner {
@@ -120,16 +122,16 @@ impl Deref for SharedOwner {
     }
 }
 
-/// The write buffer: the changes that the store has not written yet, in order. It needs a lock, because the writer, the
-/// store's thread and readers use it. The lock is held for one search or one append. If a reader is suspended while it
-/// holds the lock, `apply` waits. So lookups of older changes avoid it, by `first_unwritten`.
+/// The published changes that the store has not fsynced yet, in order. It needs a lock because the writer, the store
+/// thread and readers all use it. The lock is held for one search or append. A reader that is descheduled while holding
+/// it blocks `apply`, so lookups of older changes check `first_unwritten` and skip the lock.
 #[derive(Clone, Default)]
 pub struct WriteBuffer(Arc<Unwritten>);
 
 #[derive(Default)]
 struct Unwritten {
     changes: RwLock<VecDeque<StoredChange>>,
-    /// The store has all changes of lower revisions. It never decreases.
+    /// A revision below which all changes are in the store. It never decreases.
     first_unwritten: AtomicI64,
 }
 
@@ -147,7 +149,7 @@ impl WriteBuffer {
         self.0
             .first_unwritten
             .fetch_max(write_buffer.front().map_or(last, |first| first.at).main.0, Ordering::Release);
-        // Freeing the changes of a store batch takes long. `apply` would wait for the lock.
+        // Release the lock before freeing the removed changes, which is slow and would block `apply`.
         drop(write_buffer);
         drop(removed);
     }
@@ -161,8 +163,8 @@ impl WriteBuffer {
         Some(write_buffer[position].clone())
     }
 
-    /// Splits `wanted`, which is in ascending order, at the oldest change of the buffer. Returns the index of
-    /// the split, and the pairs after it.
+    /// Splits the ascending list `wanted` at the oldest buffered change. Returns the position of the split, and the
+    /// buffered pair for each change from there on.
     pub(super) fn find_buffered(&self, wanted: &[FullRevision]) -> (usize, Vec<Option<Bytes>>) {
         let first_unwritten = self.0.first_unwritten.load(Ordering::Acquire);
         if wanted.last().is_none_or(|last| last.main.0 < first_unwritten) {
@@ -179,7 +181,7 @@ impl WriteBuffer {
         (split, pairs.collect())
     }
 
-    /// The next source for the changes in `from..end`.
+    /// Determines whether the next changes in `from..end` are in the store, and otherwise copies them from the buffer.
     fn next_changes(&self, from: FullRevision, end: FullRevision) -> NextChanges {
         let write_buffer = self.0.changes.read();
         let store_end = write_buffer.front().map_or(end, |first| first.at.min(end));
@@ -193,7 +195,7 @@ impl WriteBuffer {
 }
 
 enum NextChanges {
-    /// The store has all changes before this one.
+    /// The changes before this revision must be read from the store.
     InStore(FullRevision),
     /// The next changes of the write buffer. Fewer than `LOOKUP_BATCH` means that there are no more.
     Unwritten(Vec<StoredChange>),
@@ -203,23 +205,23 @@ enum NextChanges {
 #[derive(Clone)]
 pub struct Reader {
     pub(super) shared: Arc<SharedOwner>,
-    /// Only the reader of the KV service has them. Other programs build that service field by field, so it cannot get
-    /// another field itself.
+    /// The per-prefix quotas, set only on the KV service's reader. They are kept here because library users construct
+    /// that service field by field, so it cannot gain a field.
     pub(super) prefix_quotas: Option<Arc<PrefixQuotas>>,
 }
 
 impl Reader {
-    /// A snapshot of everything published so far.
+    /// Returns a snapshot of everything published so far.
     pub fn snapshot(&self) -> Snapshot {
         self.shared.snapshot(self.shared.view.load_full())
     }
 
-    /// Runs `read` on `snapshot`. A snapshot holds the index, but not the pairs, so a newer compaction may remove what
-    /// it needs. In etcd, a database transaction prevents that, and clients expect no error. So the read runs again on
-    /// a new snapshot. A request for a revision below the compacted one still fails.
+    /// Runs `read` on `snapshot`, and retries on a new snapshot if a concurrent compaction made it fail. A snapshot
+    /// retains the index but not the pairs, so a newer compaction may remove pairs that it needs. In etcd, a database
+    /// transaction prevents this, so clients expect no error. A request for a compacted revision still fails.
     ///
     /// # Errors
-    /// Those of `read`.
+    /// Any error from `read`.
     pub fn read<T>(
         &self,
         mut snapshot: Snapshot,
@@ -243,7 +245,7 @@ impl Reader {
         self.shared.view.load().compacted
     }
 
-    /// The number of open snapshots.
+    /// Returns the number of open snapshots.
     pub fn open_snapshots(&self) -> usize {
         Arc::strong_count(&self.shared.0) - 1
     }
@@ -252,12 +254,13 @@ impl Reader {
         self.shared.view.load().backend.store.sizes()
     }
 
-    /// The number of keys that exist at the newest revision.
+    /// Returns the number of keys that exist at the newest revision.
     pub fn live_keys(&self) -> u64 {
         self.shared.view.load().tree.live()
     }
 
-    /// The same as a client would count them. A raised revision leaves a mark at the empty key, which no client sees.
+    /// Returns the number of existing keys that clients can see. This excludes the marker that `--bump-revision` leaves
+    /// at the empty key.
     pub(crate) fn client_keys(&self) -> u64 {
         let tree = &self.shared.view.load().tree;
         tree.live().saturating_sub(tree.get(&[]).is_some().into())
@@ -284,8 +287,8 @@ impl Snapshot {
         Source { view: &self.view, pending: &[], shared: &self.shared, options: ReadOptions::CLIENT }
     }
 
-    /// The pair that `key` had before any change of `revision`. `None` when the key did not exist, or when its
-    /// pair is compacted.
+    /// Returns the pair that `key` had just before `revision`, or `None` if the key did not exist or that pair was
+    /// compacted.
     ///
     /// # Errors
     /// A storage error.
@@ -301,15 +304,15 @@ impl Snapshot {
             Ok(pair) => Ok(Some(EncodedKeyValue::from_encoded(pair))),
             // A compaction after this snapshot has removed the pair.
             Err(Error::Compacted) => Ok(None),
-            // The snapshot's own compaction has removed it, and the index is not pruned yet.
+            // The snapshot's own compaction has removed the pair, but has not pruned it from the index yet.
             Err(Error::MissingPair { at }) if !self.view.keeps(at, key) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    /// Visits the changes in `from..=through`, in order. Returns the last revision that was visited completely.
-    /// When `visit` stops it, the other changes of that revision still follow. The progress of a compaction in
-    /// the store makes no difference.
+    /// Visits the changes in `from..=through`, in order, and returns the last revision that was visited completely. If
+    /// `visit` breaks, it still receives the remaining changes of that revision. The result does not depend on how far
+    /// a compaction has progressed in the store.
     ///
     /// # Errors
     /// `Compacted` when `from` is below the compacted revision; a storage error.
@@ -330,8 +333,8 @@ impl Snapshot {
             return Err(error);
         }
         let done = walk.stop_after.unwrap_or(through);
-        // A compaction may have removed changes during the read. The caller must not mistake the gap for a time
-        // without changes.
+        // A compaction may have removed changes during the read. Fail, so that the caller does not mistake the gap for
+        // a period without changes.
         if from < self.shared.view.load().compacted {
             return Err(Error::Compacted);
         }
@@ -339,7 +342,7 @@ impl Snapshot {
     }
 }
 
-/// Passes changes on until the end of the revision in which `visit` stops it.
+/// Passes changes to `visit`. After `visit` breaks, it continues to the end of that revision.
 struct ChangeWalk<'a> {
     view: &'a View,
     visit: &'a mut dyn FnMut(Change) -> ControlFlow<()>,
@@ -354,8 +357,8 @@ impl ChangeWalk<'_> {
         }
         match Change::from_stored(stored) {
             Ok(change) => {
-                // The store may still have changes that the compaction has dropped. They are left out, so that all
-                // members give the same events, however far their removal has come.
+                // Skip changes that a compaction has dropped but not yet removed from the store, so that all members
+                // send the same events regardless of their progress.
                 if self.view.keeps(stored.at, &change.key) && (self.visit)(change).is_break() {
                     self.stop_after = Some(stored.at.main);
                 }

@@ -6,21 +6,21 @@ use crate::wire::etcdserverpb::range_request::SortTarget;
 use crate::wire::etcdserverpb::request_op::Request;
 use crate::wire::etcdserverpb::{Compare, RangeRequest, TxnRequest};
 
-/// The memory of a selected key: as a location, as a row, and as a pair without a value.
+/// The estimated memory per selected key, when it is held as a location, as an index row, or as a pair without a value.
 const LOCATION_BYTES: usize = 32;
 const ROW_BYTES: usize = 96;
 const PAIR_BYTES: usize = 256;
 
-/// The cost of some ranges, without the pairs of their answer.
+/// The estimated cost of one or more ranges, excluding the memory for the pairs in the response.
 #[derive(Default)]
 pub(crate) struct ReadCost {
-    /// The keys that are examined.
+    /// The number of keys that the ranges examine.
     pub keys: u64,
-    /// The memory for selecting them.
+    /// The memory needed to select the keys.
     pub bytes: usize,
-    /// Whole values are read for their leases, so even a few keys may take long.
+    /// Whether stored pairs must be read to get their leases, in which case even a few keys may be slow.
     pub reads_leases: bool,
-    /// Ranges that load their pairs to sort them.
+    /// The ranges that sort by value, and therefore load all of their pairs.
     sorts: Vec<(Snapshot, RangeRequest)>,
 }
 
@@ -31,10 +31,10 @@ impl ReadCost {
         cost
     }
 
-    /// The cost of a read-only transaction, with both branches.
+    /// Estimates the cost of a read-only transaction, counting both branches.
     pub fn for_txn(snapshot: &Snapshot, request: &TxnRequest) -> Self {
         let mut cost = Self::default();
-        // A compare frees its rows before the next one begins.
+        // A compare frees its memory before the next one starts, so only the largest counts.
         for keys in request.compare.iter().map(|compare| snapshot.estimate_compare(compare)) {
             cost.keys += keys;
             cost.bytes = cost.bytes.max(keys as usize * ROW_BYTES);
@@ -47,7 +47,8 @@ impl ReadCost {
         cost
     }
 
-    /// For a cost that has all its ranges. One value costs no more than any other get.
+    /// Records whether the ranges read leases. Call it after adding all ranges. It has no effect for a single key,
+    /// which costs no more than any other get.
     pub fn with_leases(self, reads_leases: bool) -> Self {
         Self { reads_leases: reads_leases && self.keys > 1, ..self }
     }
@@ -70,12 +71,12 @@ impl ReadCost {
         self.bytes += keys as usize * bytes_per_key;
     }
 
-    /// Whether `count_sorts` must be called before `bytes` is right.
+    /// Checks whether a range sorts by value. If so, `bytes` is too low until `count_sorts` is called.
     pub fn has_sorts(&self) -> bool {
         !self.sorts.is_empty()
     }
 
-    /// Adds the pairs of the largest sort by value. This examines all its keys.
+    /// Adds the memory for the pairs of the largest sort by value. This examines every key of each such range.
     pub fn count_sorts(mut self) -> Self {
         let sorted = self.sorts.drain(..).map(|(snapshot, request)| snapshot.source().sorted_bytes(&request));
         self.bytes += sorted.max().unwrap_or(0);

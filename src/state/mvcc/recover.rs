@@ -1,5 +1,4 @@
-//! Recovery of the key space at start. It builds the index in one sequential scan of the store. Owns nothing
-//! afterwards.
+//! Recovers the key space at startup, by building the index in one sequential scan of the store.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
@@ -20,7 +19,8 @@ use crate::base::ids::{FullRevision, LeaseId, Revision};
 use crate::storage::{self, OutlinedChange, Store, Table};
 use crate::wire::PairBuffer;
 
-/// No store reaches this revision, so the next revisions cannot overflow.
+/// An upper bound on stored revisions. No real store reaches it, and rejecting larger values keeps later revisions from
+/// overflowing.
 const MAX_REVISION: i64 = 1 << 62;
 
 /// A key that is attached to a lease.
@@ -30,7 +30,7 @@ pub struct Attachment {
     pub lease: LeaseId,
 }
 
-/// The key space of a store.
+/// The key space recovered from a store.
 pub struct RecoveredKeyspace {
     pub keyspace: Keyspace,
     /// Every live key that has a lease.
@@ -39,8 +39,8 @@ pub struct RecoveredKeyspace {
     pub compaction_is_open: bool,
 }
 
-/// Like `RecoveredKeyspace`, but with the keys grouped by lease, as the server needs them. Building a list of millions
-/// of attachments would delay its start.
+/// The recovered key space with its leased keys grouped by lease, as the server needs them. Building the flat list of
+/// `RecoveredKeyspace` would delay startup when there are millions.
 pub(crate) struct RecoveredIndex {
     pub keyspace: Keyspace,
     pub leased_keys: LeasedKeys,
@@ -63,10 +63,10 @@ impl Keyspace {
     }
 }
 
-/// The index of a key space, while it is built from the changes of a store.
+/// Builds the index of a key space from the changes in a store.
 #[derive(Default)]
 pub struct Recovery {
-    /// The pair of the change that is being added.
+    /// A reusable buffer for decoding the pair of each change.
     pair: PairBuffer,
     tree: TreeBuilder,
     leased_keys: LeasedKeys,
@@ -75,7 +75,7 @@ pub struct Recovery {
 }
 
 impl Recovery {
-    /// Adds the next change, in order. `finish` returns the first error.
+    /// Adds the next change, in revision order. The first error is saved and returned by `finish`.
     pub fn add(&mut self, stored: OutlinedChange<'_>) {
         if self.failed.is_none() {
             self.failed = self.try_add(stored).err();
@@ -99,7 +99,7 @@ impl Recovery {
         Ok(())
     }
 
-    /// The key space, after all changes of the store were added.
+    /// Returns the key space, once all changes in the store have been added.
     ///
     /// # Errors
     /// Storage errors, damaged pairs.
@@ -112,7 +112,7 @@ impl Recovery {
         Ok(RecoveredKeyspace { keyspace, attachments, compaction_is_open })
     }
 
-    /// See `finish`.
+    /// Returns the key space with its leased keys grouped by lease, once all changes in the store have been added.
     pub(crate) fn finish_index(self, store: Arc<dyn Store>) -> Result<RecoveredIndex, Error> {
         if let Some(error) = self.failed {
             return Err(error);
@@ -136,8 +136,8 @@ impl Recovery {
             digests: Default::default(),
             new_digests: Default::default(),
         });
-        // An unfinished compaction has left dropped changes in the store, possibly with gaps in a key's history. No reader
-        // may see these. Pruning before the index is shared also avoids copying it.
+        // An unfinished compaction leaves dropped changes in the store, possibly with gaps in a key's history. Prune
+        // them now so that no reader sees them. Pruning before the index is shared also avoids copying it.
         let (mut tree, mut next_key) = (self.tree.finish(), (scheduled > finished).then(Vec::new));
         while let Some(from) = next_key {
             next_key = tree.compact_leaf(&from, compacted);
@@ -149,7 +149,8 @@ impl Recovery {
             hashes,
             physical_compaction: (-1).into(),
         };
-        // The store may have had changes that a compaction has dropped, so the index is pruned once more.
+        // Schedule one more pruning pass over the index, because the store may have held changes that a compaction
+        // dropped.
         let keyspace = Keyspace {
             prune_from: scheduled.map(|_| Vec::new()),
             view,
@@ -168,7 +169,8 @@ impl Recovery {
     }
 }
 
-/// Checks that a pair belongs to its revision. Its create revision and version must be possible there, too.
+/// Checks that a pair's mod revision matches the revision at which it is stored, and that its create revision and
+/// version are possible at that revision.
 fn check_pair(stored: OutlinedChange<'_>, pair: &PairBuffer) -> Result<(), Error> {
     let main = stored.at.main.0;
     let is_valid = stored.tombstone
@@ -187,7 +189,7 @@ fn read_meta(store: &dyn Store) -> Result<HashMap<Bytes, Bytes>, Error> {
     Ok(store.table(Table::Meta)?.into_iter().collect())
 }
 
-/// The current revision of the store.
+/// Returns the store's current revision from its meta rows.
 fn revision_of(meta: &HashMap<Bytes, Bytes>) -> Result<Revision, Error> {
     Ok(revision_row(meta, REVISION)?.unwrap_or(Revision(1)))
 }
@@ -217,7 +219,8 @@ mod tests {
     use crate::storage::{MemoryStore, StoreBatch, StoredChange, TableWrite};
     use crate::wire::KeyValue;
 
-    /// Another member may send such a pair. The index does not need the value, but it has to be valid, too.
+    /// A snapshot from another member may contain a pair with a malformed value. Recovery must reject it, although the
+    /// index does not need the value.
     #[test]
     fn a_pair_with_an_invalid_value_is_damaged() {
         let pair = KeyValue {
@@ -234,12 +237,12 @@ mod tests {
             recovery.add((&change).into());
             recovery.failed.is_some()
         };
-        // Field 5 as bytes, and as an integer.
+        // Field 5, the value, is valid as bytes but not as an integer.
         assert!(!refuses(&[5 << 3 | 2, 1, b'v']));
         assert!(refuses(&[5 << 3, 1]));
     }
 
-    /// A damaged store may keep the changes of a store batch without its meta row.
+    /// A corrupt store may contain a batch's changes without the meta row for their revision.
     #[test]
     fn changes_beyond_store_revision_are_corruption() {
         let change = |revision: i64| {

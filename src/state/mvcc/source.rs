@@ -1,5 +1,5 @@
-//! The sources of pairs: unpublished changes of `apply`, the write buffer, and the store. Owns the order in which pairs
-//! are read.
+//! Reads pairs from wherever they currently are: `apply`'s unpublished changes, the write buffer or the store. This
+//! module decides the order in which they are read.
 
 use bytes::Bytes;
 
@@ -11,9 +11,9 @@ use crate::base::yielding::{self, YieldCounter};
 use crate::storage::{self, PairSlice, Store, StoredChange, VisitPair};
 use crate::wire::{EncodedKeyValue, PairFields};
 
-/// A pair of this size is a large part of its block, and is not copied.
+/// A pair of at least this size makes up most of its block, so it is returned by reference instead of being copied.
 const LARGE_PAIR_BYTES: usize = 16 << 10;
-/// Sorting more locations than this takes long.
+/// Sorting more locations than this is slow enough that the sort yields the CPU periodically.
 const MANY_PAIRS: usize = 64 << 10;
 
 /// The sources of a read: an index, unpublished changes (only for `apply`), the write buffer and the store.
@@ -24,7 +24,7 @@ pub(super) struct Source<'a> {
     pub options: ReadOptions,
 }
 
-/// How a read treats other threads and the cache.
+/// Options that limit how a read affects other threads and the block cache.
 #[derive(Clone, Copy)]
 pub(super) struct ReadOptions {
     /// Whether a long read yields the CPU to other threads.
@@ -34,25 +34,26 @@ pub(super) struct ReadOptions {
 }
 
 impl ReadOptions {
-    /// For `apply`. All writes wait for it, so it does not yield.
+    /// Options for reads by `apply`, which never yields the CPU because all writes wait for it.
     pub const APPLY: Self = Self { yields: false, fills_cache: true };
     pub const CLIENT: Self = Self { yields: true, fills_cache: true };
-    /// For large answers. They must not evict the blocks that others read, however often they are requested.
+    /// Options for large responses. However often they are requested, they must not evict the blocks that other reads
+    /// use.
     pub const BULK: Self = Self { yields: true, fills_cache: false };
 
-    /// Counts the steps of a long read.
+    /// Returns a step counter that periodically yields the CPU during a long read, if these options allow it.
     pub fn steps(self) -> YieldCounter {
         YieldCounter::new(self.yields)
     }
 }
 
 impl Source<'_> {
-    /// The encoded pair of a change in the index.
+    /// Returns the encoded pair of the change at `at`, which must be in the index.
     pub fn pair(&self, at: FullRevision) -> Result<Bytes, Error> {
         self.pair_with(at, |store, at| store.read(at))
     }
 
-    /// The same with a certain kind of read of the store.
+    /// Returns the encoded pair of the change at `at`, calling `read` if the pair must be fetched from the store.
     pub fn pair_with(
         &self,
         at: FullRevision,
@@ -73,7 +74,7 @@ impl Source<'_> {
         Some(self.pending[position].pair.clone())
     }
 
-    /// The encoded pairs at the locations in `wanted`, in the same order.
+    /// Returns the encoded pairs at the locations in `wanted`, in the same order.
     pub fn encoded(&self, wanted: &[PairLocation]) -> Result<Vec<EncodedKeyValue>, Error> {
         let read = |location: &PairLocation| {
             let pair = self.pair(location.revision())?;
@@ -91,15 +92,16 @@ impl Source<'_> {
         wanted.iter().map(|location| copied(location).map_or_else(|| read(location), Ok)).collect()
     }
 
-    /// Reads pairs as the encoded fields of a response. Their order is that of `locations`, which must have lengths.
+    /// Reads the pairs at `locations`, in that order, as the encoded protobuf fields of a response. Every location must
+    /// have a known length.
     pub fn fields(&self, locations: &[PairLocation]) -> Result<PairFields, Error> {
         let mut fields = PairFields::new(locations.iter().map(PairLocation::length));
         self.fill(locations, &mut fields)?;
         Ok(fields)
     }
 
-    /// Copies pairs into their gaps. They are read in the store's order. Each block is thus loaded once, even if the
-    /// keys were written in another order.
+    /// Copies pairs into the gaps reserved for them in `fields`. They are read in store order, so each block is loaded
+    /// once, even if the keys were not written in key order.
     pub fn fill(&self, locations: &[PairLocation], fields: &mut PairFields) -> Result<(), Error> {
         for (number, sorted) in self.in_store_order(locations).chunks(LOOKUP_BATCH).enumerate() {
             if self.options.yields && number > 0 {
@@ -142,20 +144,21 @@ impl Source<'_> {
                 left.cmp(right)
             });
         } else {
-            // This takes a few ms at most. Counting the steps of the sort would make a page of keys 10 %
-            // slower.
+            // A sort this small takes a few ms at most, so it does not yield. Counting its steps would make reading a
+            // page of keys 10 % slower.
             sorted.sort_unstable();
         }
         sorted
     }
 
-    /// Calls `found` for the pair of each change in `wanted`, in ascending order; see `Store::visit_ascending`.
+    /// Calls `found` once for each change in the ascending list `wanted`, with its pair or `None` if it is missing.
     pub fn visit_ascending(&self, wanted: &[FullRevision], found: &mut VisitPair<'_>) -> Result<(), Error> {
         // Unpublished changes are newer than all published ones.
         let published =
             self.pending.first().map_or(wanted.len(), |first| wanted.partition_point(|at| *at < first.at));
         let (published, pending) = wanted.split_at(published);
-        // The write buffer comes first. Changes that leave it in the meantime are in the store.
+        // Check the write buffer before the store. A change that leaves the buffer in between is then found in the
+        // store.
         let (split, newest) = self.view.backend.write_buffer.find_buffered(published);
         self.view.backend.store.visit_ascending(&published[..split], self.options.fills_cache, found)?;
         let pending = pending.iter().map(|at| self.pending_pair(*at));
@@ -163,8 +166,9 @@ impl Source<'_> {
         Ok(())
     }
 
-    /// The reason why a change that the view keeps is not in the store. Only a compaction after the view can have
-    /// removed it. A low revision alone explains nothing, because a key may not have changed for many compactions.
+    /// Returns the error for a change that the view keeps but the store lacks. This is corruption unless a compaction
+    /// newer than the view may have removed the change. A low revision alone does not explain it, because an unchanged
+    /// key survives any number of compactions.
     pub fn missing(&self, at: FullRevision) -> Error {
         let newest = self.shared.view.load().compacted;
         if newest > self.view.compacted && at.main < newest {
@@ -174,7 +178,8 @@ impl Source<'_> {
         }
     }
 
-    /// The revision that a request means. 0 and below mean the current one.
+    /// Resolves the revision of a request, where 0 or less means the current one. Fails for future and compacted
+    /// revisions.
     pub fn resolve(&self, revision: i64) -> Result<Revision, Error> {
         match revision {
             ..=0 => Ok(self.view.revision),
@@ -185,7 +190,7 @@ impl Source<'_> {
     }
 }
 
-/// The error for a pair whose length differs from that in the index.
+/// Returns the error for a stored pair whose length differs from the length in the index.
 fn length_mismatch(at: FullRevision) -> Error {
     let position = format!("the key-value pair at revision {}.{}", at.main, at.sub);
     storage::Error::Damaged {

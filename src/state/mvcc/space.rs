@@ -1,5 +1,5 @@
-//! Adds up the space that the children of a prefix take. It reads only the index, so writes keep no totals for it.
-//! The search for a part of a name walks the index in the same way.
+//! Computes the space used under each *child* of a key prefix, which is the prefix extended to the next separator. It
+//! reads only the index, so writes need not maintain totals. Searching key names scans the index in the same way.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -14,16 +14,17 @@ use crate::base::prefix::{self, KeySpan};
 use crate::base::yielding::YieldCounter;
 use crate::wire::usage::{Share, SpaceResponse};
 
-/// A longer name is cut in the answer.
+/// A prefix or key longer than this is truncated in the response.
 pub(crate) const MAX_NAME_BYTES: usize = 1 << 10;
-/// The index does not know the length of an old pair of this size or more.
+/// The size assumed for a superseded pair of unknown length. The index omits the length from this size up.
 const HUGE_PAIR_BYTES: usize = 16 << 20;
-/// An overview goes down this number of levels, as from all keys to `/registry/`.
+/// The number of levels that a space overview may descend, for example from the empty prefix through `/` to
+/// `/registry/`.
 const OVERVIEW_LEVELS: usize = 2;
 
 impl Snapshot {
-    /// The keys of the index that are both in `wanted` and in `spans`, and whether each exists now. The spans are sorted
-    /// and do not overlap.
+    /// Returns the keys in the index that are in both `wanted` and `spans`, each with whether it currently exists.
+    /// `spans` must be sorted and must not overlap.
     pub(crate) fn key_names<'a>(
         &'a self,
         wanted: &'a KeySpan,
@@ -35,7 +36,7 @@ impl Snapshot {
     fn entries<'a>(&'a self, wanted: &'a KeySpan, spans: &'a [KeySpan]) -> impl Iterator<Item = Entry<'a>> {
         spans.iter().flat_map(move |(from, to)| {
             let to = [to, &wanted.1].into_iter().flatten().min();
-            // The empty key is the mark of a raised revision, which no client sees.
+            // Skip the empty key, which is the marker of `--bump-revision` and invisible to clients.
             self.view
                 .tree
                 .range(from.max(&wanted.0), to.map(|to| &to[..]))
@@ -43,7 +44,8 @@ impl Snapshot {
         })
     }
 
-    /// The `limit` largest children of `prefix`. Only keys in `spans` count, which are sorted and do not overlap.
+    /// Returns the `limit` child prefixes of `prefix` that use the most space. Only keys in `spans` count. `spans` must
+    /// be sorted and must not overlap.
     pub(crate) fn space(&self, prefix: &[u8], spans: &[KeySpan], limit: usize) -> SpaceResponse {
         let wanted = prefix::span(prefix);
         let (mut largest, steps) = (Largest::new(limit), YieldCounter::new(true));
@@ -61,7 +63,8 @@ impl Snapshot {
         largest.finish(prefix)
     }
 
-    /// Like `space`, but a child that takes nine tenths is replaced by its own children.
+    /// Returns the largest child prefixes of `prefix`, but replaces a child that uses at least 90% of the space with
+    /// its own children.
     pub(crate) fn space_overview(&self, prefix: &[u8], spans: &[KeySpan], limit: usize) -> SpaceResponse {
         let (mut space, mut parent_bytes) = (self.space(prefix, spans, limit), prefix.len());
         for _ in 0..OVERVIEW_LEVELS {
@@ -86,7 +89,7 @@ impl Snapshot {
     }
 }
 
-/// The largest children so far, and the sum of the others.
+/// The largest child prefixes found so far, and the combined usage of all smaller ones.
 struct Largest<'a> {
     limit: usize,
     children: BTreeMap<(Reverse<i64>, &'a [u8]), Share>,
@@ -102,7 +105,7 @@ impl<'a> Largest<'a> {
     }
 
     fn add(&mut self, name: &'a [u8], share: Share) {
-        // A compaction has ended all versions, but has not reached these keys yet.
+        // Skip a child whose versions were all dropped by a compaction that has not pruned them from the index yet.
         if bytes(&share) == 0 {
             return;
         }

@@ -1,5 +1,5 @@
-//! The key space as a whole: it is read out as a snapshot, or replaced by a received one. Owns the pins that
-//! protect the changes in the store from compactions.
+//! Exports the whole key space for a snapshot, and replaces it with a received one. This module also defines *pins*,
+//! time-limited holds that keep compactions from removing a reader's changes from the store.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -16,7 +16,7 @@ use crate::base::ids::{FullRevision, Revision};
 use crate::base::yielding::YieldCounter;
 use crate::storage::{StoredChange, TableWrite};
 
-/// The pins of all readers. They need a lock, because `apply`, the readers and the store's thread use them.
+/// The compaction pins of all readers. They need a lock because `apply`, readers and the store thread all use them.
 #[derive(Default)]
 pub(super) struct Pins(Mutex<PinTable>);
 
@@ -27,7 +27,7 @@ struct PinTable {
 }
 
 impl Pins {
-    /// Protects the changes of a view that is compacted at `revision`.
+    /// Protects the changes of a view that is compacted at `revision` from later compactions, until `until`.
     pub fn pin(self: &Arc<Self>, revision: Revision, until: Instant) -> CompactionPin {
         let mut table = self.0.lock();
         let id = table.next;
@@ -36,14 +36,14 @@ impl Pins {
         CompactionPin { pins: self.clone(), id, until }
     }
 
-    /// Whether the removal for a compaction at `revision` would take changes that a reader needs. That is so
-    /// while there is a valid pin whose view is older than the compaction.
+    /// Checks whether a compaction at `revision` could remove changes that a reader needs. This is the case while an
+    /// unexpired pin belongs to a view from before that compaction.
     pub fn blocks_compaction(&self, revision: Revision, now: Instant) -> bool {
         self.0.lock().pins.values().any(|(compacted, until)| *compacted < revision && now < *until)
     }
 }
 
-/// Protects the changes of a snapshot in the store until it is dropped, or until its time is over.
+/// Keeps compactions from removing a snapshot's changes from the store, until the pin is dropped or expires.
 pub struct CompactionPin {
     pins: Arc<Pins>,
     id: u64,
@@ -51,12 +51,12 @@ pub struct CompactionPin {
 }
 
 impl CompactionPin {
-    /// Whether everything that was read before `now` was still protected.
+    /// Checks that the pin has not expired, so that everything read before `now` was protected.
     pub fn holds(&self, now: Instant) -> bool {
         now < self.until
     }
 
-    /// Extends the protection, unless its time is over.
+    /// Sets a new expiry time, unless the pin has already expired.
     pub fn renew(&mut self, until: Instant) {
         if self.holds(Instant::now())
             && let Some((_, old)) = self.pins.0.lock().pins.get_mut(&self.id)
@@ -72,14 +72,14 @@ impl Drop for CompactionPin {
     }
 }
 
-/// A part of the changes, and the start of the next part.
+/// A run of consecutive changes, and the revision at which the next run starts, if there is one.
 #[derive(Debug, Default)]
 pub struct ChangeSlice {
     pub changes: Vec<StoredChange>,
     pub next: Option<FullRevision>,
 }
 
-/// The rows of the meta table: the current revision, and the last scheduled and finished compactions.
+/// Returns the meta table rows for the current revision and the last scheduled and finished compactions.
 pub fn meta_rows(
     revision: Revision,
     scheduled: Option<Revision>,
@@ -91,24 +91,25 @@ pub fn meta_rows(
 }
 
 impl Snapshot {
-    /// Protects the changes of this snapshot in the store.
+    /// Keeps compactions from removing this snapshot's changes from the store until `until`.
     ///
     /// # Errors
     /// `Compacted` when a newer compaction was published. It may have removed some of the changes.
     pub(super) fn pin(&self, until: Instant) -> Result<CompactionPin, Error> {
         let pin = self.pin_unchecked(until);
-        // The pin exists before this check, so that all later compactions find it.
+        // Create the pin before this check. A compaction published after the check is then certain to see the pin.
         let is_newest = self.shared.view.load().compacted == self.view.compacted;
         if is_newest { Ok(pin) } else { Err(Error::Compacted) }
     }
 
-    /// The same for a caller that knows that nothing was removed: `apply`, or the holder of another pin.
+    /// Pins this snapshot's changes without checking for a newer compaction. The caller must know that nothing was
+    /// removed, because it is `apply` or holds another pin.
     pub(super) fn pin_unchecked(&self, until: Instant) -> CompactionPin {
         self.view.backend.pins.pin(self.view.compacted, until)
     }
 
-    /// The meta row with the hashes of compactions. Reads a small store if one of them is incomplete, and leaves
-    /// that one out in a large store.
+    /// Returns the meta row with the compaction hashes. An incomplete hash is completed by reading the store if the
+    /// store is small, and omitted otherwise.
     ///
     /// # Errors
     /// A storage error.
@@ -119,14 +120,14 @@ impl Snapshot {
         self.shared.hashes.row(self.view.compacted)
     }
 
-    /// The rows of the meta table for this snapshot, as if the removal for its compaction were finished.
+    /// Returns the meta table rows for this snapshot, as if its compaction had finished.
     pub fn meta_rows(&self) -> Vec<TableWrite> {
         let compacted = Some(self.view.compacted).filter(|compacted| *compacted >= Revision(0));
         meta_rows(self.view.revision, compacted, compacted)
     }
 
-    /// The changes from `from` on, without those that the compaction dropped. Stops after about `bytes` of
-    /// pairs. The progress of the removal in the store makes no difference.
+    /// Returns the changes starting at `from`, omitting those that the compaction dropped, whether or not the store has
+    /// removed them yet. Stops after reading about `bytes` of pairs.
     ///
     /// # Errors
     /// A storage error.
@@ -134,7 +135,8 @@ impl Snapshot {
         self.slice_where(from, bytes, |stored| self.keeps(stored))
     }
 
-    /// Like `slice`, with only the newest change of each key that exists. All slices together have `live_keys`.
+    /// Reads about `bytes` of changes starting at `from`, and returns those that are the newest version of an existing
+    /// key. All slices together contain `live_keys` changes.
     pub(crate) fn live_slice(&self, from: FullRevision, bytes: usize) -> Result<ChangeSlice, Error> {
         self.slice_where(from, bytes, |stored| {
             let newest = self.view.tree.get(&decode(stored)?.key).map(|history| history.newest.modified());
@@ -168,7 +170,8 @@ impl Snapshot {
         Ok(stored.at.main > self.view.compacted || self.view.keeps(stored.at, &decode(stored)?.key))
     }
 
-    /// The number of changes in the index. All slices together have as many.
+    /// Counts the changes in the index that the compaction kept. This is the total that `slice` must return over the
+    /// whole snapshot.
     pub fn count_changes(&self) -> u64 {
         let compacted = self.view.compacted;
         let (mut count, steps) = (0, YieldCounter::new(true));
@@ -182,7 +185,8 @@ impl Snapshot {
         count
     }
 
-    /// The changes in store and write buffer from `from` on.
+    /// Returns about `bytes` of changes starting at `from`, from the store and the write buffer, including dropped
+    /// ones.
     fn stored_slice(&self, from: FullRevision, bytes: usize) -> Result<ChangeSlice, Error> {
         let end = FullRevision::start_of(Revision(self.view.revision.0 + 1));
         let mut collector = SliceCollector { changes: Vec::new(), remaining_bytes: bytes };
@@ -192,7 +196,7 @@ impl Snapshot {
     }
 }
 
-/// Collects changes until they have enough bytes.
+/// Collects changes until their size reaches a limit.
 struct SliceCollector {
     changes: Vec<StoredChange>,
     remaining_bytes: usize,
@@ -205,18 +209,18 @@ impl SliceCollector {
         if self.remaining_bytes == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     }
 
-    /// The revision after the last change.
+    /// Returns the revision that follows the last collected change.
     fn next(&self) -> FullRevision {
         self.changes.last().map(|last| last.at.successor()).unwrap_or_default()
     }
 }
 
 impl Keyspace {
-    /// A snapshot of everything so far, with a pin on it. A newer compaction can only be published after this
-    /// call.
+    /// Returns a snapshot of the current state, and a pin that protects it from compaction. No check is needed, because
+    /// only the caller can publish a newer compaction.
     ///
     /// # Panics
-    /// In the middle of a batch.
+    /// If there are unpublished changes.
     pub fn pinned_snapshot(&self, until: Instant) -> (Snapshot, CompactionPin) {
         self.assert_no_open_batch();
         let snapshot = self.reader().snapshot();
@@ -224,11 +228,11 @@ impl Keyspace {
         (snapshot, pin)
     }
 
-    /// Replaces this key space by another, for all readers at once. Open snapshots keep their state, and
-    /// continue to read the old store.
+    /// Replaces this key space with `other`, for all readers at once. Open snapshots keep their state, and continue to
+    /// read the old store.
     ///
     /// # Panics
-    /// In the middle of a batch, or when the other key space is older.
+    /// If there are unpublished changes, or if `other` is older.
     pub fn replace(&mut self, other: Self) {
         self.assert_no_open_batch();
         let (old, new) = (&self.view, &other.view);

@@ -1,9 +1,9 @@
-//! A persistent, order-statistic B-tree from keys to their versions. Owns the order of keys. For each subtree,
-//! it knows how many keys exist, their bytes, and when one was last created or deleted. A clone costs one reference
-//! count, and is a snapshot that later writes never change. They copy the nodes on their path, if these are shared.
+//! The index: a copy-on-write, order-statistic B-tree from keys to their versions. For each subtree, it records the
+//! number and size of the existing keys, and when a key was last created or deleted. A clone costs one reference count
+//! and is unaffected by later writes, which copy any shared nodes on their path.
 //!
-//! A node has its keys in one byte string, and the versions in one array. Copying a node thus copies two blocks
-//! of memory. A key takes its own bytes and about 40 more.
+//! A node stores its keys in one byte string and its versions in one array, so copying a node copies two blocks of
+//! memory. A key costs its own length plus about 40 bytes.
 
 mod builder;
 mod count;
@@ -18,9 +18,9 @@ use super::history::{History, Version};
 use super::keys::{Keys, prefetch};
 use crate::base::ids::Revision;
 
-/// The most keys in a leaf, and the most children of an inner node. A put copies one of each, and every node
-/// costs some memory. With 48 keys in a leaf, a put takes 3 % more CPU time. With 24, a store of 1 M keys takes
-/// 5 MiB more.
+/// The maximum number of keys in a leaf, and of children in an inner node. A put copies the nodes on its path, but each
+/// node has a memory overhead. Compared with 24 keys per leaf, 48 make a put take 3 % more CPU time, and save 5 MiB per
+/// million keys.
 const LEAF_KEYS: usize = 24;
 const INNER_CHILDREN: usize = 32;
 /// A node below a quarter of its maximum size is merged with a neighbour.
@@ -40,24 +40,24 @@ enum Node {
 
 #[derive(Clone, Default)]
 struct Inner {
-    /// A lower bound of the keys of each child. The first one is never read.
+    /// A lower bound for the keys of each child. Searches ignore the first child's bound.
     lower_bounds: Keys,
     stats: Vec<SubtreeStats>,
     children: Vec<Arc<Node>>,
 }
 
-/// Statistics about the keys below a node, for counts.
+/// Statistics about the keys in a subtree, so that counting need not visit them.
 #[derive(Clone, Copy, Default)]
 struct SubtreeStats {
     /// The number of keys whose newest version is not a deletion.
     live: u64,
-    /// The bytes of their newest pairs.
+    /// The total size of the newest pairs of the existing keys.
     live_bytes: u64,
-    /// No key was created or deleted after this revision.
+    /// No key in the subtree was created or deleted after this revision.
     stable_since: Revision,
 }
 
-/// The effect of a put below a node.
+/// The effect of adding a version to a subtree.
 struct Pushed {
     version: Version,
     /// The change in the number of live keys, and in their bytes.
@@ -66,14 +66,14 @@ struct Pushed {
     split: Option<Split>,
 }
 
-/// The right half of a node that was too large.
+/// The new right half of a node that was split, with the lower bound of its keys.
 struct Split {
     low: Vec<u8>,
     node: Arc<Node>,
 }
 
 impl Tree {
-    /// The versions of `key`.
+    /// Returns the versions of `key`.
     pub fn get(&self, key: &[u8]) -> Option<History<'_>> {
         self.entry(key).map(|entry| entry.history())
     }
@@ -89,7 +89,7 @@ impl Tree {
         }
     }
 
-    /// Adds a version of `key` and returns it. `next` makes it from the newest version, if there is one.
+    /// Adds a version of `key` and returns it. `next` builds it from the key's newest version, if there is one.
     pub fn push(&mut self, key: &[u8], next: impl FnOnce(Option<Version>) -> Version) -> Version {
         let root = self.root.get_or_insert_with(|| Arc::new(Node::Leaf(Leaf::default())));
         let Pushed { version, split, .. } = push_into(root, key, next);
@@ -103,8 +103,8 @@ impl Tree {
         version
     }
 
-    /// Applies a compaction at `revision` to the leaf that holds `from`. Returns the start of the next leaf that
-    /// may need it, or `None` after the last.
+    /// Applies a compaction at `revision` to the leaf that holds `from`. Returns the start key of the next leaf that
+    /// may need compacting, or `None` at the end.
     pub fn compact_leaf(&mut self, from: &[u8], revision: Revision) -> Option<Vec<u8>> {
         let mut root = self.root.take()?;
         let mut next = None;
@@ -118,7 +118,7 @@ impl Tree {
         next
     }
 
-    /// All keys from `from` up to `to`, in order and with their versions. Without `to`, the range has no end.
+    /// Iterates over the keys in `from..to` with their versions, in order. Without `to`, the range has no end.
     pub fn range<'a>(&'a self, from: &[u8], to: Option<&'a [u8]>) -> Range<'a> {
         let mut range = Range { path: Vec::new(), in_range: None, leaf: None, to };
         if let Some(root) = self.root.as_deref() {
@@ -128,7 +128,7 @@ impl Tree {
     }
 }
 
-/// A key with its versions. Reading the versions alone does not load the memory of the key.
+/// A key in the index with its versions. Reading only the versions does not touch the key's memory.
 #[derive(Clone, Copy)]
 pub struct Entry<'a> {
     leaf: &'a Leaf,
@@ -157,7 +157,7 @@ pub struct Range<'a> {
 }
 
 impl<'a> Range<'a> {
-    /// Like `next`, but passes the leaves that have no old version and no deletion.
+    /// Returns the next key, skipping leaves that have no old versions and no tombstones.
     pub(super) fn next_with_history(&mut self) -> Option<Entry<'a>> {
         while self.leaf.as_ref().is_some_and(|(leaf, slots)| slots.is_empty() || !leaf.has_history()) {
             self.leaf = None;
@@ -206,7 +206,7 @@ impl<'a> Range<'a> {
         }
     }
 
-    /// Continues with a leaf. Its keys are compared with `to` only when they may reach it.
+    /// Moves the iterator to slot `first` of `leaf`. The leaf's keys are compared with `to` only if they may reach it.
     fn enter(&mut self, leaf: &'a Leaf, first: usize) {
         let mut end = leaf.newest.len();
         if let Some(to) = self.to
@@ -214,22 +214,21 @@ impl<'a> Range<'a> {
             && end > first
             && leaf.keys.get(end - 1) >= to
         {
-            // This is the last leaf.
+            // The range ends within this leaf.
             end = leaf.keys.find_from(first, to).unwrap_or_else(|slot| slot);
             self.path.clear();
         }
         self.leaf = Some((leaf, first..end));
     }
 
-    /// Whether all keys of the current child are known to be below `to`.
+    /// Checks whether all keys of the current child are known to be below `to`.
     fn is_in_range(&mut self, to: &[u8]) -> bool {
         let Some((inner, next)) = self.path.last() else { return false };
         *next <= *self.in_range.get_or_insert_with(|| inner.child_of(to))
     }
 
-    /// Counts the keys that the iterator visits until it has found `live` existing ones. With `at`, they must
-    /// exist at that older revision. If some keys of a leaf do not exist, the whole leaf counts. Stops at about
-    /// `at_most` keys.
+    /// Counts the keys that the iterator must visit to find `live` keys that exist, either now or at revision `at`. If
+    /// some keys of a leaf do not exist, the whole leaf counts. Stops at about `at_most` keys.
     pub fn count_visited(mut self, live: usize, at: Option<Revision>, at_most: usize) -> usize {
         let (mut visited, mut found) = (0, 0);
         while found < live
@@ -279,7 +278,8 @@ impl Node {
         }
     }
 
-    /// Loads the memory that a reader needs into the processor's cache. Writers copy the node anyway.
+    /// Loads the parts of the node that a reader needs into the CPU cache. Writers skip this, since they copy the node
+    /// anyway.
     fn prefetch(&self) {
         match self {
             Self::Leaf(leaf) => {
@@ -307,7 +307,7 @@ impl Node {
         }
     }
 
-    /// Whether `right` can be appended to `self` without making a node that is too large.
+    /// Checks whether `right` can be appended to `self` without exceeding the maximum node size.
     fn can_merge(&self, right: &Self) -> bool {
         match (self, right) {
             (Self::Leaf(left), Self::Leaf(right)) => left.newest.len() + right.newest.len() <= LEAF_KEYS,
@@ -327,7 +327,8 @@ impl Inner {
         }
     }
 
-    /// Like `child_of`, for writes. New keys often belong after all others.
+    /// Returns the child that `key` belongs in, for a write. Tries the last child first, because new keys often sort
+    /// last.
     fn child_for(&self, key: &[u8]) -> usize {
         let last = self.children.len() - 1;
         if last > 0 && self.lower_bounds.get(last) <= key { last } else { self.child_of(key) }
@@ -378,7 +379,8 @@ impl Inner {
     }
 }
 
-/// See `Tree::push`.
+/// Adds a version of `key`, built by `next` from the newest one, to the subtree at `node`. Copies shared nodes on the
+/// path.
 fn push_into(node: &mut Arc<Node>, key: &[u8], next: impl FnOnce(Option<Version>) -> Version) -> Pushed {
     match Arc::make_mut(node) {
         Node::Leaf(leaf) => {
@@ -419,8 +421,8 @@ fn push_into(node: &mut Arc<Node>, key: &[u8], next: impl FnOnce(Option<Version>
     }
 }
 
-/// Splits a leaf that is too large. Keys often arrive in ascending order, or nearly so from many clients. The
-/// split is then at the insertion near the end, so that the left leaf stays full.
+/// Splits a leaf if it is too large. Keys often arrive in ascending order, or nearly so from many clients. After an
+/// insertion near the end, the leaf is therefore split at that position, so that the left leaf stays full.
 fn split_leaf(leaf: &mut Leaf, inserted: usize) -> Option<Split> {
     let length = leaf.newest.len();
     if length <= LEAF_KEYS {
@@ -439,7 +441,7 @@ fn split_inner(inner: &mut Inner) -> Option<Split> {
     Some(Split { low: right.lower_bounds.get(0).to_vec(), node: Arc::new(Node::Inner(right)) })
 }
 
-/// Compacts one leaf. Nodes without changes are not copied.
+/// Compacts the leaf that holds `from`, and returns whether it changed. Unchanged nodes are not copied.
 fn compact_subtree(
     node: &mut Arc<Node>,
     from: &[u8],
@@ -459,7 +461,7 @@ fn compact_subtree(
         }
         Node::Inner(inner) => {
             let at = inner.child_of(from);
-            // Most leaves of a large store have no history.
+            // Skip leaves without old versions or tombstones, which are the majority in a large store.
             let is_clean =
                 |child: &usize| matches!(&*inner.children[*child], Node::Leaf(leaf) if !leaf.has_history());
             if let Some(following) = (at + 1..inner.children.len()).find(|child| !is_clean(child)) {

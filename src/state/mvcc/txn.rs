@@ -1,13 +1,13 @@
-//! The reads of a transaction: the path through its compares, and the ranges on that path. Read-only
-//! transactions and those that are being applied share this code.
+//! The read side of a transaction: choosing its branches from the compares, and checking the ranges in them. Read-only
+//! transactions and those that `apply` executes share this code.
 
 use super::compare::CompareEvaluator;
 use super::{Error, RangeResult, Readable};
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::request_op::Request;
 
-/// The chosen branch, with the branches of its nested transactions. All are chosen on the state before the
-/// transaction.
+/// The branch that a transaction takes, with the branches of its nested transactions. All compares are evaluated
+/// against the state before the transaction.
 pub struct TxnPath<'a> {
     pub succeeded: bool,
     pub operations: Vec<(&'a pb::RequestOp, Option<TxnPath<'a>>)>,
@@ -38,7 +38,7 @@ impl<'a> TxnPath<'a> {
         Ok(Self { succeeded, operations })
     }
 
-    /// Checks that the state before the transaction can answer all ranges on the path.
+    /// Checks that every range in the chosen branches requests a revision that is available before the transaction.
     ///
     /// # Errors
     /// `FutureRevision`, `Compacted`.
@@ -61,7 +61,7 @@ impl<'a> TxnPath<'a> {
     }
 }
 
-/// The whole response to a range inside a transaction.
+/// Returns the response to a range inside a transaction, with all of its pairs loaded.
 ///
 /// # Errors
 /// `FutureRevision`, `Compacted`, a storage error.
@@ -69,7 +69,7 @@ pub fn range_response(state: &impl Readable, request: &pb::RangeRequest) -> Resu
     state.range(request).map(response_of)
 }
 
-/// As in etcd, the header has only the revision.
+/// Converts a result into the response to a range inside a transaction. As in etcd, its header has only the revision.
 pub(super) fn response_of(RangeResult { revision, count, more, pairs }: RangeResult) -> pb::RangeResponse {
     let header = Some(pb::ResponseHeader { revision: revision.0, ..pb::ResponseHeader::default() });
     pb::RangeResponse { header, kvs: pairs, more, count }

@@ -1,5 +1,5 @@
-//! The ranges of a transaction that writes. `apply` reads only small ones, because all writes wait for it. For a larger
-//! range it keeps the index as it was at that operation. The caller's thread reads the pairs later.
+//! Defers the large ranges of a write transaction. `apply` reads only small ranges, because all writes wait for it. For
+//! a larger range, it saves the index as of that operation, and the caller's thread reads the pairs later.
 
 use std::fmt;
 use std::sync::Arc;
@@ -16,33 +16,35 @@ use crate::wire::etcdserverpb::range_request::SortTarget;
 use crate::wire::etcdserverpb::response_op::Response;
 use crate::wire::etcdserverpb::{RangeRequest, RangeResponse, TxnResponse};
 
-/// The most keys and bytes that `apply` reads for all ranges of a transaction.
+/// The maximum number of keys and bytes that `apply` reads for all ranges of one transaction.
 const MAX_READ_KEYS: u64 = 256;
 const MAX_READ_BYTES: usize = 256 << 10;
-/// The longest time for which compactions wait until the caller begins to read.
+/// How long the pairs of deferred ranges are protected from compaction before the caller starts reading them.
 const PIN_TIME: Duration = Duration::from_secs(600);
 
-/// The ranges of one transaction, in the order of its response.
+/// Tracks the ranges of one write transaction in response order, and holds those that `apply` left for the caller to
+/// read.
 #[derive(Clone, Default)]
 pub struct UnreadRanges {
-    /// The unread ones, each with its number among all ranges.
+    /// The deferred ranges, each with its position among all ranges of the transaction.
     unread: Vec<(usize, Snapshot, RangeRequest)>,
     range_count: usize,
-    /// The size of the ranges so far. Once one is too large, all later ones stay unread.
+    /// The combined size of the ranges so far. Once it exceeds a limit, all later ranges are deferred.
     read_keys: u64,
     read_bytes: usize,
-    /// Ranges with `keys_only` have the leases of their keys.
+    /// Whether `keys_only` ranges return the lease of each key.
     includes_leases: bool,
     pin: Option<Arc<CompactionPin>>,
 }
 
 impl UnreadRanges {
-    /// From now on, ranges with `keys_only` have the leases of their keys.
+    /// Makes subsequent `keys_only` ranges return the lease of each key.
     pub(crate) fn include_leases(&mut self) {
         self.includes_leases = true;
     }
 
-    /// Returns the response to a small range. For another one it returns an empty response, which `answer` replaces.
+    /// Returns the response to a small range. A large range is deferred and gets an empty placeholder, which is
+    /// replaced when the transaction's response is encoded.
     pub(crate) fn add(
         &mut self,
         write: &TxnWrite<'_>,
@@ -51,14 +53,15 @@ impl UnreadRanges {
         let number = self.range_count;
         self.range_count += 1;
         let source = write.source_for_range();
-        // The leases are read with the values, which may be large.
+        // Always defer a range that needs leases, because they are stored with the values, which may be large.
         if !(request.keys_only && self.includes_leases)
             && let Some(result) = self.read_if_small(&source, request)?
         {
             return Ok(response_of(result));
         }
         let snapshot = write.snapshot();
-        // The clock only limits how long this member keeps compacted pairs. The state does not depend on it.
+        // Reading the clock does not make `apply` nondeterministic. It only limits how long this member retains
+        // compacted pairs.
         self.pin.get_or_insert_with(|| Arc::new(snapshot.pin_unchecked(Instant::now() + PIN_TIME)));
         self.unread.push((number, snapshot, request.clone()));
         Ok(RangeResponse::default())
@@ -91,7 +94,7 @@ impl UnreadRanges {
         self.unread.is_empty()
     }
 
-    /// Completes and encodes the response of the transaction. Its changes must be published.
+    /// Reads the deferred ranges into `response` and encodes it. The transaction's changes must already be published.
     ///
     /// # Errors
     /// `TooLong`, a storage error.
@@ -123,7 +126,7 @@ impl UnreadRanges {
             }
         }
         match self.unread.first() {
-            // All snapshots read the same store, and `self.pin` has kept their pairs in it.
+            // Any of the snapshots will do: all read the same store, and `self.pin` has kept their pairs in it.
             Some((_, snapshot, _)) => {
                 gaps.encode(response, snapshot, may_load, |until| Ok(snapshot.pin_unchecked(until)))
             }
@@ -132,7 +135,7 @@ impl UnreadRanges {
     }
 }
 
-/// The responses to all ranges, in order, with those of nested transactions.
+/// Returns the responses to all ranges in order, including those of nested transactions.
 fn ranges_of(txn: &mut TxnResponse) -> Vec<&mut RangeResponse> {
     let ranges = txn.responses.iter_mut().flat_map(|operation| match &mut operation.response {
         Some(Response::ResponseRange(range)) => vec![range],
@@ -148,7 +151,8 @@ impl fmt::Debug for UnreadRanges {
     }
 }
 
-/// Only copies are equal, because indexes are too large to compare.
+/// Treats values as equal only if they are clones or both have no deferred ranges, because indexes are too large to
+/// compare.
 impl PartialEq for UnreadRanges {
     fn eq(&self, other: &Self) -> bool {
         self.pin.as_ref().map(Arc::as_ptr) == other.pin.as_ref().map(Arc::as_ptr)

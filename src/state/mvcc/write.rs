@@ -1,5 +1,5 @@
-//! Writes to the key space: one `TxnWrite` per command, and one publication per batch. Owns the next revision.
-//! Only `apply` calls this, in log order.
+//! Writes to the key space, and assigns revisions. Each command uses one `TxnWrite`, and each batch of commands is
+//! published to readers at once. Only `apply` writes, in raft log order.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -18,7 +18,8 @@ use crate::storage::{StoredChange, Table, TableWrite};
 use crate::wire::etcdserverpb::RangeRequest;
 use crate::wire::{EncodedKeyValue, KeyValue};
 
-/// Rows of the meta table.
+/// The keys of the meta table rows that hold the current revision, and the revisions of the last scheduled and last
+/// finished compactions.
 pub(super) const REVISION: &[u8] = b"revision";
 pub(super) const COMPACT_SCHEDULED: &[u8] = b"compact-scheduled";
 pub(super) const COMPACT_FINISHED: &[u8] = b"compact-finished";
@@ -27,7 +28,7 @@ pub(super) const COMPACT_FINISHED: &[u8] = b"compact-finished";
 pub struct Keyspace {
     pub(super) view: View,
     pub(super) shared: Arc<SharedOwner>,
-    /// Changes since the last publication.
+    /// The changes since the last publication, in the store's format.
     pub(super) pending: Vec<StoredChange>,
     pub(super) changes: Vec<Change>,
     pub(super) tables: Vec<TableWrite>,
@@ -35,32 +36,32 @@ pub struct Keyspace {
     pub(super) hashes: Vec<IncompleteHash>,
     /// The key from which the index must still be pruned for the newest compaction.
     pub(super) prune_from: Option<Vec<u8>>,
-    /// Since the last publication.
+    /// The operation counts since the last publication.
     pub(super) operations: Operations,
 }
 
-/// The operations that commands requested, counted as in etcd.
+/// Counts of the operations that commands requested, defined as in etcd's metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Operations {
-    /// Ranges, compares, and requests for previous pairs.
+    /// Ranges, compares, and reads of a key's previous pair.
     pub ranges: u64,
     pub puts: u64,
     /// Bytes of the keys and values put.
     pub put_bytes: u64,
-    /// Requests to delete, regardless of the number of deleted keys.
+    /// Delete requests, each counted once regardless of how many keys it deleted.
     pub deletes: u64,
-    /// Commands that requested more than one of these operations.
+    /// Commands that requested more than one range, put or delete.
     pub txns: u64,
 }
 
-/// The changes of a batch of commands.
+/// The changes made by one published batch of commands.
 #[derive(Debug, Default)]
 pub struct Publication {
     pub revision: Revision,
-    /// For the store.
+    /// The changes to write to the store.
     pub stored: Vec<StoredChange>,
     pub tables: Vec<TableWrite>,
-    /// For watchers.
+    /// The changes to send to watchers.
     pub changes: Vec<Change>,
     pub operations: Operations,
 }
@@ -87,17 +88,18 @@ impl Keyspace {
         Source { view: &self.view, pending: &self.pending, shared: &self.shared, options }
     }
 
-    /// Begins a command that may change data.
+    /// Starts a command that may change data.
     pub fn write(&mut self) -> TxnWrite<'_> {
         let main = Revision(self.view.revision.0 + 1);
         TxnWrite { keyspace: self, main, next_sub: 0, requested: Operations::default(), ranges: Cell::new(0) }
     }
 
-    /// Publishes everything since the last call to all readers at once.
+    /// Publishes all changes since the last call to all readers at once.
     pub fn publish(&mut self) -> Publication {
-        // The pairs come first, because a reader of the new view may ask for them at once.
+        // Buffer the pairs before publishing the view, because a reader of the new view may request them immediately.
         self.view.backend.write_buffer.append(&self.pending);
-        // Whoever sees the compaction may ask for its hash, or begin to remove the changes that the hash needs.
+        // Register the hashes before publishing the view. Once a compaction is visible, a reader may request its hash,
+        // and the store thread may start removing changes that the hash needs.
         self.hashes.drain(..).for_each(|hash| self.shared.hashes.add(hash));
         self.shared.view.store(Arc::new(self.view.clone()));
         let mut tables = std::mem::take(&mut self.tables);
@@ -119,14 +121,15 @@ pub struct TxnWrite<'a> {
     keyspace: &'a mut Keyspace,
     main: Revision,
     next_sub: u32,
-    /// The operations of this command so far. Ranges have their own counter, because reads have no `&mut self`.
+    /// The operations that this command has requested so far. Ranges are counted separately in `ranges`, because reads
+    /// take only `&self`.
     requested: Operations,
     ranges: Cell<u64>,
 }
 
 impl TxnWrite<'_> {
-    /// Counts the operations so far as a separate command. The reads that choose the branch of a transaction
-    /// count like this in etcd.
+    /// Counts the operations so far as a separate command in the metrics. etcd counts the reads that choose a
+    /// transaction's branch this way.
     pub fn count_as_command(&mut self) {
         let Operations { puts, put_bytes, deletes, .. } = std::mem::take(&mut self.requested);
         let ranges = self.ranges.take();
@@ -138,13 +141,14 @@ impl TxnWrite<'_> {
         total.txns += u64::from(ranges + puts + deletes > 1);
     }
 
-    /// The source for a read that counts as one range.
+    /// Returns the source for a read, and counts that read as one range in the metrics.
     pub(super) fn source_for_range(&self) -> Source<'_> {
         self.count_range();
         self.keyspace.source()
     }
 
-    /// The state so far. The pairs of unpublished changes cannot be read from it before their publication.
+    /// Returns a snapshot that includes this command's changes so far. Their pairs cannot be read through it until they
+    /// are published.
     pub(super) fn snapshot(&self) -> Snapshot {
         self.keyspace.shared.snapshot(Arc::new(self.keyspace.view.clone()))
     }
@@ -153,7 +157,7 @@ impl TxnWrite<'_> {
         self.ranges.set(self.ranges.get() + 1);
     }
 
-    /// The revision that reads of this command see, and that its response carries.
+    /// Returns the revision that this command's reads see and its response reports.
     pub fn revision(&self) -> Revision {
         self.keyspace.view.revision
     }
@@ -168,7 +172,7 @@ impl TxnWrite<'_> {
         self.source_for_range().range(request)
     }
 
-    /// The newest pair of `key`, if it exists.
+    /// Returns the newest pair of `key`, if the key exists.
     ///
     /// # Errors
     /// A storage error.
@@ -180,8 +184,8 @@ impl TxnWrite<'_> {
         Ok(Some(EncodedKeyValue::from_encoded(self.keyspace.source().pair(version.modified())?)))
     }
 
-    /// Every existing key of the range, decoded and in order. Without `values`, only the fields that the index
-    /// knows are set. These do not include value and lease.
+    /// Returns every existing key in the range, decoded and in order. Unless `values` is set, the value and lease are
+    /// omitted, because the index does not have them.
     ///
     /// # Errors
     /// A storage error.
@@ -258,7 +262,7 @@ impl TxnWrite<'_> {
         self.keyspace.changes.push(Change { at, kind: ChangeKind::Delete, key, pair, created: false });
     }
 
-    /// The first change advances the revision. Each change gets the next sub-revision.
+    /// Allocates the next sub-revision for a change. The command's first change also advances the main revision.
     fn next_change(&mut self) -> FullRevision {
         self.keyspace.view.revision = self.main;
         let at = FullRevision { main: self.main, sub: self.next_sub };

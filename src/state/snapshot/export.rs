@@ -1,4 +1,5 @@
-//! Sending a snapshot. Its pieces are read while writes continue. Only a few pieces are in memory at once.
+//! Produces a snapshot for sending. It is read in chunks while writes continue, and only a few chunks are in memory at
+//! once.
 
 use std::time::Instant;
 
@@ -11,13 +12,14 @@ use crate::state::members::Membership;
 use crate::state::mvcc::{ChangeSlice, CompactionPin, Snapshot};
 use crate::storage::{Table, TableWrite};
 
-/// Bytes of pairs in one read of the store.
+/// The approximate number of bytes of pairs to read from the store at a time.
 const SLICE_BYTES: usize = 256 << 10;
-/// A piece is sent after this many reads, even an empty one. Gigabytes of compacted changes may follow each other, and
-/// the receiver would give up during the silence.
+/// A chunk is sent after this many store reads, even if it is empty. The sender may have to skip gigabytes of compacted
+/// changes, and the receiver would time out if nothing arrived.
 const MAX_READS_PER_CHUNK: usize = 64;
 
-/// The state after one log entry. Compactions keep its data until it is dropped or its pin expires.
+/// The replicated state after one log entry. Its data is protected from compaction until this value is dropped or its
+/// pin expires.
 pub struct SnapshotSource {
     pub(super) position: LogPosition,
     pub(super) snapshot: Snapshot,
@@ -36,8 +38,8 @@ impl std::fmt::Debug for SnapshotSource {
 }
 
 impl SnapshotSource {
-    /// `rows` has the rows of all tables, except those of the key space and the members. Each row has a value, as of
-    /// `position`.
+    /// Captures the state at `position`. `rows` must hold the rows of all tables except the meta and member tables,
+    /// each with its value at `position`.
     pub fn new(
         position: LogPosition,
         (snapshot, pin): (Snapshot, CompactionPin),
@@ -57,7 +59,7 @@ impl SnapshotSource {
         self.rows.sort_unstable_by(|left, right| (left.table, &left.key).cmp(&(right.table, &right.key)));
     }
 
-    /// The members of the cluster after that entry.
+    /// Returns the cluster's members as of the snapshot's last entry.
     pub fn members(&self) -> &Membership {
         &self.members
     }
@@ -66,17 +68,18 @@ impl SnapshotSource {
         self.position
     }
 
-    /// The current revision, and that of the last compaction.
+    /// Returns the current revision and the compacted revision.
     pub fn revisions(&self) -> (Revision, Revision) {
         (self.snapshot.revision(), self.snapshot.compacted())
     }
 
-    /// The rows of a table, in order.
+    /// Returns the rows of a table in key order.
     pub fn table(&self, table: Table) -> impl Iterator<Item = (&Bytes, &Bytes)> {
         self.rows.iter().filter(move |row| row.table == table).map(|row| (&row.key, &row.value))
     }
 
-    /// The next changes from `from` on, in order. Reads the store, so it needs a thread that may block.
+    /// Returns the next changes starting at `from`, in order. Reads the store, so it must run on a thread that may
+    /// block.
     ///
     /// # Errors
     /// `Expired`; I/O errors.
@@ -84,7 +87,8 @@ impl SnapshotSource {
         self.unless_expired(self.snapshot.slice(from, SLICE_BYTES)?)
     }
 
-    /// Like `changes`, with only the newest change of each key that exists. There are `live_keys` of these.
+    /// Returns the next changes starting at `from` that are the newest version of an existing key. The whole snapshot
+    /// has `live_keys` of them.
     pub(crate) fn live_changes(&self, from: FullRevision) -> Result<ChangeSlice, Error> {
         self.unless_expired(self.snapshot.live_slice(from, SLICE_BYTES)?)
     }
@@ -93,18 +97,20 @@ impl SnapshotSource {
         self.snapshot.live_keys()
     }
 
-    /// Moves the time at which the pin expires, unless it has expired.
+    /// Protects the snapshot's data from compaction until `until`, unless the protection has already expired.
     pub(crate) fn renew_pin(&mut self, until: Instant) {
         self.pin.renew(until);
     }
 
-    /// Called after the read. The data is complete if the pin still holds, or if no newer compaction exists.
+    /// Returns `slice`, or `Expired` if a compaction may have removed changes while it was read. Call it after the
+    /// read. The slice is complete if the pin still holds or no newer compaction exists.
     fn unless_expired(&self, slice: ChangeSlice) -> Result<ChangeSlice, Error> {
         let is_complete = self.pin.holds(Instant::now()) || self.snapshot.has_newest_compaction();
         if is_complete { Ok(slice) } else { Err(Error::Expired) }
     }
 
-    /// The whole snapshot in pieces. Reads the store, so it needs a thread that may block.
+    /// Returns an iterator over the encoded chunks of the snapshot. It reads the store, so it must run on a thread that
+    /// may block.
     pub fn pieces(self) -> Pieces {
         Pieces { source: self, section: Section::Header, encoder: Encoder::default(), rows: 0, changes: 0 }
     }
@@ -115,22 +121,22 @@ impl SnapshotSource {
     }
 }
 
-/// The next part of the snapshot.
+/// The section of the snapshot to encode next.
 enum Section {
     Header,
-    /// The number of the next row.
+    /// The table rows, with the position of the next one.
     Rows(usize),
     Changes(FullRevision),
     Trailer,
     Done,
 }
 
-/// The pieces of a snapshot. The iterator ends after the last piece, or after an error.
+/// An iterator over the chunks of a snapshot. It ends after the last chunk or the first error.
 pub struct Pieces {
     source: SnapshotSource,
     section: Section,
     encoder: Encoder,
-    /// Numbers of the rows and changes that the encoder has.
+    /// The numbers of rows and changes encoded so far.
     rows: u64,
     changes: u64,
 }
@@ -141,7 +147,8 @@ impl Pieces {
         self.section = match self.section {
             Section::Header => {
                 self.encoder.push(&Record::Header(self.source.header()))?;
-                // Read here, because `apply` must not wait for an incomplete hash.
+                // Fetch the compaction hashes here, not when the snapshot is captured. Completing one reads the store,
+                // which must not block `apply`.
                 let hashes = self.source.snapshot.hashes_row()?;
                 self.source.add_rows(hashes);
                 Section::Rows(0)

@@ -1,9 +1,9 @@
-//! The format of a snapshot. Records continue across pieces. Each piece has its number and a checksum. The last
-//! record has a checksum of all records. Numbers are little endian. Decoding never allocates memory by a received
-//! length.
+//! The wire format of a snapshot: a sequence of records, split into chunks. A record may span chunks. Each chunk has a
+//! sequence number and a checksum, and the last record has a checksum of all earlier records. Numbers are little
+//! endian. The decoder never allocates memory based on a received length.
 //!
 //! ```text
-//! piece     number u64 | length u32 | CRC32C u32 of number, length and payload | payload
+//! chunk     number u64 | length u32 | CRC32C u32 of number, length and payload | payload
 //! record    kind u8 | length u32 | body
 //! header    "decklog state" | format u32 | index u64 | term u64 | revision i64 | compacted i64 | bytes u64
 //! row       table u8 | length of the key u32 | key | value
@@ -17,12 +17,12 @@ use super::Error;
 use crate::base::ids::{FullRevision, LogIndex, LogPosition, Revision, Term};
 use crate::storage::{StoredChange, Table};
 
-/// Maximum size of a piece. With 128 KiB, a new member needs a third more time.
+/// Maximum size of a snapshot chunk. With 128 KiB, a new member takes a third longer to receive a snapshot.
 pub const MAX_PIECE_BYTES: usize = 1 << 20;
 const CHUNK_HEADER_BYTES: usize = 16;
-/// A piece is sent when it has this size. The next record then rarely needs two pieces.
+/// A chunk is sent once it reaches this size. The margin below the maximum means that records rarely span two chunks.
 const TARGET_CHUNK_BYTES: usize = MAX_PIECE_BYTES * 3 / 4;
-/// Maximum size of a record's body. It is far above the limit of a request.
+/// Maximum size of a record's body. It is far above the request size limit.
 pub(super) const MAX_RECORD_BYTES: usize = 1 << 30;
 const RECORD_HEADER_BYTES: usize = 5;
 const MAGIC: &[u8] = b"decklog state";
@@ -75,7 +75,7 @@ fn damaged<T>(what: &str) -> Result<T, Error> {
     Err(Error::Damaged(what.to_owned()))
 }
 
-/// Length and checksum of processed bytes.
+/// The length and checksum of the bytes processed so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct RunningChecksum {
     bytes: u64,
@@ -83,18 +83,19 @@ struct RunningChecksum {
 }
 
 impl RunningChecksum {
-    /// Callers pass long runs, because each call costs as much as the checksum of some hundred bytes.
+    /// Returns the checksum extended by `bytes`. Pass long slices, because the overhead of a call equals that of
+    /// checksumming a few hundred bytes.
     fn with(self, bytes: &[u8]) -> Self {
         Self { bytes: self.bytes + bytes.len() as u64, checksum: crc32c::crc32c_append(self.checksum, bytes) }
     }
 }
 
-/// Packs records into pieces.
+/// Packs records into chunks.
 pub(super) struct Encoder {
-    /// Begins with space for the header of the next piece. Can contain data of further pieces.
+    /// Space for the next chunk's header, followed by the unsent records, which may fill several chunks.
     buffer: BytesMut,
     number: u64,
-    /// Covers the records in all earlier pieces.
+    /// The length and checksum of the payloads of all earlier chunks.
     sent: RunningChecksum,
 }
 
@@ -117,7 +118,8 @@ impl Encoder {
         record.encode(&mut self.buffer)
     }
 
-    /// Appends the trailer after all other records. `rows` and `changes` are their numbers.
+    /// Appends the trailer, which must be the last record. `rows` and `changes` are the numbers of those records in the
+    /// snapshot.
     pub fn push_trailer(&mut self, rows: u64, changes: u64) {
         let RunningChecksum { bytes, checksum } = self.sent.with(&self.buffer[CHUNK_HEADER_BYTES..]);
         let trailer = Record::Trailer(Trailer { rows, changes, bytes, checksum });
@@ -128,21 +130,22 @@ impl Encoder {
         self.buffer.len() >= TARGET_CHUNK_BYTES
     }
 
-    /// The next piece, if any data is left.
+    /// Returns the next chunk, or `None` if no data is buffered.
     pub fn next_chunk(&mut self) -> Option<Bytes> {
         (self.buffer.len() > CHUNK_HEADER_BYTES).then(|| self.take_chunk())
     }
 
-    /// The next piece, even if it is empty.
+    /// Returns the next chunk, even if its payload is empty.
     pub fn take_chunk(&mut self) -> Bytes {
         let mut chunk = if self.buffer.len() <= MAX_PIECE_BYTES {
             std::mem::replace(&mut self.buffer, Self::new_buffer())
         } else {
             let chunk = BytesMut::from(&self.buffer[..MAX_PIECE_BYTES]);
-            // The end of the copied part becomes the space for the next header.
+            // Keep the last bytes of the copied part as space for the next chunk's header.
             self.buffer.advance(MAX_PIECE_BYTES - CHUNK_HEADER_BYTES);
             if self.buffer.len() <= MAX_PIECE_BYTES {
-                // Copied, because the last part of a long record would keep the memory of the whole record.
+                // Copy the remainder to a new buffer, because the tail of a long record would otherwise keep the whole
+                // record in memory.
                 let rest = std::mem::replace(&mut self.buffer, Self::new_buffer());
                 self.buffer.put_slice(&rest[CHUNK_HEADER_BYTES..]);
             }
@@ -159,10 +162,10 @@ impl Encoder {
     }
 }
 
-/// Checks that a piece is intact and has the awaited number. Returns its payload.
+/// Checks that a chunk is intact and has the expected sequence number, and returns its payload.
 ///
 /// # Errors
-/// `Damaged` for any other piece.
+/// `Damaged` if the chunk is corrupt or out of order.
 pub(super) fn decode_chunk(expected_number: u64, chunk: &Bytes) -> Result<Bytes, Error> {
     if chunk.len() < CHUNK_HEADER_BYTES || chunk.len() > MAX_PIECE_BYTES {
         return damaged("a chunk has a wrong length");
@@ -184,7 +187,7 @@ fn chunk_checksum(number: u64, length: u32, payload: &[u8]) -> u32 {
 }
 
 impl Record {
-    /// Appends the record.
+    /// Appends the encoded record to `into`.
     ///
     /// # Errors
     /// `TooLarge`.
@@ -313,37 +316,37 @@ fn decode_trailer(mut body: Bytes) -> Result<Trailer, Error> {
     })
 }
 
-/// Decodes records from the payloads of pieces. Records share the memory of their piece, except those that began in
-/// an earlier piece.
+/// Decodes records from chunk payloads. A record shares its chunk's memory, unless it started in an earlier chunk.
 #[derive(Default)]
 pub(super) struct Decoder {
     payload: Bytes,
-    /// The end of the decoded part of the payload, and the end of the part that `taken` covers.
+    /// The offset in `payload` up to which records have been decoded.
     at: usize,
+    /// The offset in `payload` up to which `consumed` is current.
     checksummed: usize,
-    /// The first part of a record that continues in the payload.
+    /// The bytes so far of a record that spans chunks.
     partial: BytesMut,
     consumed: RunningChecksum,
 }
 
 impl Decoder {
-    /// Adds the next payload, after `next` has returned `None`.
+    /// Adds the next payload. Call it only after `next` has returned `None`.
     pub fn push(&mut self, payload: Bytes) {
         debug_assert!(self.at == self.payload.len(), "the previous payload was decoded");
         (self.payload, self.at, self.checksummed) = (payload, 0, 0);
     }
 
-    /// Whether all data was decoded.
+    /// Checks whether all received data has been decoded.
     pub fn is_empty(&self) -> bool {
         self.partial.is_empty() && self.at == self.payload.len()
     }
 
-    /// Length and checksum of the records before the trailer. Complete after `next` has returned the trailer.
+    /// Returns the length and checksum of all records before the trailer. Valid once `next` has returned the trailer.
     pub fn consumed(&self) -> (u64, u32) {
         (self.consumed.bytes, self.consumed.checksum)
     }
 
-    /// The next complete record, or `None` until the next payload is added.
+    /// Returns the next complete record, or `None` if another payload is needed.
     ///
     /// # Errors
     /// `Damaged`.
@@ -391,7 +394,7 @@ impl Decoder {
         Ok(Some(record))
     }
 
-    /// Extends the begun record to the given length. Returns whether the payload has enough data.
+    /// Extends the partial record to `bytes` bytes from the payload. Returns whether the payload had enough data.
     fn extend_partial(&mut self, bytes: usize) -> bool {
         let more = bytes.saturating_sub(self.partial.len()).min(self.payload.len() - self.at);
         self.partial.extend_from_slice(&self.payload[self.at..self.at + more]);
@@ -401,7 +404,7 @@ impl Decoder {
     }
 }
 
-/// The length of a record with its header. `None` if the header is incomplete.
+/// Returns the total length of the record that starts with `partial`, or `None` if its header is incomplete.
 ///
 /// # Errors
 /// `Damaged`.
@@ -453,11 +456,12 @@ mod tests {
     #[test]
     fn records_survive_any_chunk_boundary() {
         let full = MAX_PIECE_BYTES - CHUNK_HEADER_BYTES;
-        // The first record ends with a piece. The next ones begin 0, 1, 3, 6... bytes before the end of a piece.
+        // The first record ends exactly at a chunk boundary. The following records start 0, 1, 3, 6... bytes before
+        // one.
         let lengths = || (0..8).map(|less| full - 18 - less).chain([0, 1, 3 * full, 500, 0]);
         check_round_trip(lengths(), false);
         check_round_trip(lengths(), true);
-        // The trailer begins `left` bytes before the end of a piece.
+        // Make the trailer start `left` bytes before the end of a chunk.
         for left in 0..40 {
             check_round_trip([full - 18 - left], false);
         }

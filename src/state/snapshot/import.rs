@@ -1,6 +1,7 @@
-//! Receiving a snapshot. Its pieces are written into a staged store. Another thread builds the index meanwhile,
-//! because each task takes about half of the time. At the end, the state is recovered as at a start, but without
-//! reading the changes again. Until then, the staged store has no log position, so it never counts as a snapshot.
+//! Receives a snapshot and writes its chunks to a new, staged store. A second thread builds the index concurrently,
+//! because each task takes about half of the time. At the end, the state is recovered as at startup, but without
+//! reading the changes again. The staged store has no log position until then, so a partial one is never mistaken for a
+//! complete snapshot.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -18,9 +19,9 @@ use crate::state::mvcc::Recovery;
 use crate::storage::datadir::Format;
 use crate::storage::{self, Store, StoreBatch, StoredChange, Table, TableWrite};
 
-/// The detail of `Error::Damaged` for a snapshot that lacks its end.
+/// The detail of `Error::Damaged` for a snapshot that ended before its trailer.
 pub(super) const INCOMPLETE: &str = "it is incomplete";
-/// Size of a batch for the store. Larger writes delay flushes of the log.
+/// Size of each batch written to the staged store. Larger writes would delay WAL fsyncs.
 const BATCH_BYTES: usize = 512 << 10;
 
 /// Estimated overhead of a row or change in memory.
@@ -33,19 +34,20 @@ type CreateStore = dyn Fn() -> Result<Arc<dyn Store>, storage::Error> + Send + S
 pub struct Importer {
     create_store: Arc<CreateStore>,
     is_busy: Arc<AtomicBool>,
-    /// The format of the target directory, if that already belongs to a member.
+    /// The format version of the target data directory, if the directory already belongs to a member.
     format: Option<Format>,
 }
 
 impl Importer {
-    /// `begin` creates an empty staged store.
+    /// Creates an importer that calls `create_store` to get an empty staged store for each snapshot.
     pub fn new(
         create_store: impl Fn() -> Result<Arc<dyn Store>, storage::Error> + Send + Sync + 'static,
     ) -> Self {
         Self { create_store: Arc::new(create_store), is_busy: Arc::default(), format: None }
     }
 
-    /// Raises the format of this directory when a snapshot has data that earlier releases do not know.
+    /// Makes the importer upgrade the data directory's `format` when a snapshot has data that earlier releases do not
+    /// support.
     pub fn for_directory(self, format: &Format) -> Self {
         Self { format: Some(format.clone()), ..self }
     }
@@ -70,7 +72,7 @@ impl Importer {
     }
 }
 
-/// A snapshot that is being received. If it is dropped before its end, nothing of it is kept.
+/// A snapshot that is being received. Dropping it before it is finished discards all of its data.
 pub struct IncomingSnapshot {
     staged_store: StagedStore,
     format: Option<Format>,
@@ -86,7 +88,7 @@ pub struct IncomingSnapshot {
     has_failed: bool,
 }
 
-/// The last record. All rows come first, then all changes, each in ascending order.
+/// The last record received, for checking the order: all rows come first, then all changes, each in ascending order.
 #[derive(Clone, PartialEq, Eq)]
 enum LastRecord {
     Nothing,
@@ -95,7 +97,7 @@ enum LastRecord {
 }
 
 impl IncomingSnapshot {
-    /// Adds the next piece. After an error, the snapshot is useless.
+    /// Adds the next chunk. After an error, the snapshot cannot be completed.
     ///
     /// # Errors
     /// `Damaged`; `Full` and other I/O errors.
@@ -117,7 +119,7 @@ impl IncomingSnapshot {
         Ok(())
     }
 
-    /// Makes the snapshot durable after its last piece, and recovers the state. Its data is checked as at a start.
+    /// Makes the snapshot durable after its last chunk, and recovers the state with the same checks as at startup.
     ///
     /// # Errors
     /// `Damaged` if data is missing or invalid; I/O errors.
@@ -136,8 +138,8 @@ impl IncomingSnapshot {
         Ok(received)
     }
 
-    /// Begins a snapshot that is not received but built from local data. It takes the log position, the current and
-    /// the compacted revision, and the rows of all tables.
+    /// Starts a snapshot that is built from local data instead of being received. Takes the log position, the current
+    /// and compacted revisions, and the rows of all tables.
     ///
     /// # Errors
     /// `Damaged`; I/O errors.
@@ -158,7 +160,7 @@ impl IncomingSnapshot {
         Ok(())
     }
 
-    /// Adds the next change of a snapshot from local data.
+    /// Adds the next change to a snapshot that is built from local data.
     ///
     /// # Errors
     /// `Damaged`; I/O errors.
@@ -167,10 +169,10 @@ impl IncomingSnapshot {
         if self.batch_bytes >= BATCH_BYTES { self.write_batch() } else { Ok(()) }
     }
 
-    /// Completes a snapshot from local data.
+    /// Makes a snapshot that was built from local data durable, and recovers the state.
     ///
     /// # Errors
-    /// As `finish`.
+    /// `Damaged` if data is missing or invalid; I/O errors.
     pub fn finish_local(mut self) -> Result<ReceivedSnapshot, Error> {
         self.is_complete = true;
         self.finish()
@@ -242,9 +244,9 @@ impl IncomingSnapshot {
     }
 }
 
-/// Builds the index of the written changes on its own thread, which ends when this value is dropped. The queue has no
-/// capacity, because a batch can have a record of [`MAX_RECORD_BYTES`](super::format::MAX_RECORD_BYTES). So at most
-/// two batches are in memory.
+/// Builds the index from the written changes on its own thread, which exits when this value is dropped. The channel is
+/// unbuffered, so at most two batches are in memory. This matters because one batch can hold a record of
+/// [`MAX_RECORD_BYTES`](super::format::MAX_RECORD_BYTES).
 struct IndexThread {
     batches: SyncSender<Arc<StoreBatch>>,
     thread: JoinHandle<Recovery>,
@@ -274,7 +276,7 @@ impl IndexThread {
     }
 }
 
-/// Recovers the state as at a start. The index already has all changes.
+/// Recovers the replicated state from the staged store, as at startup. `recovery` must already contain all changes.
 fn recover(staged_store: StagedStore, recovery: Recovery, header: Header) -> Result<ReceivedSnapshot, Error> {
     let store = &staged_store.store;
     let recovered = recovery.finish_index(store.clone())?;
@@ -289,8 +291,8 @@ fn recover(staged_store: StagedStore, recovery: Recovery, header: Header) -> Res
     Ok(ReceivedSnapshot { state, store_swap })
 }
 
-/// A complete and durable snapshot that is not installed yet. Dropping it discards the data, unless the log relies on
-/// it.
+/// A complete and durable snapshot that is not installed yet. Dropping it discards the data, unless `keep_files` was
+/// called.
 pub struct ReceivedSnapshot {
     pub state: ReplicatedState,
     pub store_swap: StoreSwap,
@@ -303,17 +305,18 @@ impl std::fmt::Debug for ReceivedSnapshot {
 }
 
 impl ReceivedSnapshot {
-    /// The last log entry that the snapshot includes.
+    /// Returns the position of the last log entry that the snapshot includes.
     pub fn position(&self) -> LogPosition {
         self.store_swap.position
     }
 
-    /// The members of the cluster after that entry.
+    /// Returns the cluster's members as of the snapshot's last entry.
     pub fn members(&self) -> Arc<Membership> {
         self.state.tables.members.now()
     }
 
-    /// Keeps the data from now on. Callers do this before the log relies on the snapshot.
+    /// Keeps the snapshot's files even if this value is dropped. Call it before resetting the WAL to start after the
+    /// snapshot, because the old store is unusable from then on.
     pub fn keep_files(&self) {
         self.store_swap.staged_store.keep_files();
     }

@@ -1,4 +1,4 @@
-//! The daily verification of rows and of a log that are in use.
+//! Tests of the daily scrub on table rows and a WAL that are in use.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ fn open(dir: &Path) -> Wal {
     Wal::open(Arc::new(RealDisk::existing(dir)), owner, options).expect("opened").0
 }
 
-/// Six such entries fill a segment.
+/// Appends and fsyncs a 10 kB entry. Six of these fill a segment.
 fn append(wal: &mut Wal, index: u64) {
     let entry = WalEntry { index, term: 1, kind: 0, data: vec![7; 10_000].into() };
     wal.append(None, &[entry]).and_then(|()| wal.flush()).expect("written");

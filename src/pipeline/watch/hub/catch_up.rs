@@ -1,8 +1,9 @@
-//! Watchers that are behind. They read the store in slices, and watchers near the same revision share a slice.
+//! Serves watchers that are behind. They read the store in *slices* of bounded size, and watchers at nearby revisions
+//! share a slice.
 //!
-//! Every second slice is for the watcher that is closest to the present, preferably on a light stream. So a watcher
-//! that has missed a moment does not wait for those that read hours of history. The streams take turns for the other
-//! slices, so that none starves.
+//! Every second slice serves the watcher that is least behind, preferably on a light stream (one with few unread
+//! events). A watcher with a short lag therefore does not wait for those that replay hours of history. The other slices
+//! serve the streams in round-robin order, so that none starves.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -18,7 +19,8 @@ use crate::base::ids::Revision;
 use crate::state::mvcc::{self, KeyRange};
 
 impl Hub {
-    /// Reads one slice for watchers that are behind and have room for events.
+    /// Reads one slice of changes from the store, and delivers it to watchers that are behind and whose streams have
+    /// capacity.
     ///
     /// # Errors
     /// A disk error.
@@ -27,7 +29,7 @@ impl Hub {
             return Ok(());
         };
         let (limits, mut changes, mut bytes) = (self.options.limits, Vec::new(), 0);
-        // The store may be ahead of the hub. The slice ends at the hub's revision, because batches bring the rest.
+        // The store may be ahead of the hub. Stop at the hub's revision, because later changes arrive in batches.
         let read = self.reader.snapshot().changes(from, self.revision, &mut |change| {
             bytes += change.pair.as_bytes().len();
             changes.push(change);
@@ -42,7 +44,8 @@ impl Hub {
             }
             Err(error) => return Err(error),
         };
-        // A slice that reaches the present also brings watchers of future revisions in sync.
+        // A slice that reaches the hub's revision also includes watchers that need a later revision, and puts them back
+        // in sync.
         let last = if through < self.revision { through } else { Revision(i64::MAX) };
         let (group, mut index) = (self.ready_watchers(stream, from..=last), WatcherIndex::default());
         let cohorts = self.cohorts(&group);
@@ -54,19 +57,21 @@ impl Hub {
         for cohort in cohorts.iter().filter(|cohort| cohort.len() > 1) {
             self.share_events(&mut round, grouping, cohort[0], &cohort[1..]);
         }
-        // The round may have filled up before the end of the slice. The rest is read again later.
+        // `collect_events` may have hit its limit before the end of the slice. The remaining changes are read again
+        // later.
         let end = rest.first().map_or(Revision(through.0 + 1), |next| next.at.main);
         let mut unsent = self.send_round(round, grouping, stream);
         unsent.sort_unstable();
         for (next, id) in group {
-            // A watcher whose events were not sent continues with the first of them.
+            // A watcher whose events could not be sent resumes at the first unsent event.
             let undelivered = unsent.binary_search(&id).is_ok().then(|| self.watcher_mut(id).first_unsent);
             self.advance(id, next, undelivered.unwrap_or(end));
         }
         Ok(())
     }
 
-    /// The first revision of the next slice, and the stream for which it is read.
+    /// Chooses the next store read, and returns its first revision and the stream that it serves. Alternates between
+    /// round-robin over the streams and the watcher that is least behind.
     fn next_slice(&mut self) -> Option<(Revision, StreamId)> {
         let (use_round_robin, last) = self.last_slices;
         let round_robin = self
@@ -88,7 +93,8 @@ impl Hub {
         Some((from, stream))
     }
 
-    /// Watchers with room whose next revision is in a range, beginning with those of one stream.
+    /// Returns up to `watchers_per_slice` watchers that are behind, whose next revision is in `revisions`, and whose
+    /// stream has capacity. Watchers of the stream `first` come first.
     fn ready_watchers(
         &self,
         first: StreamId,
@@ -101,7 +107,8 @@ impl Hub {
         watchers.take(self.options.limits.watchers_per_slice).copied().collect()
     }
 
-    /// Splits a group into the watchers that want the same events. Only the first of each collects them.
+    /// Splits `group` into cohorts: watchers with the same range, filters and next revision, which need identical
+    /// events. Only the first watcher of each cohort collects the events.
     fn cohorts(&self, group: &[(Revision, WatcherId)]) -> Vec<Vec<WatcherId>> {
         let mut cohorts: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (_, id) in group {
@@ -120,9 +127,10 @@ impl Hub {
         cohorts.into_values().collect()
     }
 
-    /// Moves a watcher that is behind to its next revision. Beyond the hub's revision, it is in sync again.
+    /// Advances a watcher that is behind, so that it next needs revision `to`. If `to` is beyond the hub's revision,
+    /// the watcher is in sync again.
     fn advance(&mut self, id: WatcherId, from: Revision, to: Revision) {
-        // A watcher may start after the point where the round has ended.
+        // Never move backwards: the watcher may start after the last revision that was delivered.
         let to = to.max(from);
         let (revision, stream) = (self.revision, self.watcher_mut(id).stream);
         self.set_behind(stream, (from, id), false);
@@ -137,11 +145,12 @@ impl Hub {
         self.stats.slow_watchers.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// Ends watchers whose next revision was compacted, beginning with those of one stream.
+    /// Cancels watchers whose next revision has been compacted, starting with those of the stream `first`.
     fn cancel_compacted(&mut self, first: StreamId) {
         let compacted = self.reader.compacted();
         for (_, slot) in self.ready_watchers(first, Revision(0)..=Revision(compacted.0 - 1)) {
-            // The watcher is gone if an earlier response has found its client disconnected.
+            // The watcher is already removed if an earlier iteration found its client disconnected and closed the
+            // stream.
             let Some(Some(watcher)) = self.watchers.get(slot.0) else {
                 continue;
             };

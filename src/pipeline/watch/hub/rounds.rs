@@ -1,5 +1,5 @@
-//! Collects events for watchers and sends them, in rounds of limited size. Each watcher may want each change, so
-//! the events of a whole batch might not fit into memory.
+//! Collects events for watchers and sends them in *rounds* of limited size. Every watcher may match every change, so
+//! the events of a whole batch might not fit in memory.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -16,30 +16,32 @@ use crate::base::ids::Revision;
 use crate::base::memory;
 use crate::state::mvcc::{self, Change};
 
-/// The events after which a round ends with its revision: one for each `MEMORY_PER_EVENT` of the memory limit. Larger
-/// rounds put more revisions into each response of a lagging watcher, which saves CPU.
+/// The bounds for a round's event limit, which is one event per `MEMORY_PER_EVENT` bytes of the memory limit. A round
+/// that reaches its limit ends after the current revision. Larger rounds put more revisions into each response to a
+/// watcher that is behind, which saves CPU.
 const EVENTS_PER_ROUND: RangeInclusive<usize> = 32 << 10..=256 << 10;
 const MEMORY_PER_EVENT: usize = 16 << 10;
-/// A revision is never split, so a huge one can exceed the limit of a round. At this multiple of the limit, only
-/// `UNLIMITED_WATCHERS` keep collecting, so that each round still makes progress. Any other watcher that wants a
-/// further event drops its events, and catches up later.
+/// A revision is never split, so a huge one can exceed a round's event limit. At this multiple of the limit, only
+/// `UNLIMITED_WATCHERS` watchers keep collecting, which ensures that each round makes progress. Any other watcher that
+/// matches a further event drops its events and catches up later.
 const HARD_LIMIT_FACTOR: usize = 4;
 const UNLIMITED_WATCHERS: usize = 4;
 
-/// The events that are collected and not sent.
+/// Tracks the events that the hub has collected from one batch or store read, but not yet sent.
 #[derive(Default)]
 pub(super) struct Round {
-    /// The watchers that got events.
+    /// The watchers for which events were collected.
     recipients: Vec<WatcherId>,
-    /// Those of them that had to drop their events, because the round grew too large.
+    /// The watchers that had to drop their events because the round grew too large. They read them from the store
+    /// later.
     deferred: Vec<WatcherId>,
-    /// Those that keep collecting, however large the round grows.
+    /// The few watchers that keep collecting events, however large the round grows.
     unlimited: Vec<WatcherId>,
-    /// The responses of watchers that have no events of their own.
+    /// For watchers that share their events with others: the header revision and the events of each response.
     shared: BTreeMap<WatcherId, Vec<(Revision, Arc<SharedEvents>)>>,
     events: usize,
     max_events: usize,
-    /// The bytes of the distinct events.
+    /// The total size of the encoded events, counting shared events once.
     bytes: usize,
 }
 
@@ -48,7 +50,8 @@ impl Round {
         self.recipients.len()
     }
 
-    /// Whether a watcher gets one more event. Otherwise it is deferred.
+    /// Decides whether a watcher may collect one more event, and counts the event. If the round is too large, drops the
+    /// watcher's events and marks it as deferred instead.
     fn admits(&mut self, id: WatcherId, watcher: &mut Watcher, change: &Change) -> bool {
         if watcher.events.is_empty() {
             watcher.first_unsent = change.at.main;
@@ -67,8 +70,8 @@ impl Round {
 }
 
 impl Hub {
-    /// Takes whole revisions from the front of `changes`, and adds their events to the watchers in `index`. Deferred
-    /// watchers leave the index.
+    /// Consumes whole revisions from the start of `changes` until the round is full, and adds their events to the
+    /// matching watchers in `index`. Watchers that had to drop their events are removed from `index`.
     pub(super) fn collect_events(
         &mut self,
         index: &mut WatcherIndex,
@@ -89,7 +92,8 @@ impl Hub {
                     }
                 }
             });
-            // A deferred watcher has no events, so the next change would admit it again, in the middle of a revision.
+            // Remove newly deferred watchers from the index. Their event list is empty, so the next change would
+            // otherwise admit them again in the middle of a revision.
             for id in &round.deferred[deferred..] {
                 index.remove(&self.watcher_mut(*id).range, *id);
             }
@@ -102,7 +106,7 @@ impl Hub {
         failed.map_or(Ok(round), Err)
     }
 
-    /// Gives `others` what the round has collected for the watcher `first`.
+    /// Shares the events that the watcher `collector` has collected in this round with the watchers `others`.
     pub(super) fn share_events(
         &mut self,
         round: &mut Round,
@@ -113,7 +117,8 @@ impl Hub {
         let (watcher, mut responses) = (self.watcher_mut(collector), Vec::new());
         let from = watcher.first_unsent;
         if watcher.events.is_empty() {
-            // Either nothing has matched, or `first` has dropped its events. Then the others must read them again, too.
+            // Either no change matched, or `collector` dropped its events. In the second case, `others` must also read
+            // them again later.
             if round.deferred.contains(&collector) {
                 round.deferred.extend(others);
             }
@@ -127,8 +132,8 @@ impl Hub {
         others.iter().for_each(|id| self.watcher_mut(*id).first_unsent = from);
     }
 
-    /// Sends the collected events, with one send per stream. `first` is the first stream that gets memory. Returns the
-    /// watchers that did not get their events.
+    /// Sends the collected events, with one send per stream. `first_stream` is served first, so it has priority for the
+    /// memory budget. Returns the watchers whose events were not sent.
     pub(super) fn send_round(
         &mut self,
         round: Round,
@@ -142,7 +147,7 @@ impl Hub {
         let stream_of = |hub: &Self, id: WatcherId| {
             hub.watchers[id.0].as_ref().map_or(first_stream, |watcher| watcher.stream)
         };
-        // Groups the watchers by stream. The wrapping difference puts `first` at the front.
+        // Group the watchers by stream. The wrapping subtraction sorts `first_stream` to the start.
         if recipients.len() > 1 {
             recipients.sort_by_key(|id| stream_of(self, *id).0.wrapping_sub(first_stream.0));
         }

@@ -1,4 +1,4 @@
-//! Tests that drive the hub by hand, for cases that cannot be caused from outside, such as a lost batch.
+//! Tests that drive the hub directly, for cases that a client cannot trigger, such as a lost batch.
 
 use std::sync::Arc;
 
@@ -45,7 +45,7 @@ fn revisions(hub: &mut Hub, responses: &mut mpsc::Receiver<Delivery>) -> Vec<i64
     revisions
 }
 
-/// A hub with one watcher of all keys, which starts at the next change.
+/// Creates a hub with one watcher of all keys, which starts at the next change.
 fn hub_with_watcher() -> (Keyspace, Hub, mpsc::Receiver<Delivery>) {
     let keyspace = Keyspace::recover(Arc::new(MemoryStore::new())).expect("recovered").keyspace;
     let mut hub = Hub::new(keyspace.reader(), OPTIONS, Stats::default(), Instant::now());
@@ -97,7 +97,7 @@ fn no_batch_is_delivered_twice() {
     assert_eq!(revisions(&mut hub, &mut responses), [2, 3]);
 }
 
-/// This is etcd's behavior.
+/// As in etcd, the ID of a compacted watcher stays in use until the client cancels it.
 #[test]
 fn a_compacted_watcher_keeps_its_id() {
     let (mut keyspace, mut hub, mut responses) = hub_with_watcher();
@@ -137,7 +137,7 @@ fn a_compacted_watcher_keeps_its_id() {
     assert_eq!(kinds, ["created", "compacted", "taken", "canceled", "created"]);
 }
 
-/// Opens a stream with watchers of all keys.
+/// Opens a stream with the given number of watchers, each watching all keys.
 fn open(hub: &mut Hub, stream: u64, watchers: usize, start_revision: i64) -> mpsc::Receiver<Delivery> {
     let (sender, responses) = mpsc::channel(1 << 16);
     let state = StreamState::new(sender, Arc::default(), ReplyQueue::current(), Account::internal().clone());
@@ -202,7 +202,8 @@ fn a_large_stream_closes_over_several_ticks() {
     assert_eq!(counts, [1, 0]);
 }
 
-/// A client resumes after the revision of a notification, and would get events from before its watch.
+/// A client resumes after a progress notification's revision. If that were too low, the client would receive events
+/// from before its watch was created.
 #[test]
 fn progress_is_never_below_the_creation_revision() {
     let (mut keyspace, mut hub, mut responses) = hub_with_watcher();
@@ -230,7 +231,7 @@ fn progress_is_never_below_the_creation_revision() {
     assert_eq!(received.collect::<Vec<_>>(), [("created", 3), ("requested", 3), ("periodic", 3)]);
 }
 
-/// The first watcher stays, so the tables are never freed as a whole.
+/// The first watcher is never removed, so the hub cannot simply free its watcher list and index as it does when empty.
 #[test]
 fn a_burst_of_watchers_leaves_only_small_slots() {
     let (_keyspace, mut hub, _responses) = hub_with_watcher();

@@ -1,4 +1,4 @@
-//! Adds and removes watchers, and moves them between those in sync and those that are behind.
+//! Adds and removes watchers, and switches them between the states "in sync" and "behind".
 
 use std::sync::atomic::Ordering;
 
@@ -9,7 +9,7 @@ use super::{FEW_WATCHERS, Hub};
 use crate::base::budget::Lane;
 use crate::base::ids::Revision;
 
-/// The memory of a watcher without its keys.
+/// The memory that is charged for a watcher, excluding its keys.
 const WATCHER_BYTES: usize = 400;
 const OUT_OF_MEMORY_TEXT: &str = "decklog: open calls and watchers fill their part of the memory";
 /// Removing this many watchers takes about half a millisecond.
@@ -47,7 +47,8 @@ impl Hub {
             });
         };
         stream_state.latest_start = stream_state.latest_start.max(Revision(create.start_revision));
-        // "From now on" counts from the store's revision. The hub may still have older batches to deliver.
+        // A watcher without a start revision starts after the store's revision, not the hub's, because the hub may
+        // still have older batches to deliver.
         let (start, next) = if create.start_revision == 0 {
             stream_state.latest_created = revision;
             (revision, revision.0 + 1)
@@ -95,7 +96,7 @@ impl Hub {
         slot
     }
 
-    /// Removes a watcher. Returns `false` if the stream has none with this id.
+    /// Removes a watcher. Returns `false` if the stream has no watcher with this ID.
     pub(super) fn remove(&mut self, stream: StreamId, id: i64) -> bool {
         let slot = self.streams.get_mut(&stream).and_then(|stream_state| stream_state.watchers.remove(&id));
         slot.map(|slot| self.free_slot(slot)).is_some()
@@ -113,8 +114,8 @@ impl Hub {
         self.free_slots.push(slot);
         self.stats.watchers.fetch_sub(1, Ordering::Relaxed);
         if self.free_slots.len() == self.watchers.len() {
-            // The tables keep the capacity of their largest size, and no permit covers it any more. So the last watcher
-            // frees them.
+            // Free the collections once the last watcher is gone. They would otherwise keep their peak capacity, which
+            // no memory permit covers any more.
             (self.watchers, self.free_slots, self.index) = Default::default();
         }
     }
@@ -131,7 +132,8 @@ impl Hub {
             if is_small {
                 self.free_slot(slot);
             } else {
-                // It stays in the index until a tick removes it, but wants no revision any more.
+                // The watcher stays in the index until a tick removes it. Make sure that it matches no revision in the
+                // meantime.
                 self.watcher_mut(slot).next = Revision(i64::MAX);
                 self.closing.push(slot);
             }
@@ -147,7 +149,8 @@ impl Hub {
         }
     }
 
-    /// Lets a watcher in sync read its undelivered events from the store, beginning with revision `first`.
+    /// Marks an in-sync watcher as behind, so that it reads its undelivered events from the store, starting at its
+    /// `first_unsent` revision.
     pub(super) fn fall_behind(&mut self, id: WatcherId) {
         let watcher = self.watchers[id.0].as_mut().expect("the watcher is live");
         watcher.in_sync = false;
@@ -158,7 +161,8 @@ impl Hub {
         self.stats.slow_watchers.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Adds a watcher to those of its stream that are behind, or removes it.
+    /// Adds a watcher to its stream's set of watchers that are behind, or removes it from that set. `entry` is the
+    /// watcher's next revision and its ID.
     pub(super) fn set_behind(&mut self, stream: StreamId, entry: (Revision, WatcherId), is_behind: bool) {
         let Some(stream_state) = self.streams.get_mut(&stream) else { return };
         if is_behind {

@@ -1,4 +1,4 @@
-//! Translates an entry of etcd into the command with the same effect. Pure.
+//! Translates an etcd entry into the command with the same effect. The translation depends only on the entry.
 
 use aws_lc_rs::digest::{self, SHA256};
 use base64::Engine;
@@ -18,15 +18,15 @@ use crate::wire::log::auth_change::Kind as Auth;
 use crate::wire::log::member_change::Kind as Change;
 use crate::wire::membershippb::{Attributes, ClusterMemberAttrSetRequest, ClusterVersionSetRequest};
 
-/// etcd's members take these from their flags when they apply an entry. The values are those of the default flags.
-/// `apply` knows the flags of this member.
+/// The defaults of three flags that etcd members consult when they apply an entry. For the first two, `apply` also
+/// takes this member's own flags into account.
 const MAX_LEARNERS: u64 = 1;
 const MIN_LEASE_TTL: i64 = 2;
 const BCRYPT_COST: u32 = 10;
-/// The number of the transaction in `InternalRaftRequest`.
+/// The protobuf field number of `txn` in `InternalRaftRequest`.
 const TXN_FIELD: u32 = 6;
 
-/// The commands of an entry: one, or none if it changes nothing.
+/// Translates an etcd entry into one command, or into none if the entry changes nothing that Decklog stores.
 ///
 /// # Errors
 /// Why Decklog cannot apply the entry.
@@ -39,7 +39,7 @@ pub(in crate::state::command) fn commands(kind: EtcdEntryKind, data: Bytes) -> R
     Ok(command.into_iter().collect())
 }
 
-/// The request of an entry that may change the keys or users of etcd's v2 API.
+/// Returns the v2 request in a wrapped etcd entry, if it may change the keys or users of etcd's v2 API.
 pub(crate) fn v2_write(entry: &Bytes) -> Option<LoggedV2Request> {
     let (EtcdEntryKind::Normal, data) = unwrap(entry)? else { return None };
     let LoggedRequest::V2(request) = decode_request(data).ok()?.request? else { return None };
@@ -73,13 +73,14 @@ fn decode_request(data: Bytes) -> Result<InternalRaftRequest, String> {
     if let Ok(request) = InternalRaftRequest::decode(data.clone()) {
         return Ok(request);
     }
-    // As in etcd, an entry that is no `InternalRaftRequest` is a bare v2 request.
+    // As in etcd, an entry that does not decode as an `InternalRaftRequest` is tried as a bare v2 request.
     if let Ok(request) = LoggedV2Request::decode(data.clone())
         && !request.method.is_empty()
     {
         return Ok(InternalRaftRequest { request: Some(LoggedRequest::V2(request)), ..Default::default() });
     }
-    // Unlike prost, etcd accepts names that are not UTF-8, and any depth.
+    // Unlike prost, etcd accepts names that are not UTF-8, and any nesting depth. Escape the names, and decode the
+    // transaction separately.
     let (rest, txn) = fields::take_field(names::translate_entry(data, names::escape)?, TXN_FIELD)?;
     let mut request = InternalRaftRequest::decode(rest).map_err(fields::error_text)?;
     if let Some(txn) = txn {
@@ -144,9 +145,11 @@ fn auth(change: Auth) -> Kind {
     Kind::Auth(AuthChange { kind: Some(change) })
 }
 
-/// The bcrypt text of a password. etcd 3.5 logs it in base64, and 3.4 logs the password itself. Then the salt comes from
-/// the entry, so that all members store the same. A text that is no hash matches no password. `None` if etcd refuses
-/// the request.
+/// Returns the bcrypt hash to store for a user's password, or `None` if etcd would reject the request.
+///
+/// etcd 3.5 puts the hash into the entry in base64. If the decoded text is not a valid hash, it matches no password.
+/// etcd 3.4 puts the plain password into the entry. The salt is then derived from the entry, so that all members store
+/// the same hash.
 fn password_hash(password: String, base64: &str, entry: &[u8]) -> Option<String> {
     if password.is_empty() {
         return Some(String::from_utf8_lossy(&BASE64_STANDARD.decode(base64).ok()?).into_owned());
@@ -161,7 +164,8 @@ fn password_hash(password: String, base64: &str, entry: &[u8]) -> Option<String>
     )
 }
 
-/// Clients' keys in the v2 store are separate from all other data, so their writes have no command.
+/// Translates the v2 requests that set member attributes or the cluster version. Clients' v2 keys are separate from all
+/// other data, so writes to them produce no command.
 fn translate_v2(
     LoggedV2Request { method, path, value, .. }: LoggedV2Request,
 ) -> Result<Option<Kind>, String> {

@@ -1,4 +1,4 @@
-//! Translates a command into the entry of etcd with the same effect. Pure.
+//! Translates a command into the etcd entry with the same effect. The translation depends only on its arguments.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -17,8 +17,10 @@ use crate::wire::log::Requester;
 use crate::wire::log::auth_change::Kind as Auth;
 use crate::wire::log::member_change::Kind as Change;
 
-/// The wrapped entry for a command, with this request id. `None` if etcd has no such command.
-/// etcd's entries are valid in any term. So only the leader of `only_in_term` may append such a command.
+/// Encodes a command as a wrapped etcd entry with the request ID `id`. Returns `None` if etcd has no such command.
+///
+/// The entry loses `only_in_term`, because etcd's entries are valid in any term. Only the leader of that term may
+/// therefore append such a command.
 pub(crate) fn encode_entry(command: Command, id: u64) -> Option<Bytes> {
     let Command { kind, only_in_term, requester } = command;
     let (mut login, mut has_outer_txn) = (None, false);
@@ -43,7 +45,7 @@ pub(crate) fn encode_entry(command: Command, id: u64) -> Option<Bytes> {
         Kind::LeaseGrant(request) => LoggedRequest::LeaseGrant(request),
         Kind::LeaseRevoke(request) => LoggedRequest::LeaseRevoke(request),
         Kind::LeaseCheckpoint(request) => LoggedRequest::LeaseCheckpoint(request),
-        // Decklog reads an unknown number as the default. etcd would crash on it.
+        // Normalize the enum values. Decklog reads an unknown value as the default, but etcd would crash on it.
         Kind::Alarm(request) => LoggedRequest::Alarm(pb::AlarmRequest {
             action: request.action().into(),
             alarm: request.alarm().into(),
@@ -60,7 +62,7 @@ pub(crate) fn encode_entry(command: Command, id: u64) -> Option<Bytes> {
             auth(change)
         }
     };
-    // As in etcd, the leader's own commands are root's. The revision is never outdated.
+    // As in etcd, the leader's own commands run as root. The maximum auth revision is never rejected as outdated.
     let root = || Requester { user: "root".to_owned(), auth_revision: u64::MAX };
     let Requester { user, auth_revision } =
         if only_in_term == 0 { requester.map(|by| *by).unwrap_or_default() } else { root() };
@@ -82,8 +84,9 @@ fn first_put_key(txn: &pb::TxnRequest) -> Option<Bytes> {
     })
 }
 
-/// A transaction with the same effect, and with a put that never runs. During NOSPACE, only some releases of etcd
-/// refuse a nested put, but all refuse this one. `key` is one that `txn` needs the permission for.
+/// Wraps `txn` in an equivalent transaction that has a top-level put in a branch that never runs. Under the NOSPACE
+/// alarm, only some etcd versions reject a nested put, but all reject a top-level one, so the members agree. `key` must
+/// be one that `txn` already needs write permission for.
 fn outer_txn(txn: pb::TxnRequest, key: Bytes) -> pb::TxnRequest {
     let branch = |request| vec![pb::RequestOp { request: Some(request) }];
     pb::TxnRequest {
@@ -112,7 +115,7 @@ fn auth(change: Auth) -> LoggedRequest {
         Auth::RoleDelete(request) => LoggedRequest::RoleDelete(request),
         Auth::GrantPermission(request) => LoggedRequest::GrantPermission(request),
         Auth::RevokePermission(request) => LoggedRequest::RevokePermission(request),
-        // Decklog's tokens mean nothing to etcd, which sees a query of the alarms.
+        // etcd cannot use Decklog's tokens, so it sees a login as a harmless query of the alarms.
         Auth::Login(_) => LoggedRequest::Alarm(pb::AlarmRequest::default()),
     }
 }

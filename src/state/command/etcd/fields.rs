@@ -1,4 +1,4 @@
-//! The fields of an encoded protobuf message. etcd accepts messages that prost refuses, and these are taken apart here.
+//! Processes encoded protobuf messages field by field, for messages that etcd accepts but prost rejects.
 
 use bytes::{Buf, BufMut, Bytes};
 use prost::encoding::{
@@ -9,19 +9,20 @@ use prost::{DecodeError, Message};
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::request_op::Request;
 
-/// Twice the depth that etcd accepts with its default `--max-txn-ops`. Each level takes stack in `apply`.
+/// Twice the nesting depth that etcd accepts with its default `--max-txn-ops`. A limit is needed because each level
+/// uses stack space in `apply`.
 const MAX_NESTED_TXNS: usize = 256;
-/// The numbers of the fields in `TxnRequest`, and of the transaction in `RequestOp`.
+/// The protobuf field numbers in `TxnRequest`, followed by that of `request_txn` in `RequestOp`.
 const COMPARE: u32 = 1;
 const SUCCESS: u32 = 2;
 const FAILURE: u32 = 3;
 const NESTED_TXN: u32 = 4;
 
-/// Copies a message. `change` gets the number and the content of each text or inner message, and returns the new
-/// content.
+/// Copies an encoded message, passing each length-delimited field (string, bytes or nested message) through
+/// `transform`. `transform` receives the field number and content, and returns the new content.
 ///
 /// # Errors
-/// Why the message is invalid, and the errors of `change`.
+/// Why the message is invalid, or an error from `transform`.
 pub(super) fn rewrite(
     mut message: Bytes,
     transform: &mut dyn FnMut(u32, Bytes) -> Result<Bytes, String>,
@@ -45,7 +46,7 @@ pub(super) fn rewrite(
     Ok(out.into())
 }
 
-/// Decodes a transaction that is too deep for prost. `depth` is the number of transactions around it.
+/// Decodes a transaction that is nested too deeply for prost. `depth` is the number of enclosing transactions.
 ///
 /// # Errors
 /// Why the message is invalid.
@@ -76,7 +77,8 @@ fn operation(message: Bytes, depth: usize) -> Result<pb::RequestOp, String> {
     }
 }
 
-/// The message in which this field is empty, and the content of the field.
+/// Extracts a length-delimited field. Returns the message with that field emptied, and the field's content if it was
+/// present.
 ///
 /// # Errors
 /// Why the message is invalid.

@@ -1,17 +1,18 @@
-//! Names of users and roles that are not UTF-8. etcd accepts them, but Decklog's messages cannot hold them. So each
-//! invalid byte becomes a character for private use, and becomes that byte again on the way to etcd.
+//! Escapes user and role names that are not valid UTF-8. etcd accepts such names, but Decklog's protobuf strings cannot
+//! hold them. Each invalid byte is therefore mapped to a Unicode private-use character, and mapped back when the name
+//! is passed to etcd.
 
 use bytes::Bytes;
 
 use super::fields::rewrite;
 
-/// The character for a byte is this number plus the byte.
+/// An invalid byte is escaped as the character with this code point plus the byte's value.
 const FIRST_CHARACTER: u32 = 0x10_FE00;
 
-/// Translates a name, from etcd or for etcd.
+/// A function that translates a user or role name: either `escape` or `unescape`.
 pub(crate) type NameTranslation = fn(Bytes) -> Bytes;
 
-/// Decklog's name for a name of etcd.
+/// Converts a name from etcd to valid UTF-8, by replacing each invalid byte with a private-use character.
 pub(crate) fn escape(name: Bytes) -> Bytes {
     let character = |byte: &u8| char::from_u32(FIRST_CHARACTER + u32::from(*byte));
     let mut text = String::with_capacity(name.len());
@@ -22,7 +23,7 @@ pub(crate) fn escape(name: Bytes) -> Bytes {
     text.into()
 }
 
-/// Reverses `escape`. Any other name stays as it is.
+/// Reverses `escape`. A name that `escape` cannot have produced is returned unchanged.
 pub(crate) fn unescape(name: Bytes) -> Bytes {
     let mut bytes = Vec::with_capacity(name.len());
     for character in String::from_utf8_lossy(&name).chars() {
@@ -35,7 +36,7 @@ pub(crate) fn unescape(name: Bytes) -> Bytes {
     if escape(bytes.clone()) == name { bytes } else { name }
 }
 
-/// Translates these fields of a message.
+/// Applies `translate` to the fields of an encoded message whose numbers are in `fields`.
 ///
 /// # Errors
 /// Why the message is invalid.
@@ -47,21 +48,21 @@ pub(crate) fn translate_fields(
     rewrite(message, &mut |number, text| Ok(if fields.contains(&number) { translate(text) } else { text }))
 }
 
-/// Translates the texts in an `InternalRaftRequest`.
+/// Applies `translate` to the user names, role names and passwords in an encoded `InternalRaftRequest`.
 ///
 /// # Errors
 /// Why the message is invalid.
 pub(super) fn translate_entry(entry: Bytes, translate: NameTranslation) -> Result<Bytes, String> {
     rewrite(entry, &mut |number, request| {
         let string_fields: &[u32] = match number {
-            // The header.
+            // The user name in `RequestHeader`.
             100 => &[2],
-            // Additions of users, and changes of passwords.
+            // `AuthUserAdd` and `AuthUserChangePassword`: the name, password and password hash.
             1100 => &[1, 2, 4],
             1103 => &[1, 2, 3],
-            // Grants and revocations of roles.
+            // `AuthUserGrantRole` and `AuthUserRevokeRole`: the user and the role.
             1104 | 1105 => &[1, 2],
-            // Deletions of users, and changes of roles.
+            // `AuthUserDelete`, and the requests that change a role: the name.
             1101 | 1200 | 1201 | 1203 | 1204 => &[1],
             _ => return Ok(request),
         };

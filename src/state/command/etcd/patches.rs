@@ -1,6 +1,7 @@
-//! The rules for applying an entry that etcd has changed within a minor version, by the history of its source.
+//! The differences between etcd's versions in how they apply an entry, many of them between patch versions. They are
+//! taken from etcd's source history.
 
-/// A release of etcd 3.
+/// An exact etcd version, `3.minor.patch`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct EtcdPatch {
     pub minor: u32,
@@ -11,8 +12,8 @@ const OLDEST_MINOR: u32 = 4;
 const NEWEST_MINOR: u32 = 7;
 
 impl EtcdPatch {
-    /// The oldest and the newest release that a cluster of this version may run. Each rule has changed only once, so
-    /// these two show whether any releases differ.
+    /// Returns the oldest and the newest etcd version that a cluster with this cluster version may run. Each rule has
+    /// changed only once, so comparing these two shows whether any versions in between differ.
     pub fn bounds(cluster_version: &str) -> [Self; 2] {
         let minor = cluster_version.split('.').nth(1).and_then(|minor| minor.parse().ok());
         let minor = minor.filter(|minor| *minor >= OLDEST_MINOR);
@@ -22,43 +23,46 @@ impl EtcdPatch {
         ]
     }
 
-    /// A permission for an empty range is refused.
+    /// Returns whether this etcd version refuses to grant a permission for an empty range.
     pub fn refuses_empty_permissions(self) -> bool {
         self.is_at_least([25, 8, 0, 0])
     }
 
-    /// An administrator may revoke any lease, also with an old token.
+    /// Returns whether this etcd version lets an administrator revoke any lease, even with an outdated token.
     pub fn lets_admins_revoke_any_lease(self) -> bool {
         self.is_at_least([27, 10, 0, 0])
     }
 
-    /// The operations in a nested transaction need permissions.
+    /// Returns whether this etcd version checks permissions for the operations in nested transactions.
     pub fn checks_nested_permissions(self) -> bool {
         self.is_at_least([42, 28, 9, 0])
     }
 
-    /// In a transaction, a put needs permissions for its previous pair and for its lease.
+    /// Returns whether this etcd version checks the permissions for `prev_kv` and for the lease of a put in a
+    /// transaction.
     pub fn fully_checks_txn_puts(self) -> bool {
         self.is_at_least([44, 30, 11, 0])
     }
 
-    /// NOSPACE also refuses a put in a nested transaction.
+    /// Returns whether this etcd version's NOSPACE alarm also rejects a put in a nested transaction.
     pub fn counts_nested_puts(self) -> bool {
         self.is_at_least([u32::MAX, 33, 14, 1]) && self.minor > OLDEST_MINOR
     }
 
-    /// The newest alarm replaces all other checks, even those of permissions. The end of an alarm restores only the
-    /// permissions. Both last until the next start.
+    /// Returns whether this etcd version enforces only the most recently raised alarm. Raising an alarm then disables
+    /// the check for the other alarm, and even the permission checks. Clearing an alarm restores only the permission
+    /// checks. Both effects last until etcd restarts.
     pub fn enforces_one_alarm(self) -> bool {
         self.minor < 6
     }
 
-    /// `--max-learners` exists.
+    /// Returns whether this etcd version has the `--max-learners` flag.
     pub fn has_max_learners(self) -> bool {
         self.minor >= 6
     }
 
-    /// `first` has the first patch with a rule, for each minor version.
+    /// Checks whether this version has a rule. `first_patches` lists the first patch version with the rule for etcd
+    /// 3.4, 3.5, 3.6 and 3.7. Later minor versions always have it.
     fn is_at_least(self, first_patches: [u32; 4]) -> bool {
         first_patches
             .get(self.minor.saturating_sub(OLDEST_MINOR) as usize)

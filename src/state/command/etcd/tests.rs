@@ -1,4 +1,4 @@
-//! Commands survive the way through etcd's form, and foreign entries are translated or refused.
+//! Tests that commands round-trip through etcd's format, and that entries written by etcd are translated or rejected.
 
 use super::*;
 use crate::state::command::{self, AuthChange, Command, Kind, MemberChange};
@@ -31,7 +31,7 @@ fn request_id_identifies_the_proposer_of_unmarked_entries() {
             InternalRaftRequest { header, ..Default::default() }.encode_to_vec().into(),
         )
     };
-    // The id of a member of etcd that started in December 2026.
+    // A request ID from an etcd member that started in December 2026.
     let id = 0xabcd << 48 | (1_798_000_000_000 % (1 << 40)) << 8;
     let marked = encode_entry(Kind::Txn(nested_put(0)).into(), id).expect("etcd has this command");
     assert_eq!(proposer(&unmarked(id)), Some(Proposer::Etcd));
@@ -41,7 +41,8 @@ fn request_id_identifies_the_proposer_of_unmarked_entries() {
     );
 }
 
-/// The fixture of Decklog's own fields: the mark, and the outer transaction.
+/// Also pins the encoding of Decklog's two extra header fields, which mark the proposer and the added outer
+/// transaction.
 #[test]
 fn a_nested_put_gets_an_outer_transaction() {
     let txn =
@@ -93,7 +94,7 @@ fn v2_requests_are_translated_or_ignored() {
 
 #[test]
 fn an_unknown_request_is_refused() {
-    // The field 12, with an empty message.
+    // Field 12, which is not a known request, containing an empty message.
     assert!(decoded(vec![12 << 3 | 2, 0]).is_err_and(|error| error.contains("does not support")));
 }
 

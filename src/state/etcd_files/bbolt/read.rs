@@ -1,4 +1,5 @@
-//! The reader. For any input it returns pairs or an error. It has one page of each level in memory.
+//! Reads bbolt files. For any input, it returns key-value pairs or an error, and never panics. It keeps only one page
+//! per tree level in memory.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,12 +12,12 @@ use bytes::{Buf, Bytes};
 use super::super::Error;
 use super::{BRANCH, BUCKET, ELEMENT_BYTES, HEADER_BYTES, LEAF, MAGIC, META_BYTES, VERSION, checksum};
 
-/// Page sizes to try if the first meta page is damaged, as powers of two. bbolt tries the same ones.
+/// The page sizes to try if the first meta page is corrupt, as powers of two. bbolt tries the same sizes.
 const PAGE_SIZES: std::ops::RangeInclusive<u32> = 10..=16;
-/// No valid tree is deeper, because a branch has at least two elements.
+/// The maximum depth of a tree. No valid tree is deeper, because every branch page has at least two elements.
 const MAX_DEPTH: usize = 64;
-/// Archives in which people keep snapshots: the name, the command that unpacks it, and the offset and bytes of
-/// the signature.
+/// Archive formats in which users may have stored a snapshot, for a helpful error. Each has the format's name, the
+/// command that unpacks it, and the offset and bytes of its signature.
 const ARCHIVES: [(&str, &str, usize, &[u8]); 6] = [
     ("gzip", "gunzip", 0, b"\x1f\x8b"),
     ("zip", "unzip", 0, b"PK\x03\x04"),
@@ -26,7 +27,7 @@ const ARCHIVES: [(&str, &str, usize, &[u8]); 6] = [
     ("tar", "tar -xf", 257, b"ustar"),
 ];
 
-/// A file that is open for reading.
+/// A bbolt file that is open for reading.
 pub struct File {
     path: String,
     file: fs::File,
@@ -41,11 +42,11 @@ struct Meta {
     transaction: u64,
 }
 
-/// The location of a bucket's pairs.
+/// The root page of a bucket's tree.
 #[derive(Clone, Debug)]
 pub enum BucketRoot {
     Page(u64),
-    /// A small bucket is a page inside its value.
+    /// The page of a small bucket, which bbolt stores inline in the bucket's value.
     Inline(Bytes),
 }
 
@@ -63,7 +64,7 @@ enum Element {
 
 impl File {
     /// # Errors
-    /// `Io`; `Damaged` for a file of another kind.
+    /// `Io`; `Damaged` if the file is truncated or is not a bbolt file.
     pub fn open(path: &Path) -> Result<Self, Error> {
         let name = path.display().to_string();
         let io_error = |source| Error::Io { path: name.clone(), source };
@@ -88,7 +89,7 @@ impl File {
         Ok(Self { path: name, file, meta })
     }
 
-    /// The size in the meta page. Any bytes after it are not part of the database.
+    /// Returns the database size according to the meta page. Any bytes beyond it are not part of the database.
     pub fn bytes(&self) -> u64 {
         self.meta.pages * self.meta.page_bytes
     }
@@ -97,7 +98,7 @@ impl File {
         Error::Damaged { path: self.path.clone(), detail: detail.into() }
     }
 
-    /// Every bucket by its name.
+    /// Returns all top-level buckets, keyed by name.
     ///
     /// # Errors
     /// `Io`, `Damaged`.
@@ -115,10 +116,10 @@ impl File {
         Ok(buckets)
     }
 
-    /// Passes every pair of a bucket to `take`, sorted by key.
+    /// Passes every key-value pair of a bucket to `visitor`, in key order.
     ///
     /// # Errors
-    /// `Io`, `Damaged`, and the errors of `take`.
+    /// `Io`, `Damaged`, or an error from `visitor`.
     pub fn visit(
         &self,
         bucket: &BucketRoot,
@@ -127,7 +128,7 @@ impl File {
         self.walk(bucket, &mut |key, value, _| visitor(key, value))
     }
 
-    /// The last key of a bucket.
+    /// Returns the last key of a bucket, or `None` if the bucket is empty.
     ///
     /// # Errors
     /// `Io`, `Damaged`.
@@ -149,7 +150,8 @@ impl File {
         visitor: &mut dyn FnMut(Bytes, Bytes, bool) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let mut levels = vec![self.root_page(tree)?];
-        // A valid tree has each page only once, so its pages are not larger than the file.
+        // Bound the work on a corrupt file. A valid tree refers to each page only once, so its pages cannot total more
+        // than the file size.
         let mut bytes_left = self.bytes();
         let mut last: Option<Bytes> = None;
         while let Some(page) = levels.last_mut() {
@@ -168,7 +170,7 @@ impl File {
                 }
                 Element::Child(_) => return Err(self.damaged("a tree is too deep")),
                 Element::Pair { key, value, is_bucket } => {
-                    // This also finds a page that occurs twice.
+                    // Checking the key order also detects a page that is referenced twice.
                     if last.is_some_and(|last| last >= key) {
                         return Err(self.damaged("its keys are not sorted"));
                     }
@@ -217,7 +219,7 @@ impl File {
 }
 
 impl Page {
-    /// `None` if the page is too short for it.
+    /// Decodes the element at index `number`. Returns `None` if it extends beyond the page.
     fn element(&self, number: usize) -> Option<Element> {
         let start = HEADER_BYTES + number * ELEMENT_BYTES;
         let mut element = self.bytes.get(start..start + ELEMENT_BYTES)?;
@@ -237,7 +239,8 @@ impl Page {
     }
 }
 
-/// The size of the database whose file begins with these bytes. `None` for a file of another kind.
+/// Returns the size of a database, given the first bytes of its file. Returns `None` if they are not a valid bbolt meta
+/// page.
 pub(crate) fn database_bytes(start: &[u8]) -> Option<u64> {
     let meta = parse_meta(start.get(HEADER_BYTES..)?.first_chunk()?)?;
     meta.pages.checked_mul(meta.page_bytes)
@@ -255,7 +258,7 @@ fn explain_missing_header(file: &fs::File) -> io::Result<String> {
     })
 }
 
-/// A file begins with two meta pages. The valid one with the later transaction counts.
+/// Returns the valid meta page with the higher transaction ID, of the two at the start of the file.
 fn newest_meta(file: &fs::File) -> io::Result<Option<Meta>> {
     let first = meta_at(file, 0)?;
     let offsets: Vec<u64> = match first {
@@ -283,7 +286,7 @@ fn parse_meta(bytes: &[u8; META_BYTES + 8]) -> Option<Meta> {
     let (magic, version, page_bytes) = (meta.get_u32_le(), meta.get_u32_le(), meta.get_u32_le());
     meta.advance(4);
     let root = meta.get_u64_le();
-    // The sequence of the root bucket, and the page of the freelist.
+    // Skip the root bucket's sequence number and the freelist's page number.
     meta.advance(16);
     let (pages, transaction, stored_checksum) = (meta.get_u64_le(), meta.get_u64_le(), meta.get_u64_le());
     let is_valid = (magic, version) == (MAGIC, VERSION)

@@ -1,4 +1,4 @@
-//! Files from the writer are read, and damaged ones are refused.
+//! Tests that the reader reads what the writer wrote, and rejects corrupt files.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -7,7 +7,7 @@ use super::*;
 
 type Pairs = Vec<(Bytes, Bytes)>;
 
-/// A file with two buckets: one has these pairs, the other is empty.
+/// Builds a bbolt file with two buckets: one with `pairs`, and an empty one.
 fn build_file(pairs: &Pairs) -> Vec<u8> {
     let mut pages = Vec::new();
     let mut take = |number: u64, page: &Page| {
@@ -52,14 +52,14 @@ fn numbered(count: u32, value: &[u8]) -> Pairs {
 
 #[test]
 fn pairs_are_read_as_they_were_written() {
-    // Up to three levels of branches.
+    // The counts produce trees with up to three levels of branch pages.
     for count in [0, 1, 2, 100, 5000, 300_000] {
         let pairs = numbered(count, b"value");
         let (found, last) = read(&build_file(&pairs)).expect("the file is valid");
         assert!(found == pairs, "{count} pairs");
         assert_eq!(last, pairs.last().map(|(key, _)| key.clone()));
     }
-    // A large value continues in the next pages.
+    // Large values continue in overflow pages.
     let pairs = numbered(5, &[7; 100_000]);
     assert!(read(&build_file(&pairs)).expect("the file is valid").0 == pairs);
 }
@@ -74,7 +74,7 @@ fn files_have_little_unused_space() {
     }
 }
 
-/// bbolt panics at a write below a branch with one child.
+/// bbolt panics when it writes below a branch page that has only one child.
 #[test]
 fn branches_have_two_children() {
     let value = [0; 4000];
@@ -87,7 +87,8 @@ fn branches_have_two_children() {
     }
 }
 
-/// All elements of a branch lead to the same page, and the leaf is empty. So no key can be out of order.
+/// Points all elements of each branch at the same page, ending in an empty leaf. There are no keys, so the key order
+/// check cannot detect this corruption.
 #[test]
 fn repeated_pages_are_reported_as_corruption() {
     let mut file = build_file(&numbered(300_000, &[]));
@@ -114,7 +115,7 @@ fn repeated_pages_are_reported_as_corruption() {
 proptest! {
     #![proptest_config(crate::tests::seeds::properties(256))]
 
-    /// Damage causes an error, or changes only keys and values. The reader never panics.
+    /// Corruption either causes an error, or changes only keys and values. The reader never panics.
     #[test]
     fn corrupt_files_never_cause_a_panic(flips in proptest::collection::vec((0.0..1.0, any::<u8>()), 1..8), length in 0.0..1.2) {
         let whole = build_file(&numbered(600, &[1; 20]));

@@ -1,19 +1,20 @@
-//! The writer. It builds every tree from the leaves up, with one page of each level in memory.
+//! Writes bbolt files. It builds each tree from the leaves up, and keeps only one page per level in memory.
 
 use bytes::{BufMut, Bytes};
 
 use super::{BRANCH, BUCKET, ELEMENT_BYTES, HEADER_BYTES, LEAF, MAGIC, META, VERSION, checksum};
 
-/// The page size of etcd on most machines.
+/// The page size that etcd uses on most machines.
 const PAGE_BYTES: usize = 4096;
-/// A leaf may leave this part of its size unused.
+/// A leaf keeps growing while its unused space exceeds its content size divided by this number.
 const MAX_UNUSED_DIVISOR: usize = 16;
-/// A file begins with two meta pages.
+/// The number of meta pages at the start of a file.
 const META_PAGES: u64 = 2;
-/// The value for a file without a freelist. There are no free pages.
+/// The freelist page number that means that no freelist is stored. The written files have no free pages.
 const NO_FREELIST: u64 = u64::MAX;
 
-/// The contents of the meta pages. They are known after all other pages are written.
+/// The contents of the meta pages: the root page and the page count. They are only known once all other pages are
+/// written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Layout {
     root: u64,
@@ -21,15 +22,15 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// The size of the meta pages.
+    /// The total size of the meta pages.
     pub(crate) const ENCODED_BYTES: usize = META_PAGES as usize * PAGE_BYTES;
 
-    /// The size of the file.
+    /// Returns the size of the whole file.
     pub fn bytes(self) -> u64 {
         self.pages * PAGE_BYTES as u64
     }
 
-    /// The encoded meta pages.
+    /// Encodes both meta pages.
     pub fn encode(self) -> Vec<u8> {
         let mut out = Vec::with_capacity(Self::ENCODED_BYTES);
         for number in 0..META_PAGES {
@@ -39,12 +40,12 @@ impl Layout {
             out.put_u32_le(VERSION);
             out.put_u32_le(PAGE_BYTES as u32);
             out.put_u32_le(0);
-            // Root page and sequence of the root bucket.
+            // The root bucket: its root page and its sequence number.
             out.put_u64_le(self.root);
             out.put_u64_le(0);
             out.put_u64_le(NO_FREELIST);
             out.put_u64_le(self.pages);
-            // The number of the transaction. bbolt uses the meta page with the higher one.
+            // The transaction ID. bbolt uses the meta page with the higher ID.
             out.put_u64_le(META_PAGES - number);
             let meta_checksum = checksum(&out[begin..]);
             out.put_u64_le(meta_checksum);
@@ -68,9 +69,9 @@ struct Element {
 
 enum Value {
     Bytes(Bytes),
-    /// The root page of a bucket.
+    /// The number of a bucket's root page.
     Bucket(u64),
-    /// A page of the level below.
+    /// The number of a child page, in a branch page.
     Child(u64),
 }
 
@@ -85,7 +86,7 @@ impl Element {
     }
 }
 
-/// A page with its overflow pages.
+/// A leaf or branch page, including its overflow pages.
 pub struct Page {
     kind: u16,
     elements: Vec<Element>,
@@ -101,10 +102,10 @@ impl Page {
         let unused = self.bytes.next_multiple_of(PAGE_BYTES) - self.bytes;
         element.bytes() <= unused
             || match self.kind {
-                // etcd counts the file against its quota. So a leaf takes overflow pages until the last one is nearly
-                // full. bbolt splits it at the next change.
+                // etcd counts the file size against its quota. To waste little space, a leaf grows by overflow pages
+                // until the last one is nearly full. bbolt splits the leaf when it next changes.
                 LEAF => unused > self.bytes / MAX_UNUSED_DIVISOR,
-                // A full branch gives its last child to the next page, and both need two.
+                // A full branch gives its last child to the next page and must keep two, so it takes at least three.
                 _ => self.elements.len() < 3,
             }
     }
@@ -114,7 +115,8 @@ impl Page {
         self.elements.push(element);
     }
 
-    /// Begins the page after this full one. No branch may have a single child: bbolt panics when that child shrinks.
+    /// Starts the page that follows this full page. A branch moves its last child to the new page, so that the new page
+    /// never ends up with a single child: bbolt panics when such a child shrinks.
     fn split(&mut self) -> Self {
         let mut next = Self::new(self.kind);
         if self.kind == BRANCH
@@ -135,7 +137,7 @@ impl Page {
         let mut out = Vec::with_capacity(bytes);
         put_header(&mut out, (number, self.kind), self.elements.len(), self.pages());
         let number = |number: usize| u32::try_from(number).expect("a value is below 4 GiB");
-        // Each element has the distance from its own start to its key.
+        // Each element stores the offset of its key, relative to the element's own start.
         let mut distance = self.elements.len() * ELEMENT_BYTES;
         for element in &self.elements {
             let (key, bytes) = (element.key.len(), element.bytes() - ELEMENT_BYTES);
@@ -167,14 +169,14 @@ impl Page {
     }
 }
 
-/// Assigns numbers to the pages after the meta pages.
+/// Assigns consecutive numbers to the pages that follow the meta pages, and passes each page to a callback.
 pub struct PageWriter<'a, E> {
     next: u64,
     emit: &'a mut dyn FnMut(u64, &Page) -> Result<(), E>,
 }
 
 impl<'a, E> PageWriter<'a, E> {
-    /// `take` gets each page with its number, in the order of the file.
+    /// Creates a writer that calls `emit` with each page and its number, in file order.
     pub fn new(emit: &'a mut dyn FnMut(u64, &Page) -> Result<(), E>) -> Self {
         Self { next: META_PAGES, emit }
     }
@@ -186,10 +188,11 @@ impl<'a, E> PageWriter<'a, E> {
         Ok(number)
     }
 
-    /// Writes the root bucket from the names and the root pages of all buckets. This completes the file.
+    /// Writes the root bucket, given the name and root page of each bucket. This completes the file, except for the
+    /// meta pages.
     ///
     /// # Errors
-    /// Those of `take`.
+    /// An error from the `emit` callback.
     pub fn finish(mut self, buckets: &[(&'static str, u64)]) -> Result<Layout, E> {
         let mut tree = BucketWriter::default();
         for (name, root) in buckets {
@@ -201,7 +204,7 @@ impl<'a, E> PageWriter<'a, E> {
     }
 }
 
-/// The pages of a bucket that are being filled: a leaf, and the branches above it.
+/// Builds the tree of one bucket. It holds the pages that are still being filled: one leaf, and the branches above it.
 pub struct BucketWriter {
     levels: Vec<Page>,
 }
@@ -213,10 +216,10 @@ impl Default for BucketWriter {
 }
 
 impl BucketWriter {
-    /// Adds a pair. The keys must be sorted.
+    /// Adds a key-value pair. Keys must be added in ascending order.
     ///
     /// # Errors
-    /// The errors of the writer.
+    /// An error from the callback of `writer`.
     pub fn add<E>(&mut self, key: Bytes, value: Bytes, writer: &mut PageWriter<'_, E>) -> Result<(), E> {
         self.push(0, Element { key, value: Value::Bytes(value) }, writer)
     }
@@ -233,7 +236,7 @@ impl BucketWriter {
         Ok(())
     }
 
-    /// Writes the page of a level, and adds it to the level above. `next` takes its place.
+    /// Writes the current page at `level`, adds it to its parent branch, and continues the level with `next`.
     fn finish_page<E>(&mut self, level: usize, next: Page, writer: &mut PageWriter<'_, E>) -> Result<(), E> {
         let page = std::mem::replace(&mut self.levels[level], next);
         let number = writer.write(&page)?;
@@ -244,7 +247,7 @@ impl BucketWriter {
     /// Writes the remaining pages, and returns the number of the root page.
     ///
     /// # Errors
-    /// The errors of the writer.
+    /// An error from the callback of `writer`.
     pub fn finish<E>(mut self, writer: &mut PageWriter<'_, E>) -> Result<u64, E> {
         for level in 0.. {
             if level + 1 == self.levels.len()

@@ -1,5 +1,5 @@
-//! Reads a log, and changes nothing. It checks all records, and keeps only the places of the entries. So memory does
-//! not grow with their size. As in etcd, an unfinished last write is dropped, and any other damage is refused.
+//! Reads etcd's WAL without modifying it. It verifies all records, but keeps only the locations of entries, so memory
+//! use does not grow with their size. As in etcd, a torn last write is dropped, and any other corruption is an error.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read};
@@ -17,29 +17,30 @@ use crate::state::etcd_files::{DirectoryError, Error};
 use crate::storage::wal::{HardState, Owner};
 use crate::wire::etcd_raft::{self, EtcdEntry};
 
-/// A disk writes a sector completely or not at all.
+/// The size of a disk sector, which is written either completely or not at all.
 const SECTOR_BYTES: u64 = 512;
 const BUFFER_BYTES: usize = 256 << 10;
-/// The keys of the fields of a record. Each is followed by a number; the last of these is the length of the data.
+/// The protobuf tags of a record's three fields. Each is followed by a varint, and the last varint is the length of the
+/// data.
 const RECORD_KEYS: [u8; 3] = [1 << 3, 2 << 3, 3 << 3 | 2];
 const MAX_HEADER_BYTES: u64 = 24;
-/// Leaves room for counting on.
+/// The highest accepted raft index or term. It leaves headroom, so that later increments cannot overflow.
 const MAX_NUMBER: u64 = i64::MAX as u64;
 
 pub(crate) struct EtcdWal {
     pub owner: Owner,
     pub hard_state: HardState,
-    /// The newest committed snapshot. The log has all entries after it.
+    /// The newest committed snapshot. The WAL has all entries after it.
     pub snapshot: LogPosition,
-    /// The snapshots before it after which the log also has all entries, newest first.
+    /// Older committed snapshots after which the WAL also has all entries, newest first.
     pub earlier_snapshots: Vec<LogPosition>,
-    /// The log ends with an unfinished write, which does not count.
+    /// Whether the WAL ends with a torn (incomplete) write, which is ignored.
     pub is_torn: bool,
     segments: Vec<(PathBuf, File)>,
     entries: Entries,
 }
 
-/// The last entries that have no gap.
+/// The locations of the last contiguous run of entries in the WAL.
 #[derive(Default)]
 struct Entries {
     /// The index of the entry before the first one.
@@ -47,7 +48,7 @@ struct Entries {
     locations: Vec<RecordLocation>,
 }
 
-/// The record of an entry.
+/// Where an entry's record is stored, and the entry's term.
 #[derive(Clone, Copy)]
 struct RecordLocation {
     term: u64,
@@ -56,20 +57,20 @@ struct RecordLocation {
     bytes: usize,
 }
 
-/// The results of the records so far.
+/// The state accumulated while scanning the WAL's records in order.
 #[derive(Default)]
 struct Scan {
     checksum: Option<u32>,
     owner: Option<Owner>,
     hard_state: HardState,
-    /// Each with the segment and the offset of its record.
+    /// The snapshots found so far, each with the segment and offset of its record.
     snapshots: Vec<(LogPosition, (usize, u64))>,
     entries: Entries,
     is_torn: bool,
 }
 
 impl EtcdWal {
-    /// Reads all segments in a folder.
+    /// Reads and verifies all WAL segments in `dir`.
     ///
     /// # Errors
     /// `NoLog`, `Damaged`, `File`.
@@ -90,7 +91,8 @@ impl EtcdWal {
         if entries.after > index {
             return Err(damaged(format!("entry {} is missing", entries.after)));
         }
-        // A snapshot from the leader replaces a log that does not lead up to it. Entries written later follow it.
+        // A snapshot from the leader replaces a raft log that does not contain the snapshot's entry. Keep only the
+        // entries written after the snapshot's record.
         if index > entries.after && entries.location(index).is_none_or(|location| location.term != term) {
             entries.locations.retain(|location| (location.segment, location.offset) > record);
             entries.after = index;
@@ -103,7 +105,7 @@ impl EtcdWal {
         Ok(Self { owner, hard_state, snapshot, earlier_snapshots, is_torn, segments, entries })
     }
 
-    /// The index of the first entry. It is above `last` if there are none.
+    /// Returns the index of the first entry. It is greater than `last` if there are no entries.
     pub fn first(&self) -> u64 {
         self.entries.after + 1
     }
@@ -112,7 +114,7 @@ impl EtcdWal {
         self.entries.last()
     }
 
-    /// The position of an entry or of the snapshot.
+    /// Returns the index and term of the entry or snapshot at `index`, or `None` if the WAL has neither.
     pub fn position(&self, index: u64) -> Option<LogPosition> {
         let snapshot_position = Some(self.snapshot).filter(|snapshot| snapshot.index.0 == index);
         let entry_position =
@@ -120,12 +122,12 @@ impl EtcdWal {
         self.entries.location(index).map(entry_position).or(snapshot_position)
     }
 
-    /// The approximate size of an entry. 0 if the log does not have it.
+    /// Returns the approximate size of an entry, or 0 if the WAL does not have it.
     pub fn entry_bytes(&self, index: u64) -> u64 {
         self.entries.location(index).map_or(0, |location| location.bytes as u64)
     }
 
-    /// Reads an entry.
+    /// Reads the entry at `index` from its segment file.
     ///
     /// # Errors
     /// `Damaged`, `File`.
@@ -150,7 +152,8 @@ impl Entries {
         self.locations.get(usize::try_from(index.checked_sub(self.after + 1)?).ok()?)
     }
 
-    /// An entry replaces the one with its index, and all later ones. A gap is normal before a received snapshot.
+    /// Appends an entry, replacing any entries at or after its index. After a gap, which is normal when a snapshot was
+    /// received, all earlier entries are dropped.
     fn add(&mut self, index: u64, location: RecordLocation) {
         if (self.after + 1..=self.last() + 1).contains(&index) {
             self.locations.truncate(usize::try_from(index - self.after - 1).expect("it is within the list"));
@@ -207,10 +210,10 @@ impl Scan {
         Ok(())
     }
 
-    /// Whether a record continues the chain of checksums. Then the chain includes it.
+    /// Checks that a record continues the running checksum and, if it does, advances that checksum.
     fn accept_checksum(&mut self, record: &Record) -> bool {
         let expected = match self.checksum {
-            // The segments before the first one were deleted.
+            // Earlier segments may have been deleted, so trust the first checksum record as the starting value.
             None if record.kind == CHECKSUM => record.checksum,
             before => crc32c::crc32c_append(before.unwrap_or_default(), &record.data),
         };
@@ -258,14 +261,14 @@ impl Scan {
     }
 }
 
-/// The size of a record and of its padding. `None` at the end of a segment.
+/// Returns the size of a record and of its padding, or `None` for the zero length field that ends a segment.
 fn parse_length_field(field: u64) -> Option<(u64, u64)> {
     let (size, high_bits) = (field & ((1 << SIZE_BITS) - 1), field >> SIZE_BITS);
     (field != 0).then_some((size, if high_bits & HAS_PADDING == 0 { 0 } else { high_bits & 7 }))
 }
 
-/// The size of a record according to its first bytes, if they were written. The length field has no checksum. Without
-/// this second opinion, damage to it would look like an unfinished write.
+/// Computes a record's size from its own protobuf header, or returns `None` if the header was not fully written. The
+/// length field has no checksum, so without this cross-check, a corrupt length would look like a torn write.
 fn size_in_record(start: &[u8]) -> Option<u64> {
     let (mut rest, mut number) = (start, 0);
     for key in RECORD_KEYS {
@@ -276,7 +279,7 @@ fn size_in_record(start: &[u8]) -> Option<u64> {
     header.last().filter(|last| **last != 0).and(number.checked_add(header.len() as u64))
 }
 
-/// Whether the part of a record in some sector is all zeros. That is the trace of an unfinished write.
+/// Checks whether the record's bytes in any one sector are all zero, which indicates a torn write.
 fn has_unwritten_sector(offset: u64, record: &[u8]) -> bool {
     let in_first = usize::try_from(SECTOR_BYTES - offset % SECTOR_BYTES).expect("a sector is small");
     let (first, rest) = record.split_at(in_first.min(record.len()));
@@ -285,7 +288,7 @@ fn has_unwritten_sector(offset: u64, record: &[u8]) -> bool {
         .any(|part| part.iter().all(|byte| *byte == 0))
 }
 
-/// The segments in order. Other files do not matter, as in etcd.
+/// Returns the paths of the WAL segments in order, and fails if one is missing. As in etcd, other files are ignored.
 fn list_segments(dir: &Path) -> Result<Vec<PathBuf>, DirectoryError> {
     let listed = fs::read_dir(dir).and_then(Iterator::collect::<io::Result<Vec<_>>>);
     let listed = match listed {

@@ -1,4 +1,4 @@
-//! Logs that real etcd writes only after rare faults.
+//! Tests of WAL contents that etcd writes only after rare failures.
 
 use std::fs::File;
 use std::io::BufWriter;
@@ -7,7 +7,8 @@ use super::write::Writer;
 use super::{CHECKSUM, ENTRY, EtcdWal, METADATA, Metadata, SNAPSHOT, STATE, SnapshotRecord, segment_name};
 use crate::wire::etcd_raft::{EtcdEntry, EtcdHardState};
 
-/// Each step is the kind of a record, an index and a term. Returns the first index and the terms of the entries.
+/// Writes a WAL with one record per step (record type, index, term), and reads it back. Returns the first index and the
+/// terms of the entries.
 fn read(steps: &[(i64, u64, u64)]) -> Result<(u64, Vec<u64>), String> {
     let dir = tempfile::tempdir().expect("a folder");
     let file = File::create(dir.path().join(segment_name(0, 0))).expect("created");

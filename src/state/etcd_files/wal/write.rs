@@ -1,4 +1,4 @@
-//! Writes a log of one segment, which continues after a snapshot.
+//! Writes an etcd WAL with a single segment, which starts at a snapshot.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
@@ -13,7 +13,7 @@ use crate::storage::disk::{fsync_parent, private_file};
 use crate::storage::wal::{HardState, Owner};
 use crate::wire::etcd_raft::{self, EtcdEntry, SnapshotMetadata};
 
-/// etcd's size of a segment. Appending is faster in a file that has its full length.
+/// The size of etcd's WAL segments. The file is created at this length, because that makes appending faster.
 const SEGMENT_BYTES: u64 = 64_000_000;
 
 pub(super) struct Writer<'a> {
@@ -21,7 +21,7 @@ pub(super) struct Writer<'a> {
     pub checksum: u32,
 }
 
-/// Writes the log into an existing folder. It is durable when this returns.
+/// Writes an etcd WAL into the existing directory `dir`. The WAL is durable when this returns.
 ///
 /// # Errors
 /// `Io`.

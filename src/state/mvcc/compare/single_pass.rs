@@ -1,4 +1,5 @@
-//! Evaluates many compares of ranges in one pass over their keys. The time for a key does not grow with their number.
+//! Evaluates many range compares in a single pass over their keys. The time per key does not grow in proportion to the
+//! number of compares.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,20 +13,21 @@ use crate::wire::etcdserverpb::compare::{CompareResult, CompareTarget};
 use crate::wire::etcdserverpb::request_op::Request;
 use crate::wire::etcdserverpb::{Compare, TxnRequest};
 
-/// Target and result of a compare. `None` for an unknown one.
+/// The target and result operator of a compare, each `None` if its enum value is unknown.
 type Condition = (Option<CompareTarget>, Option<CompareResult>);
-/// One side of a test: a number or a value.
+/// One side of a comparison: either a number or a value, with the other part left at its default.
 type Operand = (i64, Bytes);
 
 struct SinglePass<'a> {
-    /// The compares whose first key is not reached yet. The next one is the last.
+    /// The compares whose range the pass has not reached yet, in descending order of start key.
     waiting: Vec<&'a Compare>,
-    /// The compares that have held for all their keys so far. Their ranges may have ended.
+    /// The compares that have succeeded for every key so far, grouped by condition and operand. The pass may already be
+    /// past the end of their ranges.
     open: BTreeMap<Condition, BTreeMap<Operand, Vec<&'a Compare>>>,
     failed: Vec<&'a Compare>,
 }
 
-/// The addresses of the compares of ranges that fail, in all branches of a transaction.
+/// Returns pointers to the range compares that fail, in all branches of `txn` and its nested transactions.
 pub(super) fn failed_ranges(
     state: &impl Readable,
     txn: &TxnRequest,
@@ -48,7 +50,7 @@ fn collect_ranges<'a>(txn: &'a TxnRequest, all: &mut Vec<&'a Compare>) {
     }
 }
 
-/// Returns the compares that fail. They come sorted by their first keys.
+/// Returns the compares that fail. `sorted` must be ordered by start key.
 fn evaluate_sorted<'a>(
     state: &impl Readable,
     sorted: &[&'a Compare],
@@ -88,7 +90,8 @@ impl SinglePass<'_> {
             }
         }
         for ((target, _), open) in &mut self.open {
-            // Those that fail expect the lowest operands, the highest ones, or that of this pair.
+            // Depending on the operator, the failing compares have the lowest operands, the highest ones, or one equal
+            // to this pair's. Only those need checking.
             let actual = actual(pair, *target);
             loop {
                 let candidates = [open.first_key_value(), open.last_key_value(), open.get_key_value(&actual)];
@@ -136,7 +139,7 @@ mod tests {
     use crate::wire::etcdserverpb::RangeRequest;
     use crate::wire::etcdserverpb::compare::TargetUnion;
 
-    /// Sorted pairs, and the number of those that were read.
+    /// A fake state: sorted pairs, and a count of the pairs read.
     struct Pairs(Vec<KeyValue>, Cell<usize>);
 
     impl Readable for Pairs {
@@ -160,7 +163,7 @@ mod tests {
         }
     }
 
-    /// With unknown targets and results, operands of other targets, and empty ranges.
+    /// Generates compares, including unknown targets and results, operands for the wrong target, and empty ranges.
     fn compare() -> impl Strategy<Value = Compare> {
         (0..6, 0..5, 0..8_u8, 0..8_u8, 0..3_u8, 0..8).prop_map(
             |(target, result, key, end, operand, choice)| {

@@ -1,6 +1,6 @@
-//! Digests of revisions that no compaction has touched since the start. They are made from changes that pass through
-//! memory anyway: the batches that the store writes, and the values that a start verifies. So values are read once for
-//! verification and first compaction together.
+//! Builds digests (checksums of revision ranges) for revisions that no compaction has touched since startup. They are
+//! computed from changes that pass through memory anyway: written batches, and values being verified after startup. A
+//! single read of the values thus serves both the verification and the first compaction.
 
 use std::sync::Arc;
 
@@ -12,19 +12,20 @@ use crate::storage::{self, Store, StoredChange};
 
 #[derive(Default)]
 pub(in super::super) struct NewDigests {
-    /// In any order.
+    /// The closed digests, in no particular order.
     list: Vec<Digest>,
     written: DigestSequence,
     verified: DigestSequence,
-    /// Earlier changes were left to a compaction.
+    /// The first change after the last compaction's revision. Verification skips earlier changes, because that
+    /// compaction covers them.
     first_uncompacted: FullRevision,
 }
 
-/// Changes in the order of the store, without a gap.
+/// Builds digests from consecutive changes in store order.
 #[derive(Default)]
 struct DigestSequence {
     open: Option<OpenDigest>,
-    /// Earlier changes are not wanted any more.
+    /// Changes before this one are ignored.
     next: FullRevision,
 }
 
@@ -34,7 +35,8 @@ impl DigestSequence {
             return;
         }
         if etcd_pair(change).is_empty() {
-            // The mark of a restore is no version of a key, so a compaction always reads it.
+            // The marker of `--bump-revision` is not a version of a key, so it gets no digest and a compaction always
+            // reads it.
             return self.restart_after(change.at.main);
         }
         let open = self.open.get_or_insert_with(|| OpenDigest::at(change.at));
@@ -45,17 +47,18 @@ impl DigestSequence {
         self.next = change.at.successor();
     }
 
-    /// Drops the open digest. The next one begins after `revision`.
+    /// Discards the open digest. The next digest starts after `revision`.
     fn restart_after(&mut self, revision: Revision) {
         *self = Self { open: None, next: self.next.max(FullRevision::new(revision.0 + 1, 0)) };
     }
 }
 
 impl NewDigests {
-    /// Takes the digests that the compaction at `through` may touch, in order. It reads all other revisions up to
-    /// there, which verifies them.
+    /// Takes the digests that the compaction at `through` may affect, in order. The compaction reads all other
+    /// revisions up to `through`, which also verifies them.
     pub fn take_through(&mut self, through: Revision) -> Vec<Digest> {
-        // The compaction closes the newest block before it is full. Without a digest, a later one repacks that block.
+        // Discard the open digests. The compaction closes the newest block before it is full, and leaving that block
+        // without a digest makes a later compaction repack it.
         self.written.restart_after(through);
         self.verified.restart_after(through);
         self.first_uncompacted = FullRevision::start_of(Revision(through.0 + 1));
@@ -66,29 +69,31 @@ impl NewDigests {
     }
 }
 
-/// Makes the digests of one store. For the only thread that writes the store.
+/// Builds digests from the changes that are written to one store or verified in it. Only the thread that writes the
+/// store may use it.
 pub(crate) struct StoreDigester {
     backend: Arc<Backend>,
-    /// The next change to verify, and the end of those that the store had at the beginning.
+    /// The changes still to verify. The range ends after the revision that was current when the digester was created.
     unverified: std::ops::Range<FullRevision>,
 }
 
 impl StoreDigester {
-    /// `None` if the published view uses another store.
+    /// Creates a digester for `store`, or returns `None` if the published view uses another store.
     pub fn for_store(reader: &Reader, store: &Arc<dyn Store>) -> Option<Self> {
         let view = reader.snapshot().view;
         let unverified = FullRevision::default()..FullRevision::start_of(Revision(view.revision.0 + 1));
         Arc::ptr_eq(&view.backend.store, store).then(|| Self { backend: view.backend.clone(), unverified })
     }
 
-    /// Must get every batch that the store has flushed from now on, before a compaction removes any of its changes.
+    /// Adds written changes to the digests. Call it for every batch that the store has fsynced, before a compaction
+    /// removes any of the batch's changes.
     pub fn add_written(&self, changes: &[StoredChange]) {
         let NewDigests { list, written, .. } = &mut *self.backend.new_digests.lock();
         changes.iter().for_each(|change| written.add(change, list));
     }
 
-    /// Reads a part of the values that the start did not read. Returns `true` while there are more. No compaction may be
-    /// unfinished.
+    /// Verifies the next part of the values that startup did not read. Returns `true` while more remain. Must not be
+    /// called while a compaction is unfinished.
     ///
     /// # Errors
     /// `Damaged`; I/O errors.

@@ -1,4 +1,5 @@
-//! Compactions that skip digests give the same hashes, and leave the same changes, as those that read everything.
+//! Tests that compactions that skip digests produce the same hashes, and keep the same changes, as compactions that
+//! read everything.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -12,7 +13,8 @@ use crate::base::ids::{LeaseId, LogPosition};
 use crate::state::mvcc::{Compaction, KeyRange, Keyspace};
 use crate::storage::{DiskStore, DiskStoreOptions, MemoryStore, Store, StoreBatch};
 
-/// A key space whose compactions remove changes, and one whose store keeps all. The second computes each hash by a scan.
+/// Two key spaces that get the same writes. Compactions remove changes only from the first. The second is the
+/// reference, which keeps all changes and computes each hash by a full scan.
 struct Fixture {
     store: Arc<dyn Store>,
     keyspaces: [Keyspace; 2],
@@ -27,7 +29,7 @@ impl Fixture {
         Self { store, keyspaces, digester: None, random: SmallRng::seed_from_u64(seed) }
     }
 
-    /// One revision with a few changes of the first `keys` keys.
+    /// Writes one revision that puts or deletes a few of the first `keys` keys.
     fn write(&mut self, keys: u32) {
         let changes: Vec<_> = (0..self.random.random_range(1..4))
             .map(|_| {
@@ -83,8 +85,9 @@ impl Fixture {
         assert_eq!(stored, kept.sum::<usize>());
     }
 
-    /// Some compactions are replaced by the next one before their end, or before their first step. In most runs, the
-    /// first changes are verified between compactions, as after a start.
+    /// Runs random writes and compactions, and compares the hashes. Some compactions are replaced by the next one
+    /// before they finish, or even start. Most runs also verify the initial changes between compactions, as after
+    /// startup.
     fn run(&mut self) {
         (0..200).for_each(|_| self.write(300));
         self.publish();

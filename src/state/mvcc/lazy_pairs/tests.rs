@@ -1,4 +1,4 @@
-//! Large answers: their pairs, their memory, and the effect of compactions.
+//! Tests of large responses: their pairs, their memory use, and the effect of compactions.
 
 use prost::Message;
 
@@ -14,16 +14,16 @@ use crate::wire::etcdserverpb::{
 };
 use crate::wire::{EncodedKeyValue, PREFIX_BYTES, Reply};
 
-/// With this many keys, an answer is read while it is sent.
+/// Enough keys to make a range over all of them be read while it is being sent.
 const KEYS: usize = MAX_LOADED_BYTES / VALUE_BYTES;
 const VALUE_BYTES: usize = 4096;
 
-/// A key space with these keys, each written at its own revision, and its store.
+/// Creates a store and a key space with `keys`, each written at its own revision.
 fn key_space(keys: impl Iterator<Item = usize>) -> (Arc<MemoryStore>, Keyspace) {
     let store = Arc::new(MemoryStore::new());
     let mut keyspace = Keyspace::recover(store.clone()).expect("recovered").keyspace;
     for key in keys {
-        // The lengths differ.
+        // Vary the value length from key to key.
         let value = vec![b'v'; VALUE_BYTES + key % 200];
         keyspace.write().put(format!("{key:06}").into(), value.into(), LeaseId(0));
     }
@@ -56,7 +56,7 @@ fn parts(mut lazy: LazyPairs) -> Vec<Vec<EncodedKeyValue>> {
     std::iter::from_fn(|| Some(part(&mut lazy)).filter(|part| !part.is_empty())).collect()
 }
 
-/// The next pairs, decoded.
+/// Reads and decodes the next part of a lazy response.
 fn part(lazy: &mut LazyPairs) -> Vec<EncodedKeyValue> {
     let encoded = lazy.read().expect("read").concat();
     RangeResponse::decode(&encoded[..]).expect("fields of a range response").kvs
@@ -66,7 +66,7 @@ fn bytes(pairs: &[EncodedKeyValue]) -> usize {
     pairs.iter().map(|pair| pair.as_bytes().len()).sum()
 }
 
-/// The response as a client receives it.
+/// Decodes the response as a client would receive it.
 async fn received<M: Message + Default>(output: RangeOutput) -> M {
     let reply = match output {
         RangeOutput::Complete(reply) => reply,
@@ -116,7 +116,7 @@ async fn lazy_response_has_all_pairs() {
     assert_eq!(response.header, Some(header));
 }
 
-/// Between a message and a lazy answer: the pairs are read at once, and sent in pieces.
+/// A medium-sized response reads all of its pairs at once, but is sent in chunks.
 #[tokio::test]
 async fn chunked_response_has_all_pairs() {
     let (_store, keyspace) = key_space(0..200);
@@ -133,7 +133,8 @@ async fn chunked_response_has_all_pairs() {
     assert!(matches!(output, Ok(RangeOutput::Complete(Reply::Whole(_)))));
 }
 
-/// Each range alone would be read at once. The ranges overlap, and some have no gap.
+/// The ranges overlap, and some need no deferred pairs. Each alone is small enough to be read at once, but all together
+/// are not.
 #[tokio::test]
 async fn ranges_of_a_transaction_share_one_stream() {
     let (_store, keyspace) = key_space(0..KEYS / 2);

@@ -1,4 +1,4 @@
-//! Adds the leases to the pairs of a range with `keys_only`. The index has no leases, so the stored pairs are read.
+//! Adds lease IDs to the result of a `keys_only` range. The index has no leases, so the stored pairs must be read.
 
 use prost::Message;
 
@@ -8,7 +8,7 @@ use super::super::source::Source;
 use crate::base::ids::{FullRevision, Revision};
 use crate::wire::{EncodedKeyValue, KeyValue};
 
-/// A stored pair. Its value is skipped, not copied.
+/// Decodes only the lease of a stored `KeyValue`, skipping the value without copying it.
 #[derive(Message)]
 struct LeaseOnly {
     #[prost(int64, tag = "6")]
@@ -16,7 +16,7 @@ struct LeaseOnly {
 }
 
 impl Snapshot {
-    /// `pairs` must come from a range of this snapshot.
+    /// Fills in the lease of each pair. `pairs` must come from a `keys_only` range on this snapshot.
     pub(crate) fn add_leases(&self, pairs: &mut [EncodedKeyValue]) -> Result<(), Error> {
         self.source().add_leases(pairs)
     }
@@ -28,7 +28,7 @@ impl Source<'_> {
         let changes =
             pairs.iter().inspect(|_| steps.step()).map(|pair| self.full_revision_of(&decoded(pair)));
         let mut changes: Vec<_> = changes.zip(0..).collect();
-        // In the store's order, each block is loaded once.
+        // Sort into store order, so that each block is loaded only once.
         changes.sort_unstable_by(|left, right| {
             steps.step();
             left.cmp(right)

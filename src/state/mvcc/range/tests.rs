@@ -1,4 +1,4 @@
-//! The estimated length of reads. Short reads run on the threads that serve connections.
+//! Tests of the cost estimate for reads. Reads with a low estimate run on the threads that serve connections.
 
 use std::sync::Arc;
 
@@ -10,8 +10,8 @@ use crate::wire::etcdserverpb::Compare;
 
 const KEYS: u16 = 1000;
 
-/// A thousand keys, all deleted except the first, and one more key after them. Also returns the revision before
-/// the deletion.
+/// Creates a thousand keys and deletes all but the first. One more key after them stays. Also returns the revision
+/// before the deletion.
 fn deleted_keys() -> (Keyspace, i64) {
     let mut keyspace = Keyspace::recover(Arc::new(MemoryStore::new())).expect("recovered").keyspace;
     let mut write = keyspace.write();
@@ -31,7 +31,7 @@ fn everything() -> RangeRequest {
     RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..RangeRequest::default() }
 }
 
-/// The estimate must include deleted keys. They make a read long in spite of a small limit.
+/// The estimate must include deleted keys, because they make a read slow despite a small limit.
 #[test]
 fn estimate_includes_deleted_keys() {
     let (mut keyspace, before) = deleted_keys();
@@ -50,7 +50,7 @@ fn estimate_includes_deleted_keys() {
     );
     let last = RangeRequest { key: vec![0xff].into(), ..everything() };
     assert_eq!(snapshot.estimate(&last), 1);
-    // The next live key did not exist at the requested revision.
+    // Create a key that is live now but did not exist at the requested revision. It must not end the estimate early.
     let revision = keyspace.revision().0;
     keyspace.write().put(Bytes::from_static(&[0, 0, 0]), Bytes::new(), LeaseId(0));
     keyspace.publish();
@@ -58,7 +58,7 @@ fn estimate_includes_deleted_keys() {
     assert!(keyspace.reader().snapshot().estimate(&page) >= u64::from(KEYS));
 }
 
-/// The estimate must include compares, also when the transaction has no operations.
+/// The estimate must include compares, even if the transaction has no operations.
 #[test]
 fn estimate_includes_compares() {
     let snapshot = deleted_keys().0.reader().snapshot();

@@ -1,4 +1,4 @@
-//! The store accesses of a read, and the threads that it may block.
+//! Tests of how reads access the store, and which threads they may block.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 
@@ -104,7 +104,7 @@ fn put(keyspace: &mut Keyspace, keys: usize) {
     }
 }
 
-/// Writes a batch as the store's thread does.
+/// Writes a batch to the store and trims the write buffer, as the store thread does.
 fn persist(store: &dyn Store, write_buffer: &WriteBuffer, batch: &Publication) {
     let (changes, tables) = (batch.stored.clone(), batch.tables.clone());
     store.write(&StoreBatch { applied: LogPosition::default(), changes, tables }).expect("written");
@@ -115,14 +115,14 @@ fn all() -> RangeRequest {
     RangeRequest { key: "\0".into(), range_end: "\0".into(), ..RangeRequest::default() }
 }
 
-/// Reading each pair separately would be slow, and all writes wait for this range.
+/// A range inside `apply` blocks all writes, so it must not read each pair from the store separately.
 #[test]
 fn a_range_over_unpublished_puts_batches_its_reads() {
     let (store, mut keyspace) = key_space();
     put(&mut keyspace, 1000);
     let batch = keyspace.publish();
     persist(&*store, &keyspace.write_buffer(), &batch);
-    // Two keys in the write buffer, and two unpublished ones. Each time, one key exists and one is new.
+    // Leave two puts in the write buffer and two unpublished. In each group, one key already exists and one is new.
     for keys in [["key-00001", "new-1"], ["key-00500", "new-2"]] {
         keyspace.publish();
         for key in keys {
@@ -165,7 +165,7 @@ fn the_write_buffer_is_read_in_parts() {
     assert!(store.scans.load(Ordering::Relaxed) > 0, "the write buffer was copied at once");
 }
 
-/// Records whether the write buffer is unlocked when this is dropped.
+/// A stand-in for a pair's bytes that records, when dropped, whether the write buffer is unlocked.
 struct LockProbe {
     write_buffer: WriteBuffer,
     is_free: Arc<AtomicBool>,
@@ -183,7 +183,7 @@ impl Drop for LockProbe {
     }
 }
 
-/// Freeing a store batch of 64 MiB takes long. `apply` must not wait for it.
+/// Freeing a 64 MiB store batch is slow, and must not block `apply` on the write buffer's lock.
 #[test]
 fn written_changes_are_freed_without_the_lock() {
     let (write_buffer, is_free) = (WriteBuffer::default(), Arc::new(AtomicBool::new(false)));
@@ -194,7 +194,7 @@ fn written_changes_are_freed_without_the_lock() {
     assert!(is_free.load(Ordering::Relaxed));
 }
 
-/// A range that names no revision must not fail with `Compacted`.
+/// A range that specifies no revision must not fail with `Compacted`.
 #[test]
 fn range_is_retried_after_concurrent_compaction() {
     let (store, mut keyspace) = key_space();
@@ -217,7 +217,7 @@ fn range_is_retried_after_concurrent_compaction() {
     assert!(matches!(range(before.0), Err(Error::Compacted)));
 }
 
-/// The compacted revision also puts the key that it deletes. A watch from there must not see the put.
+/// A key is put and then deleted within the compacted revision. A watch from that revision must not see the put.
 #[test]
 fn changes_removed_by_a_compaction_are_not_visited() {
     let (store, mut keyspace) = key_space();
@@ -239,7 +239,8 @@ fn changes_removed_by_a_compaction_are_not_visited() {
     assert_eq!(seen, [("gone".into(), ChangeKind::Delete)]);
 }
 
-/// `apply` takes `Compacted` for a refusal that all members share, and would skip a write that the others make.
+/// A lost pair must not be reported as `Compacted`. `apply` assumes that all members get that error, and would skip a
+/// write that its peers perform.
 #[test]
 fn missing_pair_below_compacted_revision_is_corruption() {
     let (store, mut keyspace) = key_space();

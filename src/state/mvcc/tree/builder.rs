@@ -1,4 +1,4 @@
-//! Builds the index at a start. For a large store, a second thread inserts the versions while the first reads more.
+//! Builds the index at startup. For a large store, a second thread inserts versions while the first keeps reading.
 
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::JoinHandle;
@@ -6,14 +6,14 @@ use std::thread::JoinHandle;
 use super::super::history::Version;
 use super::Tree;
 
-/// A smaller index is not worth a thread.
+/// The number of versions inserted before a second thread is started. A smaller index does not justify one.
 const INLINE_VERSIONS: usize = if cfg!(test) { 50 } else { 1 << 16 };
 const BATCH_BYTES: usize = if cfg!(test) { 100 } else { 256 << 10 };
 const QUEUED_BATCHES: usize = 16;
 
 #[derive(Default)]
 pub struct TreeBuilder {
-    /// The versions from before the thread began. It works on a clone.
+    /// The versions inserted before the second thread started. That thread continues on a clone of this tree.
     tree: Tree,
     count: usize,
     batch: VersionBatch,
@@ -23,7 +23,7 @@ pub struct TreeBuilder {
 #[derive(Default)]
 struct VersionBatch {
     keys: Vec<u8>,
-    /// Each with the end of its key.
+    /// The versions to insert, each with the end offset of its key in `keys`.
     versions: Vec<(usize, Version)>,
 }
 

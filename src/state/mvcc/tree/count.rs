@@ -1,5 +1,5 @@
-//! Counts keys in the index. Inner nodes know the number of keys below them. Single keys are examined only
-//! where some were created or deleted after the requested revision.
+//! Counts keys in the index. Inner nodes record the number of keys in each subtree, so individual keys are examined
+//! only where some were created or deleted after the requested revision.
 
 use std::ops::{ControlFlow, Range};
 
@@ -8,35 +8,36 @@ use super::{Node, Tree};
 use crate::base::ids::Revision;
 use crate::base::yielding::YieldCounter;
 
-/// A part of a count.
+/// The contribution of one part of the tree to a key count.
 enum Counted<'a> {
-    /// A number of keys that exist.
+    /// A number of keys that are known to exist at the requested revision.
     Live(u64),
-    /// Keys to examine, because some may have been created or deleted later.
+    /// Slots of a leaf that must be examined individually, because keys may have been created or deleted after the
+    /// requested revision.
     ToExamine(&'a Leaf, Range<usize>),
 }
 
 impl Tree {
-    /// The number of keys whose newest version is not a deletion.
+    /// Returns the number of keys whose newest version is not a deletion.
     pub fn live(&self) -> u64 {
         self.root.as_ref().map_or(0, |root| root.stats().live)
     }
 
-    /// The number of keys from `from` up to `to` whose newest version is not a deletion. Without `to`, the
-    /// range has no end.
+    /// Returns the number of keys in `from..to` whose newest version is not a deletion. Without `to`, the range has no
+    /// end.
     pub fn count_live(&self, from: &[u8], to: Option<&[u8]>) -> u64 {
         self.count(from, to, Revision(i64::MAX), &YieldCounter::new(false))
     }
 
-    /// The bytes of the newest pairs of the keys that `count_live` counts.
+    /// Returns the total size of the newest pairs of the existing keys in `from..to`.
     pub(crate) fn live_bytes(&self, from: &[u8], to: Option<&[u8]>) -> u64 {
         let Some(root) = &self.root else { return 0 };
         let before_end = to.map_or_else(|| root.stats().live_bytes, |to| root.live_bytes_before(to));
         before_end.saturating_sub(root.live_bytes_before(from))
     }
 
-    /// The number of keys that exist at `at`. Single keys are examined only in leaves where some were created
-    /// or deleted later. Each of these keys is one step.
+    /// Returns the number of keys in `from..to` that exist at `at`. Keys are examined individually only in leaves where
+    /// some were created or deleted later. Each examined key advances `steps`.
     pub fn count(&self, from: &[u8], to: Option<&[u8]>, at: Revision, steps: &YieldCounter) -> u64 {
         let mut live = 0;
         self.visit_counted(from, to, at, &mut |counted| {
@@ -49,7 +50,7 @@ impl Tree {
         live
     }
 
-    /// The number of single keys that `count` examines. Stops at about `at_most` keys.
+    /// Returns the number of keys that `count` would examine individually. Stops at about `at_most` keys.
     pub fn count_examined(&self, from: &[u8], to: Option<&[u8]>, at: Revision, at_most: usize) -> usize {
         let mut examined = 0;
         self.visit_counted(from, to, at, &mut |counted| {
@@ -69,8 +70,8 @@ impl Tree {
         visit: &mut impl FnMut(Counted<'a>) -> ControlFlow<()>,
     ) {
         if let Some(root) = &self.root {
-            // The visit ends early when `visit` stops it. A root that is a leaf has no statistics, so its few
-            // keys are examined.
+            // The result only says whether `visit` stopped early. A root leaf has no statistics, so its few keys are
+            // always examined.
             let _stopped = root.visit_counted((Some(from), to), false, at, visit);
         }
     }
@@ -88,8 +89,8 @@ impl Node {
         }
     }
 
-    /// Visits the parts of a count between two keys. `None` means that all keys below this node are within that
-    /// bound. `is_current` means that no key of this leaf was created or deleted after `at`.
+    /// Reports this subtree's contributions to the key count in `from..to`. A bound is `None` if all keys in the
+    /// subtree satisfy it. `is_current` means that no key in the subtree was created or deleted after `at`.
     fn visit_counted<'a>(
         &'a self,
         (from, to): (Option<&[u8]>, Option<&[u8]>),

@@ -1,5 +1,6 @@
-//! A leaf of the index: some keys in order, the newest version of each, and all older versions together. Owns
-//! the numbers that identify its keys among the older versions.
+//! A leaf of the index: a few sorted keys, the newest version of each, and one shared list of their older versions. A
+//! key's *slot* is its position in the leaf. Its *number* identifies it in the shared list, and stays the same when
+//! slots shift.
 
 use std::ops::Range;
 
@@ -12,14 +13,14 @@ use crate::base::ids::{FullRevision, Revision};
 pub struct Leaf {
     pub keys: Keys,
     pub newest: Vec<Version>,
-    /// The slots whose newest version is a deletion. Counts of live keys read only these bits, and not the
-    /// memory of the versions.
+    /// The slots whose newest version is a deletion. Counting live keys reads only these bits, without touching the
+    /// versions.
     deleted: SlotSet,
     numbers: KeyNumbers,
     older: OlderVersions,
 }
 
-/// The key number of each slot, as `OlderVersions` uses it. The free numbers follow after the last slot.
+/// Maps each slot to the number that identifies its key in `OlderVersions`. Unused numbers follow the last slot.
 #[derive(Clone)]
 struct KeyNumbers([KeyNumber; LEAF_KEYS + 1]);
 
@@ -30,7 +31,7 @@ impl Default for KeyNumbers {
 }
 
 impl KeyNumbers {
-    /// The slot of each number.
+    /// Returns the inverse mapping, from key number to slot.
     fn slots(&self) -> [usize; LEAF_KEYS + 1] {
         let mut slots = [0; LEAF_KEYS + 1];
         self.0.iter().enumerate().for_each(|(slot, number)| slots[usize::from(*number)] = slot);
@@ -88,12 +89,12 @@ impl Leaf {
         slots.len() as u64 - u64::from(self.deleted.count(slots))
     }
 
-    /// A deletion has the length 0.
+    /// Returns the size of the newest pairs in the slots before `slot`. Deletions have length 0, so they add nothing.
     pub fn live_bytes_before(&self, slot: usize) -> u64 {
         self.newest[..slot].iter().map(|version| version.location.length() as u64).sum()
     }
 
-    /// The number of these slots whose key exists at `at`.
+    /// Returns how many of `slots` hold a key that exists at `at`.
     pub fn live_at(&self, slots: impl Iterator<Item = usize>, at: Revision) -> u64 {
         let exists = |slot: &usize| {
             let newest = &self.newest[*slot];
@@ -141,7 +142,8 @@ impl Leaf {
                 self.older.renumbered(|number, _| slot_of(number).checked_sub(slot).map(slot_number));
             self.older = self.older.renumbered(|number, _| (slot_of(number) < slot).then_some(number));
         }
-        // This leaf may never change again, because ascending keys continue in the right half.
+        // Release spare capacity. With ascending keys, inserts continue in the right half, so this leaf may never
+        // change again.
         self.keys.shrink_to_fit();
         self.newest.shrink_to_fit();
         right
@@ -156,12 +158,12 @@ impl Leaf {
         self.newest.extend_from_slice(&right.newest);
     }
 
-    /// Without old versions and deletions, no compaction changes the leaf.
+    /// Checks whether the leaf has old versions or tombstones. If not, no compaction can change it.
     pub fn has_history(&self) -> bool {
         !self.older.is_empty() || self.deleted.0 != 0
     }
 
-    /// The effects of a compaction at `revision`, from the last slot to the first.
+    /// Returns the effect of a compaction at `revision` on each affected slot, from last to first.
     pub fn compaction(&self, revision: Revision) -> Vec<(usize, Compacted)> {
         let slots = (0..self.newest.len()).rev();
         slots.filter_map(|slot| Some((slot, self.history(slot).compact(revision)?))).collect()

@@ -1,4 +1,4 @@
-//! Comparison of the tree with a plain map, over random histories.
+//! Compares the tree with a plain map over random histories.
 
 use std::collections::BTreeMap;
 
@@ -73,7 +73,7 @@ fn check_ranges(tree: &Tree, model: &Model, from: &[u8], to: &[u8]) {
     assert!(visited(usize::MAX, 1) <= LEAF_KEYS);
 }
 
-/// Compares counts at an older revision, after some keys were created or deleted.
+/// Checks the tree's key counts at the older revision `at` against the model.
 fn check_count(tree: &Tree, model: &Model, (from, to): (&[u8], &[u8]), at: i64) {
     let in_range: Vec<_> = model.iter().filter(|(key, _)| from <= &key[..] && &key[..] < to).collect();
     let visible = |versions: &[Version]| {
@@ -84,7 +84,7 @@ fn check_count(tree: &Tree, model: &Model, (from, to): (&[u8], &[u8]), at: i64) 
     let changed_later =
         in_range.iter().filter(|(_, versions)| versions.last().unwrap().since().0 > at).count();
     let examined = tree.count_examined(from, Some(to), Revision(at), usize::MAX);
-    // Each such key is examined with its whole leaf. The leaves at both ends of the range are examined, too.
+    // A whole leaf is examined for each key created or deleted after `at`, and at each end of the range.
     let leaves = changed_later + 2;
     assert!(
         (changed_later..=leaves * LEAF_KEYS).contains(&examined),
