@@ -1,4 +1,4 @@
-//! Small parts that every module may use.
+//! The lowest layer: small utilities that every other module may use.
 
 pub(crate) mod budget;
 pub(crate) mod capacity;

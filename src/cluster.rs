@@ -1,4 +1,5 @@
-//! The work among members: their links, their first meeting, and the duties of the leader.
+//! Coordination between members: peer connections, discovery and startup, corruption checks, the backup writer,
+//! background jobs, and the requests that only the leader can handle.
 
 pub mod background;
 pub(crate) mod backup_writer;

@@ -1,4 +1,4 @@
-//! Runs a real server within another program, or within its tests.
+//! Runs a real server inside another application, or in its tests.
 
 use std::ffi::OsString;
 use std::io;
@@ -14,30 +14,30 @@ use crate::net::{self, BindOptions, Listener};
 use crate::server::{self, process};
 use crate::storage::datadir::{self, DataDirPaths, KnownMembers};
 
-/// A cluster of one member, which serves the etcd v3 API on a free port of 127.0.0.1. The [crate] has an example.
+/// A single-member cluster that serves the etcd v3 API on a free port of 127.0.0.1. The [crate] has an example.
 ///
-/// It has the server's default flags, so it syncs every write, and asks for no password. It runs on its own threads,
-/// and needs no async runtime. It handles no signal, and reads no `ETCD_` variable. Its log lines are events of
-/// `tracing`, which go to the global subscriber of the program, if there is one.
+/// The member uses the server's default flags, so it fsyncs every write and requires no password. It runs on its own
+/// threads, and needs no async runtime. It handles no signals, and reads no `ETCD_` variables. It logs through
+/// `tracing`, so its log messages go to the application's global subscriber, if there is one.
 ///
 /// Several members can run in one process. Each has its own data, and sizes its caches as if it were alone.
 /// Dropping a member stops it.
 ///
-/// Decklog enables the feature `aws_lc_rs` of rustls, and Cargo shares features within a program. If your program also
-/// enables `ring`, rustls cannot choose between the two, and your calls of `ClientConfig::builder()` panic. Choose one
-/// first in `main`, for example by `rustls::crypto::ring::default_provider().install_default()`. Decklog itself neither
-/// needs nor sets that default.
+/// Decklog enables the `aws_lc_rs` feature of rustls, and Cargo unifies features across a build. If your application
+/// also enables `ring`, rustls cannot choose between the two crypto providers, and your calls to
+/// `ClientConfig::builder()` panic. Install a default provider at the start of `main`, for example with
+/// `rustls::crypto::ring::default_provider().install_default()`. Decklog itself neither needs nor sets that default.
 #[derive(Debug)]
 #[must_use = "the member stops when this is dropped"]
 pub struct EmbeddedMember {
     endpoint: String,
-    /// The thread stops the member when the sender is dropped.
+    /// The shutdown signal and the member's thread. Dropping the sender makes the thread stop the member.
     running: Option<(oneshot::Sender<()>, MemberThread)>,
 }
 
 type MemberThread = JoinHandle<Result<(), Cause>>;
 
-/// Why a member could not start, or has failed. The text is one line.
+/// Why a member could not start, or has failed. The message is a single line.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
 pub struct Error(Box<Cause>);
@@ -59,15 +59,16 @@ enum Cause {
 }
 
 impl EmbeddedMember {
-    /// Starts a member, and blocks until it serves. It creates the data directory, or continues with the data in it.
+    /// Starts a member, and blocks until it is serving. Creates the data directory, or reuses the data that it
+    /// contains.
     ///
     /// # Errors
-    /// The directory is in use, cannot be written, is damaged, or belongs to etcd or to a cluster of several members.
+    /// The directory is in use, is not writable, is corrupt, or belongs to etcd or to a multi-member cluster.
     pub fn start(directory: impl AsRef<Path>) -> Result<Self, Error> {
         Self::try_start(directory.as_ref()).map_err(|cause| Error(cause.into()))
     }
 
-    /// The URL for clients, such as `http://127.0.0.1:41529`. Each start chooses a new port.
+    /// Returns the client URL, such as `http://127.0.0.1:41529`. Each call to `start` chooses a new port.
     pub fn endpoint(&self) -> &str {
         &self.endpoint
     }
@@ -75,13 +76,14 @@ impl EmbeddedMember {
     /// Lets open requests finish, and blocks until the member has stopped. Another member can then use the directory.
     ///
     /// # Errors
-    /// The member has failed, for example because its disk did. It has served no new request since.
+    /// The member had already failed, for example because of a disk fault. It has served no new requests since that
+    /// failure.
     pub fn stop(mut self) -> Result<(), Error> {
         self.shut_down().map_err(|cause| Error(cause.into()))
     }
 
     fn try_start(directory: &Path) -> Result<Self, Cause> {
-        // The program may change its working directory later.
+        // Resolve the path now, because the application may change its working directory later.
         let directory = std::path::absolute(directory)?;
         check_single_member(&directory)?;
         let (socket, address) = open_free_port()?;
@@ -93,7 +95,7 @@ impl EmbeddedMember {
             .spawn(move || serve(config, socket, &ready, stopping))?;
         let mut member = Self { endpoint, running: Some((stop, thread)) };
         if readiness.recv().is_err() {
-            // The thread has ended, and its result is the error of the start.
+            // The thread exited without reporting readiness, so joining it returns the startup error.
             member.shut_down()?;
         }
         Ok(member)
@@ -114,9 +116,10 @@ impl Drop for EmbeddedMember {
     }
 }
 
-/// A member of a larger cluster would call the others under its name, and wait for them forever.
+/// Rejects the data directory of a multi-member cluster. The embedded member would contact its peers under the real
+/// member's identity, and wait for them forever.
 fn check_single_member(directory: &Path) -> Result<(), Cause> {
-    // Without an identity, the start creates one, or reports why it cannot.
+    // If the directory has no readable member identity, startup creates one, or reports why it cannot.
     let Ok(identity) = datadir::identity(directory) else { return Ok(()) };
     let members = KnownMembers::of(&DataDirPaths::of(directory, None).member_dir)?
         .members()
@@ -127,7 +130,7 @@ fn check_single_member(directory: &Path) -> Result<(), Cause> {
     }
 }
 
-/// The member must know its port before the start, to advertise it.
+/// Binds a free port before startup, because the member must know its port in order to advertise it.
 fn open_free_port() -> io::Result<(Listener, SocketAddr)> {
     let any_port = BindAddress::Tcp((Ipv4Addr::LOCALHOST, 0).into());
     let socket = net::bind(&any_port, BindOptions { all: &[], reuse_port: false })?;

@@ -1,6 +1,6 @@
 //! Decklog: a replicated key-value server that speaks the etcd v3 API.
 //!
-//! [`embed::EmbeddedMember`] runs a real server within your program or its tests:
+//! [`embed::EmbeddedMember`] runs a real server inside your application or its tests:
 //!
 //! ```
 //! use std::io::{Write, read_to_string};
@@ -20,56 +20,57 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! The other public modules are the server's internals. They stay usable, but are hidden here.
+//! The other public modules are the server's internals. They remain usable, but are hidden from this documentation.
 
-// The layers follow from top to bottom. Each uses only those below it. A comment above each one keeps rustfmt from
-// sorting them.
+// The layers are listed from top to bottom, and each uses only those below it. The comment above each one keeps rustfmt
+// from sorting them.
 
-// Earlier names of public items.
+// Compatibility aliases for public items that have been renamed.
 mod renamed;
 // etcdctl, etcdutl and the other commands.
 mod tools;
-// A server within another program.
+// A server embedded in another application.
 pub mod embed;
-// The start, the stages and their threads.
+// Startup and shutdown, and the threads of the pipeline stages.
 #[doc(hidden)]
 pub mod server;
-// The way of a request from a socket to its service.
+// The client API, from the socket to the service that handles a request.
 mod api;
-// Links to the other members, and the work of the leader.
+// Peer connections, and the leader's duties.
 mod cluster;
-// Metrics and log lines.
+// Metrics, log output, traces and the audit log.
 mod telemetry;
 // The table of errors that clients get.
 #[doc(hidden)]
 pub mod client_error;
-// The stages of a write.
+// The stages of the write pipeline: consensus, apply, store and watch.
 mod pipeline;
-// The continuous backup in a folder or in S3. It is public only for an earlier name.
+// The continuous backup, in a directory or in S3. The module is public only because earlier releases exported this
+// path.
 #[doc(hidden)]
 pub mod backup;
 // The replicated state.
 #[doc(hidden)]
 pub mod state;
-// The files of the store and of the log.
+// The files of the store and the WAL.
 #[doc(hidden)]
 pub mod storage;
-// Connections, with TLS and without.
+// Network connections, with or without TLS.
 #[doc(hidden)]
 pub mod net;
-// Flags, variables and the configuration file.
+// Flags, environment variables and the configuration file.
 #[doc(hidden)]
 pub mod config;
 // Protobuf messages and services.
 #[doc(hidden)]
 pub mod wire;
-// Small parts that every module may use.
+// Small utilities that every module may use.
 mod base;
 // Models and simulations.
 #[cfg(test)]
 mod tests;
 
-// The public paths of the modules within layers. Code in this crate names the layer.
+// The library exports modules without their layer, as in `decklog::ids`. Code inside this crate uses the full path.
 #[doc(hidden)]
 pub use api::front;
 #[doc(hidden)]

@@ -1,4 +1,4 @@
-//! The program: one of the tools, or else the server.
+//! The `decklog` binary. It runs the tool that its name or arguments select, and otherwise the server.
 
 use std::path::PathBuf;
 use std::process::ExitCode;

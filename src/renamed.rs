@@ -1,5 +1,5 @@
-//! The names that earlier releases had for public items, so that programs written for them keep compiling. Nothing in
-//! this crate uses them. `tests/library` checks them.
+//! Aliases for the names that public items had in earlier releases, so that code written for those releases keeps
+//! compiling. Nothing in this crate uses the aliases. `tests/library` checks them.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -10,7 +10,7 @@ use crate::pipeline::consensus::ConsensusError;
 use crate::state::members::Membership;
 use crate::{config, storage, wire};
 
-/// A public module with its present items, and with earlier names for some of them.
+/// Defines public modules that re-export all items of an internal module, plus aliases with the earlier names of some.
 macro_rules! modules {
     ($($layer:ident::$module:ident { $($new:ident as $old:ident),* } $(+ $moved:path)?;)*) => {$(
         pub mod $module {
@@ -56,12 +56,14 @@ pub mod console {
     pub use crate::tools::terminal::{print, print_error};
 }
 
-/// `decklog::backup` was the command `decklog snapshot`. The layer that has this path today exports the item.
+/// In earlier releases, `decklog::backup` implemented the command `decklog snapshot`. That path is the continuous
+/// backup's module, which re-exports this function for compatibility.
 pub mod backup {
     pub use crate::tools::snapshot::run;
 }
 
-/// Methods under their earlier names. Each row has the earlier name, the present one, and the signature.
+/// Defines deprecated methods that forward to their renamed versions. Each row has the earlier name, the current name
+/// and the signature.
 macro_rules! methods {
     ($($(#[$generic:ident])? impl $owner:ty {
         $($old:ident = $new:ident($this:ty $(, $name:ident: $kind:ty)*) $(-> $output:ty)?;)*

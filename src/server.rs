@@ -1,5 +1,6 @@
-//! Starts and stops a server: opens the data directory, connects the stages, serves clients, and stops in order. Owns
-//! the threads. The rules are in the other modules.
+//! Starts and stops a server. This module opens the data directory, connects the pipeline stages (consensus, apply,
+//! store and watch), serves clients, and shuts down in order. It owns the threads, while the logic that they run lives
+//! in the lower layers.
 
 mod apply_stage;
 mod bootstrap;
@@ -56,13 +57,13 @@ pub use startup::note_removal;
 use startup::{EarlyResponders, Startup};
 pub use stop::{RunningServer, StopResult};
 pub use tuning::persist_metrics;
-// The names of 0.1.0.
+// Aliases for the names that these types had in 0.1.0.
 #[doc(hidden)]
 pub use {RunningServer as Running, StopResult as Ended};
 
 const CHECK_DISK: &str = "; check the disk and start again";
 
-/// Why the server cannot start or must stop. The text is one line that says what is wrong and where.
+/// Why the server cannot start or must stop. The message is a single line that says what is wrong and where.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error(transparent)]
@@ -114,7 +115,7 @@ pub enum Error {
     Discovery(#[from] discovery::Error),
     #[error("cannot join the cluster: {0}")]
     FirstStart(String),
-    /// Bitnami's scripts look for etcd's words.
+    /// The message repeats etcd's wording, because Bitnami's scripts search the log output for it.
     #[error(
         "member {:x}: the member has been permanently removed from the cluster; to add it back, wipe its data \
          directory and start it with --rejoin", .0.0
@@ -125,7 +126,8 @@ pub enum Error {
 }
 
 impl Error {
-    /// A start that is refused. The variants of this type are released, so it cannot have one of its own.
+    /// Returns the error for a refused startup. It reuses `Stage`, because adding a variant to this public enum would
+    /// break its users.
     fn startup_refused(reason: String) -> Self {
         Self::Stage { stage: "startup", reason }
     }
@@ -138,7 +140,7 @@ impl Error {
         }
     }
 
-    /// Whether the store is lost or damaged, while the log is intact.
+    /// Returns whether the store is lost or corrupt, while the WAL is intact.
     fn is_lost_store(&self) -> bool {
         use mvcc::Error::{DamagedPair, MissingPair, Storage};
         match self {
@@ -150,7 +152,8 @@ impl Error {
         }
     }
 
-    /// The end of the process's last line, for the faults of a disk whose own text names no remedy.
+    /// Returns advice to append to the exit message, for disk faults whose own message has none. Otherwise returns an
+    /// empty string.
     fn remedy(&self) -> &'static str {
         use storage::Error::{Damaged, Full, Io};
         let is_disk_fault = |source: &io::Error| {
@@ -175,7 +178,7 @@ impl Error {
         }
     }
 
-    /// Whether the store has no data worth keeping.
+    /// Returns whether the error shows that the store has applied no entries, and so holds no data worth keeping.
     fn store_is_empty(&self) -> bool {
         matches!(self, Self::StoreBehind { applied: LogIndex(0), .. })
     }
@@ -194,7 +197,7 @@ fn listen_remedy(error: &io::Error) -> &'static str {
     }
 }
 
-/// Opens the data directory and serves. `max_open_files` is the system's limit for this process.
+/// Opens the data directory and starts serving. `max_open_files` is this process's open file limit.
 ///
 /// # Errors
 /// See `Error`. Listeners are opened before the data directory, so a port in use leaves the data untouched.
@@ -202,7 +205,7 @@ pub async fn start(config: Config, max_open_files: usize) -> Result<RunningServe
     start_with(config, max_open_files, None).await
 }
 
-/// The same. `restored` is the store of the data directory, if `restore_temporary` has left it open.
+/// Starts a server as `start` does. `restored` is the data directory's store, if `restore_temporary` has left it open.
 pub(crate) async fn start_with(
     config: Config,
     max_open_files: usize,
@@ -211,7 +214,8 @@ pub(crate) async fn start_with(
     start_on(config, max_open_files, restored, None).await
 }
 
-/// The same. `bound` is the socket of one of the configured addresses, if the caller has opened it already.
+/// Starts a server, optionally with resources that the caller has already opened: `restored` is the data directory's
+/// store, and `bound` is the socket for one of the configured addresses.
 pub(crate) async fn start_on(
     mut config: Config,
     max_open_files: usize,
@@ -242,7 +246,8 @@ pub(crate) async fn start_on(
         config.listen.check_separate_addresses()?;
     }
     let opened = startup.open(&config, &server_tls, restored).await?;
-    // After the first start, the flags do not say whether there are other members. So this is checked again here.
+    // Check the addresses again. After the first startup, only the stored membership shows whether there are other
+    // voters; the flags do not.
     if !opened.node.is_only_voter() {
         config.listen.check_separate_addresses()?;
     }

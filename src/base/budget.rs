@@ -1,9 +1,12 @@
-//! The memory that clients may occupy: half of the limit, in five pools. Owns their sizes.
+//! The memory budget, which limits how much memory clients may occupy: half of the process's memory limit, divided into
+//! five pools. This module defines the pool sizes. See docs/internals/memory.md.
 //!
-//! Each connection has an `Account`, from which calls take a `Permit` before they allocate. A connection may hold only
-//! a share of a pool, and queues one call at a time for it. So connections take turns.
+//! Each connection has an `Account`, from which its calls (client requests) take a `Permit` before they allocate. A
+//! connection may hold only a fraction of each pool, its *share*. It also has at most one call in a pool's wait queue,
+//! so that a busy connection cannot starve the others.
 //!
-//! A call may wait for one pool while it holds another, but only in the order of `PoolKind`. That excludes deadlocks.
+//! A call may wait for one pool while it holds memory of another, but only in the order of the `PoolKind` variants.
+//! This order prevents deadlocks.
 
 mod account;
 mod allowance;
@@ -24,34 +27,38 @@ pub(crate) use account::Account;
 use allowance::Allowance;
 pub(crate) use permit::{Permit, WritePermit};
 
-/// Requests, answers and events up to this size are small. They never wait for large ones.
+/// The largest request, response or event that counts as small. Small ones never wait for memory behind large ones.
 pub(crate) const SMALL_BYTES: usize = 16 << 10;
-/// The memory of a stream, or of a call that waits for events.
+/// The memory that is charged for an open stream, or for a call that waits for events, such as Lock.
 pub(crate) const STREAM_BYTES: usize = 16 << 10;
 
-/// With larger pools, writes would only wait longer in the log's queue.
+/// Caps the pools for requests and writes. With larger pools, writes would only wait longer in the proposal queue.
 const MAX_REQUESTS_BYTES: usize = 128 << 20;
 const MAX_WRITES_BYTES: usize = 64 << 20;
-/// The most that one connection holds of a pool. Its unread requests must fit into the window of HTTP/2.
+/// Caps one connection's share of a pool, because its unread requests must fit into the HTTP/2 flow-control window.
 const MAX_SHARE_BYTES: usize = 1 << 30;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PoolKind {
-    /// Open calls, streams and watchers. A call that waits already needs this memory, so this pool refuses.
+    /// Open calls, streams and watchers. When full, this pool rejects calls instead of queuing them, because a queued
+    /// call would already occupy the memory that it waits for.
     Calls,
-    /// Large requests, from their first byte to their answer.
+    /// Large requests, from their first byte until their response.
     Requests,
     /// Small writes, until they are applied.
     Writes,
+    /// Responses that are being built or sent. The manual and the metrics call this pool `answers`.
     Responses,
+    /// Events that have not been sent to their clients yet.
     Events,
 }
 
-/// A use of memory. A connection has a separate share and queue for each.
+/// A category of memory use. A connection has a separate share and wait queue for each lane, even if several lanes draw
+/// from the same pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lane {
     Calls,
-    /// Calls that keep leases and the cluster alive.
+    /// Calls that keep leases and the cluster alive, such as lease renewals, compactions and alarms.
     Essentials,
     Watchers,
     Requests,
@@ -102,14 +109,15 @@ impl Lane {
 
 struct Pool {
     kind: PoolKind,
-    /// Three quarters, for all connections.
+    /// Three quarters of the pool, available to all connections.
     main: Allowance,
-    /// One quarter, for connections that hold at most `light_bytes`. They pass the queue of `main`.
+    /// One quarter of the pool, for connections that hold at most `light_bytes`. Such connections bypass the wait queue
+    /// of `main`.
     reserve: Allowance,
     light_bytes: usize,
-    /// The most that one connection holds.
+    /// The maximum that one connection may hold in each lane of this pool.
     share_bytes: usize,
-    /// A client has found `main` full since the last check.
+    /// Whether a client has found the pool full since the shortage monitor last checked.
     was_full: AtomicBool,
 }
 
@@ -118,7 +126,8 @@ impl Pool {
         let bytes = kind.bytes(limit);
         let share_bytes = match kind {
             PoolKind::Calls => bytes / 4 * 3,
-            // The writes in flight set the time of a round through the stages, which all other writes wait for.
+            // The writes in flight determine how long a batch takes through the write pipeline, and all other writes
+            // wait for that batch. One connection therefore gets only a small share.
             PoolKind::Writes => bytes / 16,
             _ => bytes / 4,
         };
@@ -133,14 +142,14 @@ impl Pool {
     }
 }
 
-/// Counters of the budget. Each has the name of the pool as its label.
+/// The metrics of the memory budget. Each is labelled with the pool's name.
 pub(crate) struct BudgetMetrics {
     pub wait_seconds: HistogramVec,
     pub refusals: IntCounterVec,
     pub closed_connections: IntCounterVec,
 }
 
-/// The present state of a pool.
+/// The capacity and current usage of one pool, in bytes.
 pub(crate) struct PoolUsage {
     pub name: &'static str,
     pub capacity: usize,
@@ -152,18 +161,18 @@ pub(crate) struct Budget {
     pools: [Pool; PoolKind::ALL.len()],
     accounts: Mutex<BTreeMap<u64, Weak<account::AccountState>>>,
     next_account: AtomicU64,
-    /// Signals that a call had to wait or was refused.
+    /// Wakes the shortage monitor when a call had to wait for memory or was rejected.
     shortage: Notify,
-    /// The turn for a write that examines many keys.
+    /// Held by a write that compares or deletes many keys, so that such writes run one at a time.
     wide_write: Arc<tokio::sync::Mutex<()>>,
     metrics: Option<BudgetMetrics>,
 }
 
 impl Budget {
-    /// `limit` is the memory of the whole process.
+    /// Creates the pools. `limit` is the memory limit of the whole process, in bytes.
     pub fn new(limit: usize, metrics: Option<BudgetMetrics>) -> Arc<Self> {
         for (metrics, pool) in metrics.iter().flat_map(|metrics| PoolKind::ALL.map(|pool| (metrics, pool))) {
-            // Each series exists from the start, so that its first increase has a rate.
+            // Create each time series at startup, so that Prometheus can compute a rate for its first increase.
             metrics.wait_seconds.with_label_values(&[pool.name()]);
             metrics.refusals.with_label_values(&[pool.name()]);
             metrics.closed_connections.with_label_values(&[pool.name()]);
@@ -191,7 +200,7 @@ impl Budget {
         })
     }
 
-    /// The most that one request can get. A request above the size of its pool runs alone.
+    /// Returns the maximum memory that one request can get. A request that is larger than its pool runs alone.
     fn max_permit_bytes(&self) -> usize {
         self.limit / 4
     }

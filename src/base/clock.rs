@@ -1,4 +1,4 @@
-//! The time of consensus and of its log. A server uses the system's clock, and a simulation turns its own.
+//! The clock that consensus and the WAL use. A server uses the system clock, while a simulation advances a manual one.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-/// The default is the system's monotonic clock. A manual one has its start, and the nanoseconds since then. Clones show
-/// the same time.
+/// A monotonic clock. The default, `None`, reads the system clock. A manual clock stores its start time and the
+/// nanoseconds elapsed since then, which all its clones share.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Clock(Option<Arc<(Instant, AtomicU64)>>);
 
@@ -19,7 +19,8 @@ impl Clock {
         }
     }
 
-    /// A manual clock has no timer, so its sleep asks to be polled again until the time has passed.
+    /// Sleeps for `time`. A manual clock has no timer, so the future wakes itself repeatedly until the clock has
+    /// advanced far enough.
     pub async fn sleep(&self, time: Duration) {
         if self.0.is_none() {
             return tokio::time::sleep(time).await;
@@ -35,7 +36,7 @@ impl Clock {
 
 #[cfg(test)]
 impl Clock {
-    /// A clock that moves only with `advance`.
+    /// Returns a clock that moves only when `advance` is called.
     pub fn manual() -> Self {
         Self(Some(Arc::new((Instant::now(), AtomicU64::new(0)))))
     }

@@ -1,6 +1,6 @@
-//! How the store and the clients' connections share the file descriptors of the process.
+//! Divides the process's file descriptors between the store and client connections.
 
-/// The block files that a store keeps open, if the process may have `limit` descriptors.
+/// Returns how many block files the store may keep open if the process may have `limit` file descriptors.
 pub(crate) fn for_store(limit: usize) -> usize {
     (limit / 128).max(112)
 }

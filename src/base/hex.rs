@@ -1,6 +1,6 @@
-//! Bytes as hexadecimal text.
+//! Hexadecimal encoding.
 
-/// Two digits for each byte, in lower case.
+/// Encodes each byte as two lowercase hexadecimal digits.
 pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -1,4 +1,4 @@
-//! Ids and positions, each with its own type, so that they cannot be mixed up. Every module may use them.
+//! IDs, revisions and log positions. Each has its own type, so that they cannot be mixed up.
 
 use std::fmt;
 
@@ -17,11 +17,12 @@ macro_rules! number {
 }
 
 number!(
-    /// The store's revision: one per command that changes data. An empty store is at 1.
+    /// A revision of the key-value store. Each command that changes keys increments it. An empty store is at revision
+    /// 1.
     Revision(i64)
 );
 number!(
-    /// Position of an entry in the raft log, from 1.
+    /// The index of an entry in the raft log, starting at 1.
     LogIndex(u64)
 );
 number!(
@@ -29,19 +30,20 @@ number!(
     Term(u64)
 );
 number!(
-    /// A lease's id; 0 on the wire means "no lease".
+    /// A lease ID. On the wire, 0 means "no lease".
     LeaseId(i64)
 );
 number!(
-    /// A member's id, as etcd computes it.
+    /// A member ID, computed as in etcd.
     MemberId(u64)
 );
 number!(
-    /// A cluster's id, as etcd computes it.
+    /// A cluster ID, computed as in etcd.
     ClusterId(u64)
 );
 
-/// The full revision of one change: the revision of its command, and its position in the command.
+/// Identifies one change to a key, like etcd's `{main, sub}` revision: the revision of its command, and its position
+/// among the changes of that command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FullRevision {
     pub main: Revision,
@@ -53,7 +55,7 @@ impl FullRevision {
         Self { main: Revision(main), sub }
     }
 
-    /// The next possible revision after this one.
+    /// Returns the next possible revision after this one.
     pub fn successor(&self) -> Self {
         match self.sub.checked_add(1) {
             Some(sub) => Self { main: self.main, sub },
@@ -61,13 +63,13 @@ impl FullRevision {
         }
     }
 
-    /// The first possible change of `main`: the lower end of a scan.
+    /// Returns the lowest possible full revision within `main`, for use as the lower bound of a scan.
     pub const fn start_of(main: Revision) -> Self {
         Self { main, sub: 0 }
     }
 }
 
-/// A log position with the term of its entry.
+/// The index and term of a raft log entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LogPosition {
     pub index: LogIndex,

@@ -1,6 +1,8 @@
-//! The queue into a stage's thread. It has many senders, and one receiver that takes all waiting items at once.
-//! The queue is bounded. A batch of items costs one wake-up, or none while the stage is busy. No thread spins. The
-//! receiver waits as a thread, or as a task if its thread has other work.
+//! A bounded input queue for the thread of a pipeline stage. It has many senders, and one receiver that takes all
+//! queued items at once.
+//!
+//! A batch of items costs one wake-up, or none while the receiver is busy, and no thread spins. The receiver either
+//! blocks its thread, or waits as an async task if its thread has other work.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -10,7 +12,7 @@ use std::time::Instant;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-/// Why an item was refused. The item is dropped, so a sender that retries must be able to build it again.
+/// Why the inbox rejected an item. The item is dropped, so a sender that retries must be able to build it again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
     #[error("the inbox is full")]
@@ -39,11 +41,11 @@ struct State<T> {
     senders: usize,
     has_receiver: bool,
     wakes_for: WakesFor,
-    /// Set while the receiver waits as a task. Any item wakes it.
+    /// Set while the receiver waits as an async task. Any item wakes that task, urgent or not.
     waker: Option<Waker>,
 }
 
-/// The items that wake a blocked receiver.
+/// Which new items wake the receiver while it blocks its thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WakesFor {
     /// The receiver is not blocked.
@@ -52,10 +54,10 @@ enum WakesFor {
     Anything,
 }
 
-/// A sending end. The receiver gets `Closed` after the last one is dropped.
+/// A sending end of an inbox. The receiver gets `Closed` after the last sender is dropped.
 pub struct Sender<T>(Arc<Shared<T>>);
 
-/// The receiving end, which the stage owns.
+/// The receiving end of an inbox.
 pub struct Receiver<T>(Arc<Shared<T>>);
 
 /// Creates an inbox for `capacity` items. Items that the receiver has taken do not count.
@@ -80,7 +82,8 @@ impl<T> Sender<T> {
         self.try_send_below(self.0.capacity, item)
     }
 
-    /// Like `try_send`, with another capacity. A lower one for some kinds of items reserves room for the others.
+    /// Sends an item without waiting, if fewer than `capacity` items are queued. By passing a lower capacity for some
+    /// kinds of items, a caller reserves space for the other kinds.
     ///
     /// # Errors
     /// See `Refused`.
@@ -88,7 +91,8 @@ impl<T> Sender<T> {
         self.send(capacity, item, true)
     }
 
-    /// Like `try_send_below`, for an item that is not urgent. It does not wake a receiver that waits patiently.
+    /// Sends a non-urgent item without waiting, if fewer than `capacity` items are queued. The item does not wake a
+    /// receiver that waits only for urgent items in `wait_for_item`.
     ///
     /// # Errors
     /// See `Refused`.
@@ -122,8 +126,8 @@ impl<T> Sender<T> {
         Ok(())
     }
 
-    /// Sends a rare item that must not be lost, such as the request to stop. The capacity does not apply. If the stage
-    /// has ended, the item is dropped.
+    /// Sends an item even if the inbox is full. This is for rare items that must not be lost, such as a shutdown
+    /// request. If the receiver is gone, the item is dropped.
     pub fn send_unbounded(&self, item: T) {
         if let Err(refused) = self.try_send_below(usize::MAX, item) {
             tracing::debug!(%refused, "item dropped: the stage has stopped");
@@ -134,7 +138,7 @@ impl<T> Sender<T> {
         self.0.state.lock().items.is_empty()
     }
 
-    /// Whether the inbox is below its capacity.
+    /// Returns whether the inbox is below its capacity.
     pub fn has_room(&self) -> bool {
         self.0.state.lock().items.len() < self.0.capacity
     }
@@ -159,7 +163,8 @@ impl<T> Drop for Sender<T> {
 }
 
 impl<T> Receiver<T> {
-    /// Appends all waiting items to `items` without waiting. A task that waited in `filled` is not woken any more.
+    /// Appends all queued items to `items` without waiting. Also discards the waker of an earlier call to `filled`, so
+    /// later items do not wake that task.
     pub fn take_now(&self, items: &mut VecDeque<T>) {
         let mut state = self.0.state.lock();
         state.waker = None;
@@ -170,7 +175,7 @@ impl<T> Receiver<T> {
         self.0.state.lock().items.is_empty()
     }
 
-    /// Waits as a task until there is an item, or no sender is left.
+    /// Waits asynchronously until there is an item, or no sender is left.
     pub async fn filled(&self) {
         poll_fn(|context| {
             let mut state = self.0.state.lock();
@@ -183,7 +188,7 @@ impl<T> Receiver<T> {
         .await;
     }
 
-    /// Appends the items for which `is_wanted` is true to `items`. The others stay, in their order.
+    /// Moves the items for which `is_wanted` is true to `items`. The other items stay queued, in order.
     pub fn take_matching(&self, items: &mut VecDeque<T>, is_wanted: impl Fn(&T) -> bool) {
         let mut state = self.0.state.lock();
         for item in std::mem::take(&mut state.items) {
@@ -202,7 +207,8 @@ impl<T> Receiver<T> {
         result
     }
 
-    /// Waits for an item without taking it. With `patiently`, an item that is not urgent does not wake the receiver.
+    /// Waits for an item without taking it. With `urgent_only`, items sent by `try_send_quietly_below` do not wake the
+    /// receiver.
     pub fn wait_for_item(&self, until: Instant, urgent_only: bool) -> WaitResult {
         self.wait(Some(until), if urgent_only { WakesFor::Urgent } else { WakesFor::Anything }).1
     }
@@ -233,7 +239,7 @@ impl<T> Receiver<T> {
 }
 
 impl<T> Drop for Receiver<T> {
-    /// Drops the remaining items, so that tasks that wait for a reply to them learn of the end.
+    /// Drops the queued items, so that tasks waiting for replies to them learn that the receiver is gone.
     fn drop(&mut self) {
         let mut state = self.0.state.lock();
         state.has_receiver = false;

@@ -1,5 +1,5 @@
-//! Runs the long work of clients on blocking threads, a few jobs at a time. More threads would take the cores from
-//! short requests. A job whose caller leaves while it waits never starts.
+//! Runs long client requests on blocking threads, a few at a time. More threads would take CPU time from short
+//! requests. A job never starts if its caller is cancelled while waiting for a slot.
 
 use std::sync::LazyLock;
 use std::thread::available_parallelism;
@@ -7,12 +7,13 @@ use std::thread::available_parallelism;
 use tokio::sync::Semaphore;
 use tonic::Status;
 
-/// Half of the cores. There are at least two slots, so that one long sort does not stop all lists.
+/// The slots for long reads: one per two cores, but at least two, so that one long sort does not block all other large
+/// ranges.
 static READS: LazyLock<Semaphore> =
     LazyLock::new(|| Semaphore::new((available_parallelism().map_or(1, usize::from) / 2).max(2)));
-/// A hash reads the whole store. It would keep a slot of the reads for too long.
+/// Hashing reads the whole store, so it has a separate slot. It would occupy a read slot for too long.
 static HASHES: Semaphore = Semaphore::const_new(1);
-/// Scrapes take milliseconds, and must not wait for reads.
+/// Metrics scrapes have a separate slot, because they take only milliseconds and must not wait for long reads.
 static SCRAPES: Semaphore = Semaphore::const_new(1);
 
 pub(crate) async fn read<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {

@@ -1,26 +1,29 @@
-//! Keys as paths, whose parts end with a slash.
+//! Helpers that treat keys as paths, whose parts each end with a slash.
 
 use bytes::Bytes;
 
-/// The keys from the first up to the second, which is excluded. Without a second key, there is no end.
+/// A key range as an inclusive start and an exclusive end. Without an end, the range has no upper bound.
 pub(crate) type KeySpan = (Bytes, Option<Bytes>);
 
-/// The keys that begin with `prefix`.
+/// Returns the range of keys that start with `prefix`.
 pub(crate) fn span(prefix: &[u8]) -> KeySpan {
     let last = prefix.iter().rposition(|byte| *byte < u8::MAX);
     (Bytes::copy_from_slice(prefix), last.map(|last| [&prefix[..last], &[prefix[last] + 1]].concat().into()))
 }
 
-/// The key up to its first slash after `prefix_bytes`. Without such a slash, the whole key.
+/// Returns the child of a prefix that contains `key`: the key up to and including its first slash after `prefix_bytes`,
+/// or the whole key if there is no such slash.
 ///
-/// Some applications write `session:7` instead of `/session/7`. So before the first slash, a colon ends a child, too.
+/// Some applications write `session:7` instead of `/session/7`. A colon therefore also ends a child, unless the prefix
+/// contains a slash.
 pub(crate) fn child(key: &[u8], prefix_bytes: usize) -> &[u8] {
     let is_path = key.iter().take(prefix_bytes).any(|byte| *byte == b'/');
     let end = key.iter().skip(prefix_bytes).position(|byte| *byte == b'/' || (*byte == b':' && !is_path));
     end.map_or(key, |end| &key[..=prefix_bytes + end])
 }
 
-/// The first parts of a key. A slash at the start is no part, and neither is the name after the last slash.
+/// Returns the first `parts` path parts of a key. Neither a leading slash nor the name after the last slash counts as a
+/// part.
 pub(crate) fn first_parts(key: &[u8], parts: usize) -> &[u8] {
     let (mut left, mut end) = (parts + usize::from(key.starts_with(b"/")), 0);
     while left > 0
@@ -31,7 +34,7 @@ pub(crate) fn first_parts(key: &[u8], parts: usize) -> &[u8] {
     &key[..end]
 }
 
-/// A key for a terminal or a label. Control characters and bytes that are not UTF-8 are escaped.
+/// Formats a key for a terminal or a metric label, escaping control characters and invalid UTF-8.
 pub(crate) fn printable(key: &[u8]) -> String {
     let escape = |chunk: std::str::Utf8Chunk<'_>| {
         format!("{}{}", chunk.valid().escape_debug(), chunk.invalid().escape_ascii())

@@ -1,9 +1,10 @@
-//! The rules of `--prefix-quota`, and which of them apply to a key.
+//! The rules of `--prefix-quota`, and the lookup of the limits that apply to a key. A *child* of a prefix is that
+//! prefix extended up to the next slash, such as `/tenants/a/` for `/tenants/`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-/// The words by which tools recognize the refusal of a write.
+/// Part of the error message for a write that exceeds a prefix quota. Tools recognize the error by this text.
 pub(crate) const REFUSAL: &str = "has reached its quota of";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -15,11 +16,12 @@ pub(crate) enum QuotaUnit {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct QuotaLimit {
     pub unit: QuotaUnit,
-    /// Above 0.
+    /// The maximum number of bytes or keys. Always greater than 0.
     pub amount: u64,
 }
 
-/// The limits that are given with one prefix. Each list has at most one of each unit.
+/// The limits configured for one prefix as a whole, and for each of its children. Each list has at most one limit per
+/// unit.
 #[derive(Debug, Default)]
 pub(crate) struct QuotaRule {
     pub for_prefix: Vec<QuotaLimit>,
@@ -29,7 +31,8 @@ pub(crate) struct QuotaRule {
 #[derive(Debug)]
 pub(crate) struct PrefixQuotas {
     rules: BTreeMap<Vec<u8>, QuotaRule>,
-    /// The lengths of the prefixes. A key needs one lookup for each, however many rules there are.
+    /// The distinct lengths of the prefixes in `rules`. A key needs one lookup per length, however many rules there
+    /// are.
     lengths: BTreeSet<usize>,
 }
 
@@ -42,7 +45,7 @@ impl PrefixQuotas {
         &self.rules
     }
 
-    /// Each limit that `key` counts for, with its prefix.
+    /// Returns every limit that `key` counts against, together with the prefix that the limit applies to.
     pub fn limits_of<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = (&'a [u8], QuotaLimit)> {
         let prefixes = self.lengths.range(..=key.len()).map(|length| &key[..*length]);
         prefixes.filter_map(|prefix| Some((prefix, self.rules.get(prefix)?))).flat_map(|(prefix, rule)| {
@@ -52,19 +55,19 @@ impl PrefixQuotas {
         })
     }
 
-    /// Whether a prefix has limits of its own, which replace those that it has as a child.
+    /// Returns whether limits are configured for exactly this prefix. They replace the per-child limits of its parent.
     pub fn has_explicit_limits(&self, prefix: &[u8]) -> bool {
         self.rules.get(prefix).is_some_and(|rule| !rule.for_prefix.is_empty())
     }
 }
 
-/// `key` up to its first slash after `parent`. A key without such a slash belongs to no child.
+/// Returns `key` up to and including its first slash after `parent`. A key without such a slash belongs to no child.
 pub(crate) fn child_of<'a>(key: &'a [u8], parent: &[u8]) -> Option<&'a [u8]> {
     let slash = key.strip_prefix(parent)?.iter().position(|byte| *byte == b'/')?;
     Some(&key[..=parent.len() + slash])
 }
 
-/// Bytes appear in the largest unit that is exact, which is usually the one that the operator wrote.
+/// Shows a byte limit in the largest unit that divides it exactly, which is usually the unit that the operator wrote.
 impl fmt::Display for QuotaLimit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         const SIZES: [(u64, &str); 6] = [

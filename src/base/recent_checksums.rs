@@ -1,24 +1,24 @@
-//! The sums that a table had after its recent changes. Members are seldom at the same entry, so they compare the sums of
-//! an entry that all have passed.
+//! A short history of the checksums of a replicated table, such as the leases or users. Members have rarely applied
+//! exactly the same entries, so they compare their checksums at an earlier index that all have applied.
 
 use std::collections::VecDeque;
 
 use super::ids::LogIndex;
 
-/// Enough for several seconds of the highest rate at which entries are flushed.
+/// The length of the history. It covers several seconds at the highest rate at which entries are fsynced.
 const MAX_CHANGES: usize = 8192;
 
-/// Each sum holds from its entry until that of the next one.
+/// Recent checksums with the raft index at which each took effect. A checksum is valid until the index of the next one.
 #[derive(Default)]
 pub(crate) struct RecentChecksums(VecDeque<(LogIndex, u64)>);
 
 impl RecentChecksums {
-    /// For a table whose earlier states are unknown.
+    /// Starts a history at `index`, for a table whose earlier checksums are unknown.
     pub fn starting_at(index: LogIndex, checksum: u64) -> Self {
         Self(VecDeque::from([(index, checksum)]))
     }
 
-    /// The indexes must not decrease.
+    /// Records the table's checksum after the entry at `index`. Successive calls must not decrease the index.
     pub fn record(&mut self, index: LogIndex, checksum: u64) {
         if self.0.back().is_some_and(|(last, _)| *last == index) {
             self.0.pop_back();
@@ -28,7 +28,8 @@ impl RecentChecksums {
         self.0.push_back((index, checksum));
     }
 
-    /// The sum after an entry that is completely applied. `None` if that was too long ago.
+    /// Returns the checksum after the entry at `index`, which must be completely applied. Returns `None` if the history
+    /// does not go back that far.
     pub fn after(&self, index: LogIndex) -> Option<u64> {
         self.0.iter().rfind(|(since, _)| *since <= index).map(|(_, checksum)| *checksum)
     }

@@ -1,14 +1,15 @@
-//! Limits a warning that would otherwise be logged for each attempt of a retry loop, or for each request.
+//! Rate-limits warnings that would otherwise be logged for every attempt of a retry loop, or for every request.
 
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
 const INTERVAL: Duration = Duration::from_secs(60);
-/// Callers may choose the subjects, so their number is limited, too.
+/// Limits the number of distinct subjects per interval, because remote callers may control the subjects.
 const MAX_WARNINGS_PER_INTERVAL: usize = 10;
 
-/// The subjects of the warnings in the last interval. It needs a lock, because all threads write to one log.
+/// The subjects of the warnings logged in the last interval, each with its time. The lock lets all threads share one
+/// limit, because they write to the same log output.
 pub(crate) struct RecentWarnings<T>(Mutex<Vec<(Instant, T)>>);
 
 impl<T: PartialEq> RecentWarnings<T> {
@@ -16,7 +17,7 @@ impl<T: PartialEq> RecentWarnings<T> {
         Self(Mutex::new(Vec::new()))
     }
 
-    /// Whether a warning about this subject may be logged now.
+    /// Returns whether a warning about `subject` may be logged now, and if so, records it as logged.
     pub fn admit(&self, subject: T) -> bool {
         let (now, mut recent) = (Instant::now(), self.0.lock());
         recent.retain(|(at, _)| now < *at + INTERVAL);

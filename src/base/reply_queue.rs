@@ -1,6 +1,9 @@
-//! Replies from a stage's thread to the tasks of a front-end thread. A batch of replies wakes that thread once, and is
-//! delivered to the tasks there. Waking each task from the stage's thread would cost a system call each.
-//! The queue is bounded by its users: a proposal gets one reply, and a watch stream has a bounded channel.
+//! Carries replies from the thread of a pipeline stage to the tasks of a front-end thread. A batch of replies wakes the
+//! front-end thread once, which then wakes the individual tasks. Waking each task from the stage's thread would cost
+//! one system call per task.
+//!
+//! The queue has no limit of its own, but its users bound it: a proposal gets one reply, and a watch stream has a
+//! bounded channel.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -31,7 +34,7 @@ impl std::fmt::Debug for ReplyQueue {
 }
 
 impl ReplyQueue {
-    /// The queue of the calling thread.
+    /// Returns the queue of the calling thread.
     pub fn current() -> Self {
         Self(CURRENT_QUEUE.with_borrow(Clone::clone))
     }
@@ -41,7 +44,7 @@ impl ReplyQueue {
         Self::current()
     }
 
-    /// Creates the queue of the calling thread, and delivers replies until it is dropped.
+    /// Creates the queue of the calling thread, and delivers its replies until the future is dropped.
     pub async fn run() {
         let shared = Arc::new(Queue::default());
         CURRENT_QUEUE.set(Some(shared.clone()));
@@ -61,7 +64,8 @@ pub struct Outbox {
 }
 
 impl Outbox {
-    /// Adds a reply. `delivery` runs on the thread of `to`, in the order of the calls. Without a queue it runs at once.
+    /// Adds a reply. After `send`, `delivery` runs on the thread that owns `to`, in the order of the `push` calls. If
+    /// that thread has no queue, `delivery` runs immediately on the calling thread.
     pub fn push(&mut self, to: &ReplyQueue, delivery: impl FnOnce() + Send + 'static) {
         let ReplyQueue(Some(shared)) = to else {
             return delivery();
@@ -69,7 +73,7 @@ impl Outbox {
         self.batch_for(shared).push(Box::new(delivery));
     }
 
-    /// Takes over the replies of another outbox.
+    /// Moves all replies of `other` into this outbox.
     pub(crate) fn append(&mut self, other: &mut Self) {
         for (shared, replies) in &mut other.batches {
             self.batch_for(shared).append(replies);

@@ -1,8 +1,9 @@
-//! What differs between Linux and other systems. `linux` and `portable` have the same items, and the first describes
-//! them. No other module of the server uses a call or a path that only Linux has; `tests/tidy` checks that.
+//! Platform-specific code. The `linux` and `portable` modules export the same items, which are documented in `linux`.
+//! No other server module uses a Linux-only system call or path; `tests/tidy` checks that.
 //!
-//! `build.rs` sets `cfg(portable)` for other systems, and `.ci/nightly portable` sets it to test them on Linux. No
-//! Cargo feature may set it: `--all-features` would then build a Linux server whose store a power cut can damage.
+//! `build.rs` sets `cfg(portable)` on other systems, and `.ci/nightly portable` sets it to test that code on Linux. It
+//! must never be a Cargo feature: `--all-features` would then build a Linux server whose store a power failure can
+//! corrupt.
 
 #[cfg(not(portable))]
 mod linux;
@@ -14,16 +15,16 @@ pub(crate) use linux::*;
 #[cfg(portable)]
 pub(crate) use portable::*;
 
-/// What this process uses, and may use. A value that the system does not report is 0.
+/// The resource usage and limits of this process. A value that the system does not report is 0.
 pub(crate) struct ProcessUsage {
     pub open_files: u64,
     pub max_open_files: u64,
     pub cpu_seconds: f64,
     pub resident_bytes: u64,
     pub virtual_bytes: u64,
-    /// `u64::MAX` without a limit.
+    /// The address space limit, or `u64::MAX` if there is none.
     pub max_virtual_bytes: u64,
-    /// Unix time, in seconds.
+    /// When the process started, in seconds since the Unix epoch.
     pub start_time: f64,
 }
 
@@ -35,7 +36,7 @@ mod tests {
 
     use super::*;
 
-    /// rustix has a `fallocate` for Apple's systems, too, but that one cuts the file off after the range.
+    /// Guards against using rustix's `fallocate` on Apple systems, where it truncates the file at the end of the range.
     #[test]
     fn reserving_space_keeps_the_length() {
         let file = tempfile::tempfile().expect("a file");

@@ -1,4 +1,4 @@
-//! What the process tells systemd, and what it tells the operator about the restrictions of a unit.
+//! Sends notifications to systemd, and explains errors that the restrictions of a systemd unit can cause.
 
 use std::io;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
@@ -7,7 +7,7 @@ use rustix::io::Errno;
 
 use super::system;
 
-/// Tells systemd that the service is ready. `socket` is the value of `NOTIFY_SOCKET`.
+/// Notifies systemd that the service is ready. `socket` is the value of `NOTIFY_SOCKET`.
 pub(crate) fn notify_ready(socket: &str) -> io::Result<()> {
     send(&UnixDatagram::unbound()?, socket, "READY=1")
 }
@@ -17,7 +17,7 @@ pub(crate) fn notify_ready(socket: &str) -> io::Result<()> {
 pub(crate) fn show_status(socket: &str, status: &str) {
     let sent = UnixDatagram::unbound().and_then(|sender| {
         sender.set_nonblocking(true)?;
-        // A line break would begin another assignment.
+        // In the `sd_notify` protocol, a line break would start another variable assignment.
         send(&sender, socket, &format!("STATUS={}", status.replace('\n', " ")))
     });
     if let Err(error) = sent {
@@ -25,10 +25,10 @@ pub(crate) fn show_status(socket: &str, status: &str) {
     }
 }
 
-/// The remedy for an error message that reports a read-only file system. With `ProtectSystem=strict`, as in the
+/// Returns advice for the operator if `message` reports a read-only file system. With `ProtectSystem=strict`, as in the
 /// shipped unit, a healthy disk gives the same error as one that the kernel has remounted after a fault.
 ///
-/// This examines the text, because many errors carry their cause only in that form.
+/// The check uses the message text, because many errors carry their cause only as text.
 pub(crate) fn read_only_remedy(message: &str) -> Option<&'static str> {
     message.contains(&io::Error::from(Errno::ROFS).to_string()).then_some(
         "if systemd restricts the service, add the directory to ReadWritePaths= in its unit; otherwise check the disk",

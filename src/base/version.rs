@@ -1,43 +1,44 @@
-//! The versions that the server reports. Clients decide by etcd's version which features they may use.
+//! The versions that the server reports. Clients use the reported etcd version to decide which features are available.
 
-/// The version of etcd whose behaviour this server has.
+/// The etcd version whose behaviour this server implements.
 pub const ETCD_VERSION: &str = "3.7.1";
-/// The version of the cluster, and of the stored data in etcd's sense.
+/// The reported cluster version, which is also etcd's "storage version".
 pub const CLUSTER_VERSION: &str = "3.7.0";
-/// The only one that a cluster can be downgraded to.
+/// The only cluster version that a downgrade may target.
 pub const DOWNGRADE_VERSION: &str = "3.6.0";
 /// The version of Decklog.
 pub const DECKLOG_VERSION: &str = env!("CARGO_PKG_VERSION");
-/// Increased when the log or the store gets something that earlier releases do not know.
-/// Members exchange this number. The first releases send none, which counts as 0.
+/// The compatibility level of this release. It is increased whenever the WAL or the store can contain something that
+/// earlier releases do not understand. Members exchange this number. The first releases send none, which counts as 0.
 pub const RELEASE: u32 = RELEASE_OF_SIZE;
 /// The release that added users and downgrades.
 pub(crate) const RELEASE_OF_USERS: u32 = 1;
-/// The release that added mixed clusters, and entries in etcd's form.
+/// The release that added mixed clusters, and raft entries in etcd's format.
 pub(crate) const RELEASE_OF_MIXING: u32 = 2;
-/// The release that added the wanted size of a cluster.
+/// The release that added the desired cluster size, which `decklog resize` sets.
 pub(crate) const RELEASE_OF_SIZE: u32 = 3;
 
-/// The versions of etcd that mixed clusters were tested with: minor version, oldest patch that may mix, tested release.
-/// The gate runs the oldest patch of 3.5, too. Earlier ones drop a deletion at the revision of a compaction.
+/// The etcd versions that mixed clusters were tested with, as (minor version, oldest allowed patch, tested release). CI
+/// also tests the oldest allowed patch of 3.5. Earlier patches drop a deletion that happened exactly at the compaction
+/// revision.
 const MIXABLE_VERSIONS: [(u64, u64, &str); 3] = [(5, 16, "3.5.30"), (6, 0, "3.6.14"), (7, 0, ETCD_VERSION)];
 
-/// The minor version and the patch in "3.6" or "3.6.14".
+/// Parses the minor and patch numbers of a version such as "3.6" or "3.6.14". A missing patch counts as 0.
 pub(crate) fn minor_and_patch(version: &str) -> Option<(u64, u64)> {
     let rest = version.strip_prefix("3.")?;
     let (minor, patch) = rest.split_once('.').unwrap_or((rest, "0"));
     Some((minor.parse().ok()?, patch.parse().ok()?))
 }
 
-/// The cluster version of etcd 3.4 to 3.7: "3.6.0" for "3.6" or "3.6.14".
+/// Returns the cluster version for etcd 3.4 to 3.7, such as "3.6.0" for "3.6" or "3.6.14".
 pub(crate) fn etcd_cluster_version(version: &str) -> Option<String> {
     minor_and_patch(version)
         .filter(|(minor, _)| (4..=7).contains(minor))
         .map(|(minor, _)| format!("3.{minor}.0"))
 }
 
-/// The server version that a member reports. In a mixed cluster it is that of the cluster, because etcd's leader derives
-/// the cluster version from these reports.
+/// Returns the server version that this member reports. `mixed` is the cluster version if the cluster is mixed. The
+/// result then matches that version, because an etcd leader derives the cluster version from the members' reports.
 pub(crate) fn reported_version(mixed: Option<&str>) -> &str {
     let Some(cluster) = mixed.filter(|cluster| etcd_cluster_version(cluster).is_some()) else {
         return ETCD_VERSION;
@@ -46,13 +47,14 @@ pub(crate) fn reported_version(mixed: Option<&str>) -> &str {
     tested.map_or(cluster, |(.., tested)| tested)
 }
 
-/// Whether a range with `keys_only` returns the leases of its keys. etcd does so before 3.7, and all members of a mixed
-/// cluster should answer alike.
+/// Returns whether a range with `keys_only` includes the leases of its keys. etcd includes them before 3.7, and all
+/// members of a mixed cluster should respond alike.
 pub(crate) fn keys_only_has_leases(mixed: Option<&str>) -> bool {
     minor_and_patch(reported_version(mixed)).is_some_and(|(minor, _)| minor < 7)
 }
 
-/// The oldest etcd that may be a member of a mixed cluster with this cluster version, such as "3.5.16".
+/// Returns the oldest etcd release, such as "3.5.16", that may be a member of a mixed cluster with this cluster
+/// version.
 pub(crate) fn oldest_mixing_etcd(cluster: &str) -> Option<String> {
     let (minor, _) = minor_and_patch(cluster)?;
     MIXABLE_VERSIONS
@@ -61,7 +63,8 @@ pub(crate) fn oldest_mixing_etcd(cluster: &str) -> Option<String> {
         .map(|(_, oldest, _)| format!("3.{minor}.{oldest}"))
 }
 
-/// Why etcd of this version is not offered as a member of a mixed cluster with that cluster version.
+/// Returns why etcd `version` is not supported in a mixed cluster whose cluster version is `cluster`, or `None` if it
+/// is supported.
 pub(crate) fn etcd_cannot_mix(version: &str, cluster: Option<&str>) -> Option<String> {
     let is_tested = |(minor, patch)| {
         MIXABLE_VERSIONS.iter().any(|(known, oldest, _)| minor == *known && patch >= *oldest)

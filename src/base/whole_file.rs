@@ -1,15 +1,15 @@
-//! Replaces a small file as a whole. After a crash, it has either its old or its new contents.
+//! Replaces a small file atomically. After a crash, the file has either its old or its new contents.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-/// Writes `draft`, and renames it to `path`, which is in the same folder. Only the owner may read the file. It is
-/// durable when this returns.
+/// Writes `contents` to `temp_path`, and renames that file to `path`, which must be in the same directory. Only the
+/// owner may read the file. It is durable when this function returns.
 ///
 /// # Errors
-/// I/O errors. After one that reports a full disk, the file has its old contents.
+/// I/O errors. If the error's kind reports a full disk, the file still has its old contents.
 pub fn replace(path: &Path, temp_path: &Path, contents: &[u8]) -> io::Result<()> {
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
     let dir = File::open(dir.unwrap_or(Path::new(".")))?;
@@ -17,6 +17,7 @@ pub fn replace(path: &Path, temp_path: &Path, contents: &[u8]) -> io::Result<()>
     file.write_all(contents)?;
     file.sync_all()?;
     fs::rename(temp_path, path)?;
-    // The file has changed by now, so this error loses its kind.
+    // The file has already been replaced, so hide the error's kind. Callers take a full-disk error to mean that the old
+    // contents remain.
     dir.sync_all().map_err(io::Error::other)
 }

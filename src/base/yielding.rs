@@ -1,48 +1,53 @@
-//! Long work gives way to the requests of this server, but not to every other process.
+//! Lets long-running work yield the CPU to this server's requests, without being starved by other processes.
 //!
-//! It offers its core between steps. A request takes the core for microseconds. A busy process keeps it for a whole
-//! time slice, so work that always yields would starve. Such long pauses therefore have a budget.
+//! The work yields its core between steps. A request then uses the core for microseconds, but a busy process keeps it
+//! for a whole time slice, so work that always yielded would starve. Each thread therefore has a budget for such long
+//! pauses.
 //!
-//! Shorter time slices for the other threads (`sched_setattr`) would help as well. They need `unsafe` code.
+//! Shorter time slices for the other threads (`sched_setattr`) would also help, but need `unsafe` code.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use super::system;
 
-/// The niceness of `lower_priority`. Such a thread gets about a third of the CPU time of a normal thread on its core.
+/// The nice value that `lower_priority` sets. Such a thread gets about a third of the CPU time of a normal thread on
+/// its core.
 const NICENESS: i32 = 5;
 
-/// A thread that has worked this long sleeps for `SLEEP`. The system extends that to about 0.1 ms.
+/// A thread that has worked this long sleeps for `SLEEP`, which the kernel stretches to about 0.1 ms.
 const WORK_BETWEEN_SLEEPS: Duration = Duration::from_millis(1);
 const SLEEP: Duration = Duration::from_micros(50);
 
-/// A pause of this length has given away a time slice.
+/// A pause at least this long means that another thread got a whole time slice. Only such pauses are charged to the
+/// budget.
 const LONG_PAUSE: Duration = Duration::from_millis(1);
-/// A thread's time has this number of parts. Long pauses may take one of them.
+/// A long pause costs this multiple of its length in budget, so long pauses take about 1/32 of a thread's time at most.
 const PAUSE_COST_FACTOR: u32 = 32;
-/// The length of long pauses that may come in a row, for example during a burst of requests.
+/// The total length of long pauses that may occur back to back, for example during a burst of requests.
 const BURST: Duration = Duration::from_millis(5);
-/// A longer pause, such as that of a stopped process, counts as this one.
+/// The most that one pause is charged, even if it was longer, as when the process was suspended.
 const MAX_PAUSE: Duration = Duration::from_millis(20);
 
 /// Lowers the priority of the calling thread, and of threads that it starts later. Has no effect if the system refuses.
 ///
-/// Every other process gains from this too, and only a privileged one can undo it. So it is for work that may starve.
+/// All other processes also gain CPU time at the thread's expense, and only a privileged process can undo the change.
+/// Use this only for work that may be starved.
 pub fn lower_priority() {
     if let Err(error) = system::set_thread_niceness(NICENESS) {
         tracing::debug!(%error, "cannot lower the priority of a thread");
     }
 }
 
-/// Lets other threads run. The system interrupts a thread only at the end of its time slice, which may take 4 ms. Work
-/// that is longer than a fraction of that calls this between its steps.
+/// Lets other threads run. The kernel preempts a thread only at the end of its time slice, which may last 4 ms. Work
+/// that takes more than a fraction of that should call this between its steps.
 pub fn yield_cpu() {
     yield_cpu_after(WORK_BETWEEN_SLEEPS);
 }
 
-/// Yields the core, or sleeps if the thread has worked for `work` since it last slept. A yield helps only the threads
-/// that wait for this core. Threads that crowd another core move here only when this one is idle.
+/// Yields the core, or sleeps briefly if the thread has worked for `work` since it last slept. A yield helps only the
+/// threads queued on this core. The kernel moves threads here from an overloaded core only when this core is idle,
+/// which needs a sleep.
 #[expect(clippy::disallowed_methods, reason = "the pause itself is the purpose")]
 pub fn yield_cpu_after(work: Duration) {
     thread_local!(static LAST_SLEEP: Cell<Instant> = Cell::new(Instant::now()));
@@ -56,7 +61,7 @@ pub fn yield_cpu_after(work: Duration) {
     });
 }
 
-/// Yields the core, and never sleeps. For threads that serve requests themselves.
+/// Yields the core, but never sleeps. This is for threads that serve requests themselves.
 pub(crate) fn yield_without_sleep() {
     pause_within_budget(|_| std::thread::yield_now());
 }
@@ -70,7 +75,7 @@ fn pause_within_budget(pause: impl FnOnce(Instant)) {
     }
 }
 
-/// The budget of a thread for long pauses. It refills with time.
+/// A thread's budget for long pauses. It refills over time, and is full again at `full_at`.
 #[derive(Clone, Copy)]
 struct PauseBudget {
     full_at: Instant,
@@ -89,7 +94,7 @@ impl PauseBudget {
     }
 }
 
-/// Counts the steps of long work, about 50 ns each, and lets other threads run in between.
+/// Counts the steps of long-running work, each of about 50 ns, and periodically yields the CPU.
 pub struct YieldCounter {
     done: Cell<usize>,
     yields: bool,
@@ -98,7 +103,7 @@ pub struct YieldCounter {
 impl YieldCounter {
     const STEPS_PER_YIELD: usize = 4096;
 
-    /// `yields`: whether to yield. False if other threads wait for this work.
+    /// Creates a counter. Pass `false` to disable yielding if other threads are waiting for the work to finish.
     pub fn new(yields: bool) -> Self {
         Self { done: Cell::new(0), yields }
     }
@@ -118,7 +123,8 @@ mod tests {
 
     use super::*;
 
-    /// Works for a second in steps of 10 µs. Returns the number of pauses, if each takes `length`.
+    /// Simulates one second of work in steps of 10 µs. Returns how many pauses the budget allows if each takes
+    /// `length`.
     fn pauses_in_a_second_of_work(length: Duration) -> u32 {
         let mut now = Instant::now();
         let (mut budget, mut pauses) = (PauseBudget { full_at: now }, 0);
@@ -136,7 +142,7 @@ mod tests {
     #[test]
     fn work_yields_to_requests_but_rarely_to_busy_processes() {
         assert_eq!(pauses_in_a_second_of_work(Duration::from_micros(100)), 100_000);
-        // Time slices of 4 ms take about a twenty-fifth of the time.
+        // Only ten pauses of a whole 4 ms time slice are allowed, which is about a twenty-fifth of the time.
         assert_eq!(pauses_in_a_second_of_work(Duration::from_millis(4)), 10);
     }
 
@@ -148,7 +154,7 @@ mod tests {
             getpriority_process(None).expect("priority is readable")
         });
         let lowered = lowered.join().expect("thread does not panic");
-        // The tests may run at a lower priority themselves.
+        // The test process may already run at a lower priority than `lower_priority` would set.
         assert_eq!(lowered, if cfg!(portable) { before } else { before.max(NICENESS) });
         assert_eq!(getpriority_process(None).expect("priority is readable"), before);
     }

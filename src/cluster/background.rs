@@ -1,5 +1,6 @@
-//! Background jobs. Most of them only make proposals, as a client would: they revoke expired leases, compact, and
-//! promote a learner. The others watch leader, quota and usage, and maintain tokens. No job owns any state of the cluster.
+//! Background jobs of a running member. Some only make proposals, as a client would: they revoke expired leases,
+//! compact, and promote a learner. The others monitor the leader, the quota and usage, and maintain authentication
+//! tokens. No job owns any replicated state.
 
 pub mod auto_compact;
 pub mod leader;

@@ -1,11 +1,12 @@
-//! Members compare their data at a start, periodically, and after compactions: keys by HashKV, and leases, users and
-//! roles by their sums. A difference raises the CORRUPT alarm, or stops the member that has it. Owns the times of the
-//! checks and their consequences.
+//! Detects diverged data by comparing members at startup, periodically, and after compactions. Keys are compared by
+//! HashKV, and leases, users and roles (the *tables*) by checksums. A difference raises the CORRUPT alarm or stops the
+//! member that differs. This file schedules the checks and acts on their results.
 //!
-//! For keys, only one comparison has consequences: fresh hashes of present data, at equal revision and compaction. A
-//! member that cannot give such a hash has no vote. So no delay, restart or older release causes an alarm.
+//! Each member's hash counts as a *vote*. For keys, only fresh hashes of the current data, at the same revision and
+//! compaction revision, can have consequences. A member that cannot provide such a hash has no vote, so a delay, a
+//! restart or an older release never causes an alarm.
 //!
-//! A standby has no vote either. It compares itself with the voters, and only its own difference has consequences.
+//! A standby has no vote either. It compares itself with the voters, and acts only if it is the one that differs.
 
 mod compactions;
 mod comparison;
@@ -33,16 +34,17 @@ use crate::wire::etcdserverpb::{AlarmRequest, AlarmType, Member};
 use comparison::{Comparison, Subject, VoteResult};
 pub(crate) use tables::TableSums;
 
-/// The default time between the checks of each member, while etcd's members may be present.
+/// Interval between the checks of each member of a mixed cluster, and of a standby, if `--corrupt-check-time` is not
+/// set.
 const MIXED_INTERVAL: Duration = Duration::from_secs(60);
-/// etcd applies no write while it hashes. So larger data is compared by the hashes of compactions, unless
-/// `--corrupt-check-time` asks for more.
+/// Largest store that is hashed every `MIXED_INTERVAL`. etcd applies no writes while it hashes, so larger stores are
+/// compared only by their compaction hashes, unless `--corrupt-check-time` is set.
 const MAX_MIXED_BYTES: u64 = 16 << 20;
 const AUTHENTICATION_POLL: Duration = Duration::from_secs(1);
-/// An alarm names this member if no majority shows which one is wrong, as in etcd.
+/// The member ID in a CORRUPT alarm if no majority shows which member is wrong, as in etcd.
 const WHOLE_CLUSTER: MemberId = MemberId(0);
 
-/// The reason why this member must stop.
+/// This member's data differs from that of its peers, so it must stop.
 #[derive(Debug, thiserror::Error)]
 #[error("found data inconsistency with peers: {hashes}; {remedy}")]
 pub(crate) struct DataDiffers {
@@ -50,7 +52,7 @@ pub(crate) struct DataDiffers {
     remedy: &'static str,
 }
 
-/// The occasion of a comparison.
+/// The event that started a corruption check.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum CheckTrigger {
     Startup,
@@ -68,7 +70,7 @@ impl CheckTrigger {
     }
 }
 
-/// The checks of one member.
+/// Runs the corruption checks of one member.
 pub(crate) struct CorruptionChecks {
     pub config: CorruptionConfig,
     pub cluster: ClusterId,
@@ -84,8 +86,8 @@ pub(crate) struct CorruptionChecks {
 }
 
 impl CorruptionChecks {
-    /// Runs until this member must stop. It must have caught up before. `may_serve` is notified as soon as the check at
-    /// the start cannot stop it any more.
+    /// Runs all checks, and returns only if this member must stop. Call this after the member has caught up.
+    /// `may_serve` is notified as soon as the startup check can no longer stop the member.
     pub async fn run(&self, may_serve: &Notify) -> DataDiffers {
         let CorruptionConfig { at_start, after_compactions, .. } = self.config;
         for (gate, is_on) in [("InitialCorruptCheck", at_start), ("CompactHashCheck", after_compactions)] {
@@ -122,7 +124,8 @@ impl CorruptionChecks {
         self.check_every(self.config.interval, || self.runs_checks()).await
     }
 
-    /// etcd's versions check rights differently. So entries from a time with authentication may have had other effects.
+    /// Runs a check whenever authentication is disabled in a mixed cluster. etcd versions check permissions
+    /// differently, so entries applied while it was enabled may have had different effects on different members.
     async fn check_after_authentication(&self) -> DataDiffers {
         let mut was_on = false;
         let was_disabled = move || {
@@ -132,7 +135,7 @@ impl CorruptionChecks {
         self.check_every(AUTHENTICATION_POLL, was_disabled).await
     }
 
-    /// Checks after each pause of `interval`, if `is_due`.
+    /// Runs a check after each `interval` at which `is_due` returns true. Returns only if this member must stop.
     async fn check_every(&self, interval: Duration, mut is_due: impl FnMut() -> bool) -> DataDiffers {
         loop {
             sleep(interval).await;
@@ -144,8 +147,8 @@ impl CorruptionChecks {
         }
     }
 
-    /// Compares the present data, and acts on the result. `confirmed` is called once a majority has this member's hash.
-    /// Returns whether all members have the same data.
+    /// Compares the members' current data, and acts on the result. Calls `on_majority` once a majority has reported
+    /// this member's hash. Returns `true` only if all members were compared and have the same data.
     async fn check(&self, trigger: CheckTrigger, on_majority: impl Fn()) -> Result<bool, DataDiffers> {
         if self.peers_to_compare().is_empty() {
             return Ok(false);
@@ -168,7 +171,8 @@ impl CorruptionChecks {
         Ok(are_tables_equal && comparison.skipped.is_empty())
     }
 
-    /// Stops this member, or raises the alarm.
+    /// Handles a failed comparison: returns an error if this member must stop, and otherwise raises the CORRUPT alarm.
+    /// A standby raises no alarm.
     async fn act_on_difference(
         &self,
         trigger: CheckTrigger,
@@ -189,7 +193,7 @@ impl CorruptionChecks {
         }
         let must_stop = match self.is_mixed() {
             true => is_outvoted,
-            // As in etcd, a member that may be the wrong one does not start.
+            // As in etcd, a member does not start if its data may be the wrong one.
             false => trigger == CheckTrigger::Startup && (is_outvoted || suspects == [WHOLE_CLUSTER]),
         };
         if must_stop {
@@ -241,7 +245,8 @@ impl CorruptionChecks {
         self.metrics.corruption_checks.with_label_values(&[trigger.name(), result]).inc();
     }
 
-    /// The members to compare this one with.
+    /// Returns the members to compare with: the voters if this member is a standby, and otherwise all other members
+    /// except standbys.
     fn peers_to_compare(&self) -> Vec<Member> {
         let is_compared =
             |member: &Member| if self.is_standby() { !member.is_learner } else { !member.is_standby() };
@@ -256,7 +261,8 @@ impl CorruptionChecks {
         self.checks_itself() || self.consensus.status().is_leader
     }
 
-    /// The leader does not check a standby, and in a mixed cluster it may run etcd.
+    /// Returns whether this member runs checks even as a follower. The leader does not check a standby, and in a mixed
+    /// cluster the leader may run etcd.
     fn checks_itself(&self) -> bool {
         self.is_mixed() || self.is_standby()
     }

@@ -1,4 +1,4 @@
-//! Finds the first members of a new cluster, by DNS or by a discovery service.
+//! Finds the initial members of a new cluster, through DNS or a discovery service.
 
 mod dns;
 mod service;
@@ -14,7 +14,7 @@ pub enum Error {
          {domain} list {found}, but --initial-advertise-peer-urls has none of them"
     )]
     NotInDns { name: String, domain: String, found: String },
-    /// The text is etcd's, where it has one.
+    /// The discovery service failed or refused this member. The message matches etcd's, where etcd has an equivalent.
     #[error("cannot find the members of the cluster: discovery: {0}")]
     Service(String),
     #[error(transparent)]
@@ -23,10 +23,11 @@ pub enum Error {
     Config(#[from] config::Error),
 }
 
-/// Finds the members of a new cluster, and returns this member's configuration. Waits for them without a time limit.
+/// Finds the members of a new cluster, and returns this member's configuration. With a discovery service, waits for the
+/// members without a time limit.
 ///
 /// # Errors
-/// Errors that do not go away by waiting.
+/// Only permanent errors, which waiting would not resolve.
 pub async fn find(name: &str, local: &MemberConfig, discovery: &Discovery) -> Result<MemberConfig, Error> {
     let found = match &discovery.method {
         DiscoveryMethod::Dns { domain, suffix } => {

@@ -1,5 +1,5 @@
-//! The work that only the leader does: it renews leases, tells their remaining time, and changes the membership. `rpc`
-//! calls it for this member's clients, and `peers` for those of other members.
+//! Requests that only the leader can handle: lease renewals, lease TTL queries, and membership changes. `rpc` calls
+//! this module for this member's clients, and `peers` for requests that other members forward.
 
 mod change;
 mod etcd_renewals;
@@ -24,27 +24,28 @@ use reconfiguration::Connection;
 pub use change::peer_urls;
 pub(crate) use etcd_renewals::LastConfirmation;
 
-/// The percentage of the leader's log that a learner must have before it can be promoted.
+/// The percentage of the leader's raft log that a learner must have before it can be promoted.
 const READY_PERCENT: u64 = 90;
-/// A connection that has lasted this long counts as sound, as in etcd.
+/// A peer connection counts as stable once it has lasted this long, as in etcd.
 const HEALTHY_AFTER: Duration = Duration::from_secs(5);
 /// The pause before a renewal is tried again.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// The most leases that are renewed together.
+/// Maximum number of leases that are renewed in one request.
 pub(crate) const MAX_RENEWALS: usize = 4096;
 
-/// Cheap to clone.
+/// Handles the requests that only the leader can serve. Cheap to clone.
 #[derive(Clone)]
 pub struct Leader {
-    /// This member.
+    /// This member's ID.
     pub own: MemberId,
     pub consensus: Handle,
     pub leases: Leases,
     pub members: Members,
     pub metrics: Metrics,
-    /// A new leader extends every lease by this time, because the previous leader may have renewed it until then.
+    /// A new leader extends every lease by this time, because the previous leader may have kept renewing leases for
+    /// that long.
     pub extension: Duration,
-    /// Whether to refuse membership changes that could cost the quorum.
+    /// Whether to reject membership changes that could lose quorum (`--strict-reconfig-check`).
     pub strict: bool,
     pub max_learners: usize,
 }
@@ -58,7 +59,8 @@ impl Leader {
         Ok(self.renew_leases(&[id]).await?[0])
     }
 
-    /// Renews leases with one confirmation by a majority. Returns their TTLs, as `renew_lease` does.
+    /// Renews several leases with a single confirmation of leadership by a majority. Returns each lease's TTL in
+    /// seconds, or 0 if it does not exist.
     pub(crate) async fn renew_leases(&self, ids: &[LeaseId]) -> Result<Vec<i64>, Status> {
         let term = self.leader_term()?;
         loop {
@@ -66,7 +68,8 @@ impl Leader {
             if knows_leases {
                 ttls = self.restart_leases(ids).await.map_err(ClientError::from)?;
             }
-            // After the renewal. A leader elected later gives the leases their full time again.
+            // Leadership is confirmed after the renewal, not before. Any newer leader is then elected after the
+            // renewal, and gives the leases their full TTL again.
             tokio::select! {
                 biased;
                 confirmed = self.confirm_leadership(term) => confirmed?,
@@ -75,18 +78,21 @@ impl Leader {
                     return Ok(ttls);
                 }
             }
-            // Now this member knows every grant and revocation that was acknowledged before this call.
+            // After the read barrier, this member has applied every grant and revocation that was acknowledged before
+            // this call.
             let granted: Vec<i64> = ids.iter().map(|id| self.leases.granted_ttl(*id).unwrap_or(0)).collect();
             if granted.iter().zip(&ttls).all(|(granted, renewed)| *granted == 0 || granted == renewed) {
                 self.metrics.lease_renewed.inc_by(granted.iter().filter(|ttl| **ttl > 0).count() as u64);
                 return Ok(granted);
             }
-            // A lease was not known yet, or it has expired and is not revoked yet. A new leader may still extend it.
+            // A lease was not known yet when it was renewed, or it has expired but is not revoked yet. Retry instead of
+            // reporting it as gone, because a new leader may still extend it.
             self.consensus.progress().sleep(CHECK_INTERVAL).await;
         }
     }
 
-    /// The remaining time of a lease.
+    /// Returns the remaining time of a lease, with its keys if `keys` is set. The TTL is -1 if the lease does not
+    /// exist.
     ///
     /// # Errors
     /// An error for the client, or `NotLeader`.
@@ -126,8 +132,8 @@ impl Leader {
         changed
     }
 
-    /// Starts the lease deadlines of a new leader, once per term. `false` until this member has applied an entry of
-    /// `term`. Before that it may not know all leases.
+    /// Starts the lease deadlines of a new leader, once per term. Returns `false` until this member has applied an
+    /// entry of `term`, because it may not know all leases before that.
     pub fn lead(&self, term: Term) -> bool {
         let is_sole_voter = self.members.now().voters().len() == 1;
         let extension = if is_sole_voter { Duration::ZERO } else { self.extension };
@@ -146,14 +152,16 @@ impl Leader {
         if status.is_leader && status.term == term { Ok(()) } else { Err(ClientError::NotLeader.into()) }
     }
 
-    /// Returns if renewals that gave these `ttls` are valid without a read barrier, and otherwise never. A barrier needs
-    /// the consensus loops, so it waits while all logs hang. Renewals need no disk, and their clients would give up their
-    /// leases meanwhile.
+    /// Completes if the renewals that returned `ttls` are valid without a read barrier, and otherwise stays pending
+    /// forever. A barrier needs the consensus loops, so it blocks while the WALs of all members are stalled. Renewals
+    /// need no disk, and their clients would give up their leases during such a stall.
     ///
-    /// If a majority is still in this term after the renewal, no newer leader exists, and this member's log has every
-    /// committed entry. `background/hanging_loop` asks for that. But another member may have applied more of those
-    /// entries. So a lease that the log may still grant or revoke needs the barrier. `lead` must have succeeded before the
-    /// renewals, because a leader notes such changes only for the entries of its own term.
+    /// If a majority is still in `term` after the renewal, no newer leader exists, and this member's raft log has every
+    /// committed entry. `background/stalled_loop` polls the voters to establish that. However, another member may have
+    /// applied more of those entries, so a lease that an unapplied entry may grant or revoke still needs the barrier.
+    ///
+    /// `lead` must have succeeded before the renewals, because a leader tracks pending grants and revocations only for
+    /// the entries of its own term.
     async fn confirm_without_barrier(&self, term: Term, ids: &[LeaseId], ttls: &[i64]) {
         let progress = self.consensus.progress();
         if self.members.now().voters() != [self.own.0] {
@@ -165,7 +173,8 @@ impl Leader {
             });
             drop(confirmed.await.expect("this leader holds the sender"));
         }
-        // In this order: a change that is applied by now has reached the table of leases.
+        // Check the unapplied entries first, and then the lease table. In the opposite order, both checks could miss a
+        // change that is applied between them.
         let is_certain = |(id, ttl): (&LeaseId, &i64)| match *ttl {
             0 => !progress.may_grant(*id) && !self.leases.exists(*id),
             ttl => !progress.may_revoke(*id) && self.leases.granted_ttl(*id) == Some(ttl),
@@ -176,27 +185,30 @@ impl Leader {
         }
     }
 
-    /// Starts the lease deadlines after a barrier. That fails only if there is a newer leader.
+    /// Starts the lease deadlines for `term`. Call this after a read barrier, when it can fail only if there is a newer
+    /// leader.
     fn start_deadlines(&self, term: Term) -> Result<(), Status> {
         if self.lead(term) { Ok(()) } else { Err(ClientError::NotLeader.into()) }
     }
 
-    /// The term in which this member leads, as far as it knows. So a leader that waits for its disk still restarts the
-    /// leases that clients renew. Otherwise they could expire during that wait.
+    /// Returns the current term if this member is the last known leader, and `NotLeader` otherwise. The last known
+    /// leader stays set while the consensus loop is blocked on disk I/O, so a blocked leader still renews leases, which
+    /// could otherwise expire during the stall.
     fn leader_term(&self) -> Result<Term, Status> {
         let (term, leader) = (self.consensus.status().term, self.consensus.last_known_leader());
         if leader == self.own { Ok(term) } else { Err(ClientError::NotLeader.into()) }
     }
 
-    /// Gives a lease its full time. A checkpoint with less time is first cleared through the log. Returns the TTL in
-    /// seconds, or 0 if the lease no longer exists or has expired.
+    /// Resets a lease to its full TTL. If the lease has a checkpoint with less time, also clears that through the raft
+    /// log before returning. Returns the TTL in seconds, or 0 if the lease no longer exists or has expired.
     pub async fn restart_lease(&self, id: LeaseId) -> Result<i64, ConsensusError> {
         let ttl = self.restart_leases(&[id]).await?[0];
-        // The lease may have been revoked during a proposal.
+        // The lease may have been revoked while its checkpoint was being cleared.
         Ok(if self.leases.exists(id) { ttl } else { 0 })
     }
 
-    /// Restarts leases, and clears their checkpoints with one command. Returns the TTLs that they had before that.
+    /// Resets leases to their full TTL, and clears their checkpoints with one command. Returns the TTLs as of before
+    /// that command, with 0 for a lease that is missing or expired.
     async fn restart_leases(&self, ids: &[LeaseId]) -> Result<Vec<i64>, ConsensusError> {
         let (now, mut checkpoints) = (self.consensus.progress().now(), Vec::new());
         let restart = |id: &LeaseId| {
@@ -214,7 +226,8 @@ impl Leader {
         Ok(ttls)
     }
 
-    /// Whether a change leaves enough members that have started and are connected.
+    /// Checks that a membership change leaves a quorum of started and connected members. Always succeeds without
+    /// `--strict-reconfig-check`.
     pub fn check_quorum(&self, change: &MemberChange) -> Result<(), ClientError> {
         if !self.strict {
             return Ok(());
@@ -233,8 +246,9 @@ impl Leader {
         }
     }
 
-    /// Checks that a member has nearly all of the log before it is promoted. As in etcd, this also applies to a voter.
-    /// The rules refuse its promotion only after the commit, which a voter that was never started may prevent.
+    /// Checks that a member has nearly all of the raft log before it is promoted. As in etcd, the check also applies to
+    /// a member that is already a voter. Such a promotion is otherwise rejected only after its entry is committed, and
+    /// a voter that was never started may prevent that commit.
     async fn check_promotion(&self, id: u64) -> Result<(), Status> {
         if self.members.get(MemberId(id)).is_none() {
             // A new leader may not have applied the addition of this member yet.
@@ -252,7 +266,8 @@ impl Leader {
         if percent >= READY_PERCENT { Ok(()) } else { Err(ClientError::LearnerNotReady.into()) }
     }
 
-    /// A follower may call this, too, if the leader runs etcd.
+    /// Validates a membership change, proposes it, and returns the resulting members. A follower also calls this if the
+    /// leader runs etcd.
     pub(crate) async fn propose_change(&self, mut change: MemberChange) -> Result<Vec<pb::Member>, Status> {
         if let Some(Change::Promote(id)) = change.kind {
             self.check_promotion(id).await?;
@@ -264,7 +279,8 @@ impl Leader {
         }
         self.check_quorum(&change)?;
         change.max_learners = Some(members.learner_limit(self.max_learners) as u64);
-        // An entry of etcd has no field for this limit. Its members would apply their flag, and Decklog the default.
+        // etcd's entry format has no field for the learner limit. etcd members would apply their own flag and Decklog
+        // members the default of 1, so a second learner is rejected before it is proposed.
         if members.mixed().is_some() && self.max_learners > 1 {
             change.max_learners = Some(1);
             if let Err(rejection @ Rejection::TooManyLearners) = members.check(&change) {
@@ -279,7 +295,7 @@ impl Leader {
     }
 }
 
-/// Whether a call failed because this member does not lead.
+/// Returns whether a call failed because the member that handled it is not the leader.
 pub fn is_not_leader(status: &Status) -> bool {
     status.message() == ClientError::NotLeader.text()
 }

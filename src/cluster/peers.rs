@@ -1,9 +1,12 @@
-//! The other members of the cluster: a link to each, requests to them, and the service that answers theirs. Owns the
-//! connections between members and what is known about them. Raft defines the messages.
+//! Communication with the other members: a link to each, requests to them, and the service that handles their requests.
+//! This module owns the peer connections and their state. Raft defines the messages.
 //!
-//! A link is a long-lived stream of message batches in order, with a second stream for urgent messages. Its queue is
-//! bounded. Messages that find no room or no connection are lost, and raft sends them again. Snapshots have
-//! connections of their own, so that they delay no heartbeat.
+//! A *link* is a long-lived, ordered stream of message batches to one peer, plus a second stream for urgent messages.
+//! Its queue is bounded. Messages are dropped if the queue is full or there is no connection, and raft resends them.
+//! Snapshots use separate connections, so that they never delay heartbeats.
+//!
+//! An *unknown peer* has connected to this member, but is not in its member list. A *refusal* is the error with which a
+//! peer rejects a connection or a call.
 
 mod batch;
 mod callers;
@@ -62,30 +65,33 @@ pub use service::PeerService;
 pub use snapshot_fetch::{FetchError, SnapshotFetch};
 pub(crate) use status::STATUS_PATH;
 
-/// Headers of a call: the cluster, the sender and the receiver. All ids are hexadecimal.
+/// gRPC metadata key for the cluster ID. `FROM` and `TO` are the keys for the member IDs of the sender and the
+/// receiver. All IDs are hexadecimal.
 const CLUSTER: &str = "decklog-cluster";
 const FROM: &str = "decklog-from";
 const TO: &str = "decklog-to";
-/// The sender's incarnation: a random number drawn when a member starts with an empty data directory. A member that
-/// has lost its data, and with it its votes, has another one.
+/// gRPC metadata key for the sender's incarnation: a random number chosen when a member starts with an empty data
+/// directory. A member that has lost its data, including its raft votes, therefore has a new incarnation.
 const INCARNATION: &str = "decklog-birth";
-/// The sender's `RELEASE`, see `version`.
+/// gRPC metadata key for the sender's `RELEASE` number, which `base::version` defines.
 const SENDER_RELEASE: &str = "decklog-release";
-/// The refusal for a member that comes back with an empty data directory.
+/// Error message for a member that returns with an empty data directory.
 const LOST_DATA: &str = "the member was here before, and has lost its data since";
-/// The refusals for a removed member: from a voter, and from a learner.
+/// Error message with which a voter rejects a removed member.
 const REMOVED: &str = "the member has been permanently removed from the cluster";
+/// Error message with which a learner rejects a removed member. Unlike `REMOVED`, it does not make that member stop.
 const REFUSED_BY_LEARNER: &str = "this learner does not accept the member: ask a voter why";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const KEEPALIVE: Duration = Duration::from_secs(3);
-/// HTTP/2 flow control: bytes that may be sent before the receiver has read them.
+/// HTTP/2 flow control window: the bytes that may be sent before the receiver has read them.
 const WINDOW_BYTES: u32 = 8 << 20;
-/// The largest request to a member, and the largest snapshot piece. Both are far smaller in practice.
+/// Size limit of a gRPC request to a member, and of a snapshot chunk. Both are far smaller in practice.
 const MAX_CALL_BYTES: usize = 16 << 20;
-/// The largest raft message: the leader's largest command, and room for what raft and the link add. This member's own
-/// limit for client requests does not matter here.
+/// Size limit of a raft message: the largest command that any leader accepts, plus overhead for raft and the link. It
+/// is independent of this member's own limit for client requests.
 const MAX_MESSAGE_BYTES: usize = MAX_COMMAND_BYTES + (16 << 20);
-/// The most messages in a batch, for the sender and the receiver. One turn of consensus has far fewer for a member.
+/// Maximum number of messages in a batch, enforced by both sender and receiver. One iteration of the consensus loop
+/// produces far fewer per member.
 const MAX_BATCH_MESSAGES: usize = 4096;
 
 /// All links to other members. Cheap to clone.
@@ -99,41 +105,45 @@ struct Shared {
     metrics: Metrics,
     tls: Tls,
     tables: Tables,
-    /// The members that the data directory listed at the start. It has names that they have not announced yet.
+    /// The members that the data directory listed at startup. Provides the names of members that have not published
+    /// theirs yet.
     stored_members: Vec<InitialMember>,
-    /// The release of each member that has been in contact.
+    /// The `RELEASE` number of each member that has been in contact.
     releases: Mutex<BTreeMap<MemberId, u32>>,
-    /// A lock, because consensus changes the links while services look one up. It is held only for that.
+    /// The link to each peer. The consensus thread changes the map while services look up links, and the lock is held
+    /// only for those operations.
     links: Mutex<BTreeMap<MemberId, Link>>,
-    /// The number of the next stream from an unknown peer.
+    /// The ID to assign to the next inbound stream from an unknown peer.
     next_stream_id: AtomicU64,
     removed: watch::Sender<bool>,
-    /// True once this member has applied its own removal. `removed` follows a moment later.
+    /// Becomes true once this member has applied its own removal. `removed` follows after a short delay.
     has_applied_removal: watch::Sender<bool>,
-    /// The members that refuse this one as removed.
+    /// The members that currently reject this member as removed.
     removal_reports: Mutex<BTreeMap<MemberId, removal::RemovalReport>>,
-    /// `None` without `auto`.
+    /// Which unknown peers may connect, and which were refused. `None` unless `--initial-cluster-state=auto` is set.
     callers: Mutex<Option<callers::CallerFilter>>,
-    /// Members that the log had removed when this member started, even if its store still lists them. They get no
-    /// messages, and theirs are refused.
+    /// Members that the raft log had already removed at startup, even if the store still lists them. No messages are
+    /// sent to them, and theirs are rejected.
     removed_in_log: BTreeSet<MemberId>,
-    /// The peer URLs of this member, as far as it knows them. Each handshake sends them.
+    /// This member's peer URLs, as far as it knows them. Every handshake includes them.
     local_urls: Mutex<Vec<String>>,
     incarnation: Incarnation,
     known: Arc<KnownMembers>,
-    /// Becomes true when another member knows this one under another incarnation.
+    /// Becomes true when a peer knows this member under a different incarnation, which means that its data directory
+    /// was wiped.
     lost_data: watch::Sender<bool>,
-    /// Snapshots that are ready, but not sent by raft yet.
+    /// Snapshots that are ready and were offered to raft, but that raft has not sent yet, by recipient.
     offered_snapshots: Mutex<BTreeMap<MemberId, SnapshotSource>>,
     /// Notified when this member stops leading.
     lost_leadership: watch::Sender<()>,
-    /// Allows one snapshot at a time for members that have lost their store.
+    /// Limits this member to serving one snapshot at a time to members that have lost their store.
     snapshot_fetch: Arc<Semaphore>,
     etcd: etcd::EtcdMembers,
 }
 
 impl Peers {
-    /// Starts without links. They run on `runtime`, and none leads to a member that the log has removed.
+    /// Creates an instance without links. Links will run on `runtime`, and none is created to a member in
+    /// `removed_in_log`.
     pub fn new(
         data_dir: &DataDir,
         removed_in_log: BTreeSet<MemberId>,
@@ -168,12 +178,13 @@ impl Peers {
         }))
     }
 
-    /// The network that consensus sends through. Until consensus knows the members, it uses those in `initial_peers`.
+    /// Returns the transport through which consensus sends its messages. It connects to `initial_peers` until consensus
+    /// knows the membership.
     pub fn outbound(&self, consensus: &Handle, initial_peers: Membership) -> Outbound {
         Outbound::new(self.clone(), consensus.clone(), initial_peers)
     }
 
-    /// Becomes true when this member has been removed from the cluster.
+    /// Returns a flag that becomes true when this member has been removed from the cluster.
     pub fn removed(&self) -> watch::Receiver<bool> {
         self.0.removed.subscribe()
     }
@@ -187,18 +198,18 @@ impl Peers {
         }
     }
 
-    /// Becomes true when another member reports that this one has lost its data.
+    /// Returns a flag that becomes true when a peer reports that this member has lost its data.
     pub fn lost_data(&self) -> watch::Receiver<bool> {
         self.0.lost_data.subscribe()
     }
 
-    /// Whether there is a link to `to`, which may be a member or an unknown peer.
+    /// Returns whether there is a link to `to`, which may be a member or an unknown peer.
     fn has_link(&self, to: MemberId) -> bool {
         self.0.links.lock().contains_key(&to)
     }
 
-    /// Evaluates the refusal of a call. A member can report that this one was removed or has lost its data, which
-    /// may end this process. Unknown peers are not believed.
+    /// Handles the error with which the link to `from` failed. A member can report that this member was removed or has
+    /// lost its data, which may terminate this process. Such reports from unknown peers are ignored.
     fn handle_refusal(&self, from: MemberId, status: &Status, connections: &Connections) {
         if self.leaves_refusals_to_decision() || self.0.links.lock().get(&from).is_none_or(Link::is_unknown) {
             return;
@@ -212,13 +223,13 @@ impl Peers {
         }
     }
 
-    /// Connects to a member at once if there is no connection: the link skips its back-off.
+    /// Makes the link to `member` skip its back-off, and reconnect immediately if it has no connection.
     fn reconnect_now(&self, member: MemberId) {
         self.0.links.lock().get(&member).inspect(|link| link.reconnect_now());
     }
 
-    /// Drops the metrics and notes of a peer that has gone. Runs on the thread of the links: elsewhere its link might
-    /// still be counting.
+    /// Drops the metrics and the recorded state of a peer that is gone. Must run on the links' thread. On another
+    /// thread, the peer's link might still be updating its metrics.
     fn forget(&self, member: MemberId) {
         self.0.releases.lock().remove(&member);
         self.withdraw_removal(member);
@@ -226,7 +237,7 @@ impl Peers {
         self.0.metrics.forget_peer(&local, &peer);
     }
 
-    /// Empty for a member that was added and has never started.
+    /// Returns a member's name, or an empty string for a member that was added but has never started.
     fn name(&self, member: MemberId) -> String {
         let published = self.0.tables.members.get(member).map(|member| member.name);
         let stored_name =
@@ -283,17 +294,17 @@ fn hexadecimal(id: u64) -> MetadataValue<Ascii> {
     format!("{id:016x}").parse().expect("digits are ASCII")
 }
 
-/// Whether a peer reports that this member was removed from the cluster.
+/// Returns whether a peer's error reports that this member was removed from the cluster.
 pub fn says_removed(status: &Status) -> bool {
     status.code() == tonic::Code::PermissionDenied && status.message() == REMOVED
 }
 
-/// Whether a peer knows this member under another incarnation.
+/// Returns whether a peer's error reports that this member has lost its data since their first contact.
 fn is_lost_data_refusal(status: &Status) -> bool {
     status.code() == tonic::Code::PermissionDenied && status.message() == LOST_DATA
 }
 
-/// The endpoint and the dialer for calls to a member. `None` if the URL is invalid.
+/// Returns the gRPC endpoint and the dialer for a peer URL, or `None` if the URL is invalid.
 fn endpoint(url: &str, tls: &Tls) -> Option<(Endpoint, Dialer)> {
     let target = Target::of(url)?;
     let endpoint = target

@@ -1,5 +1,8 @@
-//! The apply stage: runs and measures turns, installs and captures snapshots. `thread` decides where and when. The
-//! order within a turn is in `turn`. The rules of the state machine are in `apply`.
+//! The apply stage, which applies committed entries to the state machine, and installs and captures snapshots.
+//!
+//! An *apply batch* is a group of entries that are applied and then published together. This file runs and times each
+//! batch. `apply_stage/thread.rs` decides when and on which thread, `server/turn.rs` orders the steps within a batch,
+//! and `pipeline/apply.rs` holds the state machine's rules.
 
 mod alarm_log;
 mod backup;
@@ -30,8 +33,9 @@ pub use backup::CheckedBackup;
 pub use observer::StageObserver;
 pub use thread::ApplyThread;
 
-/// How long compactions wait for a snapshot, plus one second for each `CAPTURE_BYTES_PER_SECOND` of its size. A slower
-/// transfer fails only if there is a newer compaction. The text of `snapshot::Error::Expired` names this speed.
+/// How long a snapshot transfer may delay compactions, plus one second for each `CAPTURE_BYTES_PER_SECOND` of its size.
+/// A slower transfer fails only if there is a newer compaction. The message of `snapshot::Error::Expired` quotes this
+/// speed.
 const CAPTURE_TIME: Duration = Duration::from_secs(600);
 const CAPTURE_BYTES_PER_SECOND: u64 = 1 << 20;
 
@@ -45,18 +49,18 @@ pub struct ApplyStage {
     pub consensus: Handle,
     pub peers: Peers,
     pub metrics: Metrics,
-    /// A longer turn is logged.
+    /// An apply batch that takes longer than this is logged as slow.
     pub warn_after: Duration,
-    /// The format of the data directory.
+    /// The on-disk format version of the data directory.
     pub format: Format,
-    /// The end of the raft log at the start. Entries up to here may have been acknowledged before the start, so the
-    /// time at which they are applied says nothing about them.
+    /// The last index of the raft log at startup. Entries up to this index may have been acknowledged before the
+    /// restart, so the time at which they are applied does not show when they were written.
     pub replayed_through: LogIndex,
     pub observer: StageObserver,
 }
 
 impl ApplyStage {
-    /// Begins the audit log, if there is one.
+    /// Starts recording applied changes in the audit log, if one is configured.
     pub fn with_audit(mut self, observers: &Observers, member: MemberId) -> Self {
         if let Some(log) = &observers.audit {
             log.begin(member, self.applier.revision());
@@ -111,11 +115,11 @@ fn capture_time(bytes: u64) -> Duration {
     CAPTURE_TIME + Duration::from_secs(bytes / CAPTURE_BYTES_PER_SECOND)
 }
 
-/// Gives a snapshot to a member that asked for one. A capture takes time and delays compactions, so a cancelled request
-/// gets none.
+/// Captures a snapshot and sends it to the requester. A cancelled request is skipped, because capturing takes time and
+/// delays compactions.
 fn send_snapshot<T>(reply: oneshot::Sender<T>, capture: impl FnOnce() -> T) {
     if !reply.is_closed() {
-        // The request may also be cancelled at this moment.
+        // Ignore a failed send, because the request may have been cancelled since the check.
         drop(reply.send(capture()));
     }
 }

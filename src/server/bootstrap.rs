@@ -1,6 +1,6 @@
-//! The first start without `auto`, as in etcd. The identity of the member comes from the configuration, or from the
-//! members of the cluster that this one joins. Only `--rejoin` changes anything: it has the other members replace this
-//! one in the cluster.
+//! Determines a member's identity at its first startup outside auto mode, as in etcd. The identity comes from the
+//! configuration, or from the members of the cluster that it joins. Only `--rejoin` modifies the cluster: it requests
+//! membership changes that replace this member's old ID with a new one.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -16,16 +16,19 @@ use crate::storage::datadir::{self, Incarnation, MemberIdentity};
 use crate::wire::etcdserverpb as pb;
 use crate::wire::log::member_change::Kind as Change;
 
-/// Time limit for a change of members. The others may first need a leader, and connections that have lasted long
-/// enough.
+/// The timeout for one membership change. The other members may first need to elect a leader, and to have been
+/// connected long enough for the reconfiguration check.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(60);
-/// How often a joining member asks for the member list. An attempt waits at least 2 s for a silent member, so each gets
-/// the 10 s that etcd gives it.
+/// How many times a joining member requests the member list. Each attempt waits at least 2 s for an unresponsive
+/// member, so each member gets the 10 s in total that etcd allows.
 const JOIN_ATTEMPTS: u32 = 5;
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
+/// Returns the identity for a member whose data directory is empty.
+///
 /// # Errors
-/// `FirstStart` when the cluster does not know this member, or knows that it had data before. `Removed`.
+/// `Error::FirstStart` if the cluster does not know this member, or knows that it had data before. `Error::Removed` if
+/// the cluster has removed it.
 pub async fn new_identity(
     config: &Config,
     cluster_state: FixedClusterState,
@@ -39,8 +42,8 @@ pub async fn new_identity(
         FixedClusterState::Existing => return join(config, &fetch_cluster(&other_urls, tls).await?),
         FixedClusterState::New => {}
     }
-    // Without an answer, the others have most likely not started yet. A member that has met this one before refuses it
-    // later.
+    // If no peer responds, the peers have most likely not started yet. Should this member have lost its data, a peer
+    // that has met it before rejects it later.
     if let Ok(known) = peers::ask_members(&other_urls, tls).await {
         check_new(config, &known)?;
     }
@@ -54,7 +57,8 @@ pub async fn new_identity(
     })
 }
 
-/// Asks for the cluster that this member joins. One late answer from a busy host must not end the start.
+/// Fetches the member list of the cluster to join. Retries, so that one late response from a busy host does not fail
+/// the startup.
 async fn fetch_cluster(other_urls: &[String], tls: &Tls) -> Result<KnownCluster, Error> {
     let mut attempt = 1;
     loop {
@@ -69,8 +73,9 @@ async fn fetch_cluster(other_urls: &[String], tls: &Tls) -> Result<KnownCluster,
     }
 }
 
-/// Replaces the member that has the same peer URLs. That member is removed, because its votes are forgotten, and a
-/// learner is added. An earlier start may have done this already. Fails when no other member answers.
+/// Implements `--rejoin`: replaces the member that has this member's peer URLs. The old member is removed, because it
+/// has lost the record of its votes, and a new learner is added. An earlier startup may have done so already. Fails if
+/// no other member responds.
 async fn rejoin(config: &Config, other_urls: &[String], tls: &Tls) -> Result<MemberIdentity, Error> {
     let mut known = fetch_cluster(other_urls, tls).await?;
     let local_urls = local_peer_urls(config);
@@ -80,7 +85,8 @@ async fn rejoin(config: &Config, other_urls: &[String], tls: &Tls) -> Result<Mem
     if !old_member.is_some_and(is_added) {
         old_member.map_or(Ok(()), |old_member| check_role(config, old_member))?;
         old_member.map_or(Ok(()), |old_member| check_peers_have_quorum(&known, old_member))?;
-        // A member that then cannot start would have cost the cluster a voter.
+        // Check the data directory before removing the old member. If this member could not start afterwards, the
+        // cluster would have lost a voter for nothing.
         datadir::prepare_first_start(config)?;
         if let Some(old_member) = old_member {
             tracing::warn!(member = %format!("{:x}", old_member.id), "this member's data is lost; removing its old ID");
@@ -97,7 +103,8 @@ async fn rejoin(config: &Config, other_urls: &[String], tls: &Tls) -> Result<Mem
     join(config, &known)
 }
 
-/// A standby neither replaces a voter nor becomes one.
+/// Rejects `--standby` if the cluster lists this member as a voter. A standby must neither replace a voter nor become
+/// one.
 fn check_role(config: &Config, listed: &pb::Member) -> Result<(), Error> {
     if config.member.is_standby && !listed.is_learner {
         return Err(Error::FirstStart(Wait::StandbyIsVoter(listed.id).to_string()));
@@ -105,8 +112,8 @@ fn check_role(config: &Config, listed: &pb::Member) -> Result<(), Error> {
     Ok(())
 }
 
-/// Refuses `--rejoin` in a cluster of two voters. Only a leader can change the members, and one voter alone cannot
-/// lead.
+/// Rejects `--rejoin` for a voter in a two-voter cluster. Only a leader can change the membership, and the other voter
+/// alone has no quorum.
 fn check_peers_have_quorum(known: &KnownCluster, local: &pb::Member) -> Result<(), Error> {
     let voters = known.members.iter().filter(|member| !member.is_learner).count();
     if local.is_learner || voters != 2 {
@@ -120,9 +127,9 @@ fn check_peers_have_quorum(known: &KnownCluster, local: &pb::Member) -> Result<(
     )))
 }
 
-/// Asks for a change of members until it is made, and returns the cluster after the change. The members that `others`
-/// report are asked in turn, until the leader accepts. An answer can be lost, so each attempt first checks whether the
-/// change has been made.
+/// Requests a membership change until it has been applied, and returns the resulting cluster. The request goes to each
+/// member that the peers at `other_urls` list, until the leader accepts it. A response can be lost, so each attempt
+/// first checks whether the change has already been applied.
 async fn change(
     (other_urls, tls): (&[String], &Tls),
     local_urls: &BTreeSet<&str>,
@@ -150,7 +157,7 @@ async fn change(
     }
 }
 
-/// Whether a removal or an addition has been made.
+/// Returns whether the member list in `known` already reflects the removal or addition.
 fn is_applied(known: &KnownCluster, change: &MemberChange) -> bool {
     let is_listed = |id: u64| known.members.iter().any(|member| member.id == id);
     match &change.kind {
@@ -160,15 +167,16 @@ fn is_applied(known: &KnownCluster, change: &MemberChange) -> bool {
     }
 }
 
-/// This member's peer URLs in `--initial-cluster`.
+/// Returns this member's peer URLs from `--initial-cluster`.
 fn local_peer_urls(config: &Config) -> BTreeSet<&str> {
     let MemberConfig { id, initial, .. } = &config.member;
     let urls = initial.iter().filter(|member| member.id == *id).flat_map(|member| &member.peer_urls);
     urls.map(String::as_str).collect()
 }
 
-/// Finds this member by its URLs, as etcd does: by their texts, or else by their addresses. Several names may share an
-/// address. So an address must fit only one member, which `--initial-cluster` does not list as another one.
+/// Finds this member in the cluster by its peer URLs, as etcd does: first by comparing their text, then their resolved
+/// addresses. Several host names may share an address. An address match therefore counts only if it is unique, and
+/// `--initial-cluster` does not list the matching member's URLs for another member.
 fn find_local_member<'a>(known: &'a KnownCluster, config: &Config) -> Option<&'a pb::Member> {
     let urls = |member: &'a pb::Member| member.peer_ur_ls.iter().map(String::as_str).collect::<BTreeSet<_>>();
     let local_urls = local_peer_urls(config);
@@ -187,7 +195,7 @@ fn find_local_member<'a>(known: &'a KnownCluster, config: &Config) -> Option<&'a
     }
 }
 
-/// The URLs with addresses instead of names. A URL that does not resolve stays as it is.
+/// Replaces the host name in each URL with its address. A URL that does not resolve is left unchanged.
 fn resolved(urls: &BTreeSet<&str>) -> BTreeSet<String> {
     let resolve = |text: &str| {
         let url = Url::parse(text).ok()?;
@@ -196,7 +204,7 @@ fn resolved(urls: &BTreeSet<&str>) -> BTreeSet<String> {
     urls.iter().map(|url| resolve(url).unwrap_or_else(|| (*url).to_owned())).collect()
 }
 
-/// Whether the member has started before: it has announced its name, or the member that was asked has met it.
+/// Returns whether `member` has run before: it has published its name, or the peer that sent `known` has met it.
 fn has_started(known: &KnownCluster, member: &pb::Member) -> bool {
     !member.name.is_empty() || known.begun.contains(&MemberId(member.id))
 }
@@ -214,7 +222,8 @@ fn join(config: &Config, known: &KnownCluster) -> Result<MemberIdentity, Error> 
     if has_started(known, member) {
         return Err(Error::FirstStart(already_bootstrapped(member.id)));
     }
-    // A second voter that was added by mistake has cost the cluster its quorum, and only its start brings that back.
+    // Skip the standby check if there are exactly two voters. A standby that was mistakenly added as the second voter
+    // has cost the cluster its quorum, and only starting it restores the quorum.
     if known.members.iter().filter(|member| !member.is_learner).count() != 2 {
         check_role(config, member)?;
     }
@@ -230,17 +239,19 @@ fn join(config: &Config, known: &KnownCluster) -> Result<MemberIdentity, Error> 
     })
 }
 
-/// A member in the form that the data directory stores.
+/// Converts a member to the form that the data directory stores.
 pub fn to_initial_member(member: &pb::Member) -> InitialMember {
     InitialMember { id: MemberId(member.id), name: member.name.clone(), peer_urls: member.peer_ur_ls.clone() }
 }
 
-/// A random incarnation number. It is never 0, which means that a data directory has none.
+/// Returns a new incarnation, the random ID of one data directory. It is never 0, because 0 means that a directory has
+/// none.
 pub fn new_incarnation() -> Incarnation {
     Incarnation(rand::random_range(1..=u64::MAX))
 }
 
-/// A member that lost its data must not return under its old id, because it may have voted.
+/// Checks that the running peers allow this member to bootstrap. In particular, a member that has lost its data must
+/// not return under its old ID, because it could vote twice in one term.
 fn check_new(config: &Config, known: &KnownCluster) -> Result<(), Error> {
     let MemberConfig { id, cluster_id, .. } = &config.member;
     if known.id != *cluster_id {
@@ -262,7 +273,7 @@ fn check_new(config: &Config, known: &KnownCluster) -> Result<(), Error> {
     }
 }
 
-/// The error for a member that has run before, and has lost its data since.
+/// Returns the error message for a member that has run before, but has since lost its data.
 pub fn already_bootstrapped(id: u64) -> String {
     format!(
         "member {id:x} has already been bootstrapped, but its data directory was empty. If the data is lost, \

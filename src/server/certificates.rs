@@ -1,4 +1,4 @@
-//! Watches the certificates of a running server: reloads changed files, and warns before a certificate expires.
+//! Monitors the TLS certificates of a running server: reloads changed files, and warns before a certificate expires.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -12,15 +12,15 @@ use crate::net::tls::ChainExpiry;
 use crate::state::auth::Auth;
 use crate::telemetry::metrics::Metrics;
 
-/// How often the files are checked.
+/// How often the certificate files are checked for changes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the CA files of both ports are compared. They can change while the member runs.
+/// How often the client and peer CA files are compared, because they can change while the member runs.
 const CA_INTERVAL: Duration = Duration::from_secs(10);
-/// A certificate that expires sooner than this, or whose CA does, is logged once a day.
+/// A daily warning is logged when a certificate, or a CA in its chain, expires within this time.
 const WARN_BEFORE: Duration = Duration::from_secs(30 * DAY);
 const DAY: u64 = 24 * 3600;
 
-/// Runs until it is dropped.
+/// Reloads changed certificate files and checks their expiry, until the future is dropped.
 pub async fn run(server_tls: ServerTls, metrics: Metrics) {
     let mut warned = BTreeMap::new();
     let mut ticks = ticks::every(CHECK_INTERVAL);
@@ -30,11 +30,11 @@ pub async fn run(server_tls: ServerTls, metrics: Metrics) {
         ticks.tick().await;
         for (tls, reload_error) in &mut server_tls {
             let to_reload = tls.clone();
-            // The files may be on a slow disk.
+            // Reload on a blocking thread, because the files may be on a slow disk.
             let reloaded = spawn_blocking(move || to_reload.reload()).await;
             match reloaded {
-                // Files are often written one after the other. An error is logged only if the next check finds no
-                // further change.
+                // A certificate and its key are often replaced one after the other, so a reload may fail in between.
+                // Its error is therefore logged only when the next check finds no further change.
                 Ok(Ok(false)) => {
                     if let Some(error) = reload_error.take() {
                         tracing::error!(%error, "changed certificate files cannot be used; the old ones stay in use");
@@ -52,8 +52,9 @@ pub async fn run(server_tls: ServerTls, metrics: Metrics) {
     }
 }
 
-/// Users do not protect the peer port. Warns once if authentication is on, and clients can get in there. `open_port` is
-/// the warning for a port that needs no certificate at all.
+/// Warns once if authentication is enabled but clients could bypass it through the peer port, which does not check
+/// users. That is possible if the port trusts the client CA, or requires no certificate at all. `open_port` is the
+/// warning for the latter case.
 pub async fn warn_about_peer_port(
     ServerTls { clients, peers }: ServerTls,
     auth: Auth,

@@ -1,5 +1,6 @@
-//! Loads the configuration of this process, with the choices that depend on its files: the default data directory, and
-//! the working directory in an image that has changed it.
+//! Loads the configuration of this process, including the choices that depend on existing files: the default data
+//! directory, and the working directory in a container image whose working directory differs from that of earlier
+//! images.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -9,8 +10,9 @@ use crate::storage::datadir::{self, PathUse};
 
 const CURRENT_DIR: &str = ".";
 
-/// Like `config::load`, for the program that was started as `program`. In an image, it changes to the working directory
-/// of earlier images, if the relative paths of the configuration lead to more there.
+/// Loads the configuration from the arguments and the environment. `binary` is the path by which the process was
+/// started. In a container image, this switches to the working directory of earlier images if the configuration's
+/// relative paths match the files there better.
 ///
 /// # Errors
 /// See `config::Error`.
@@ -31,7 +33,8 @@ pub fn configure(
         return from_current;
     }
     let mut from_former = load();
-    // A user who may not enter the image's working directory has no files in it either.
+    // Stay in the former directory if returning fails: a user who may not enter the image's working directory has no
+    // files in it either.
     if evidence(&from_former) <= current_evidence && std::env::set_current_dir(&current).is_ok() {
         return from_current;
     }
@@ -46,8 +49,8 @@ pub fn configure(
     from_former
 }
 
-/// How well the working directory fits a configuration: the state of the data directory, and then the number of other
-/// paths that exist.
+/// Scores how well the current working directory matches a configuration: first by the state of the data directory,
+/// then by the number of other relative paths that exist.
 fn evidence(loaded: &Result<Invocation, config::Error>) -> Option<(PathUse, usize)> {
     let Ok(Invocation::Serve(config)) = loaded else { return None };
     let use_of = |path: &Path| PathUse::of(Path::new(CURRENT_DIR), path);

@@ -7,7 +7,7 @@ use tokio::runtime::{Builder, Handle};
 use super::thread_runtime::ThreadRuntime;
 use crate::pipeline::consensus::{DirectApply, Error, Loop};
 
-/// The consensus loop, before and after it runs.
+/// Owns the consensus loop and the runtime on which it runs.
 pub struct ConsensusThread {
     runtime: ThreadRuntime,
     consensus: Option<Loop>,
@@ -24,16 +24,16 @@ impl ConsensusThread {
         self
     }
 
-    /// The runtime for tasks that read messages from other members.
+    /// Returns the thread's runtime, on which the tasks that read messages from peers are spawned.
     pub fn handle(&self) -> Handle {
         self.runtime.handle().clone()
     }
 
-    /// Runs the loop to its end, and keeps it. The loop is a task, so other tasks of its thread wake it without a
-    /// system call.
+    /// Runs the consensus loop until it stops. The loop is then stored again, so that its channels stay open until
+    /// `self` is dropped. It runs as a task, so that other tasks on this thread can wake it without a system call.
     ///
     /// # Errors
-    /// The loop's.
+    /// The error that stopped the consensus loop.
     pub fn run(&mut self) -> Result<(), Error> {
         let mut consensus = self.consensus.take().expect("it runs once");
         let task = self.runtime.spawn(async move {

@@ -1,6 +1,6 @@
-//! Converts the directory of a stopped member from etcd to Decklog, and back. To raft, either is a restart: ids, term,
-//! vote and log stay. This module owns the order of the steps. `etcd_files` knows the formats, and `Exchange` replaces
-//! the files.
+//! Converts the data directory of a stopped member from etcd to Decklog (import), and back (export). To raft, a
+//! conversion looks like a restart: the IDs, term, vote and log are preserved. This module orders the steps,
+//! `etcd_files` implements etcd's file formats, and `Exchange` swaps the files.
 
 mod export;
 mod import;
@@ -19,11 +19,11 @@ use crate::state::snapshot;
 use crate::storage::datadir::{self, Exchange, ServerKind, V2DataMark};
 use crate::storage::{self, EtcdVersions};
 
-/// The time between two lines about the progress of a step.
+/// The interval between progress messages during a long step.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 const MEBIBYTE: u64 = 1 << 20;
 
-/// Why a directory is not converted. The program that could start on it before still can.
+/// Why a conversion failed. The server that could start on the directory before, etcd or Decklog, still can.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
     #[error("{0} contains no etcd or Decklog data; specify the data directory, which contains member/")]
@@ -71,25 +71,26 @@ pub(crate) enum Error {
     Apply(#[from] apply::Error),
 }
 
-/// A directory to convert.
+/// The parameters of one import or export.
 pub(crate) struct Conversion<'a> {
-    /// Only its data directory and its log directory count.
+    /// Supplies the data directory and the WAL directory. The member's other flags are known only with `--take-over`.
     pub config: &'a Config,
     /// Only check that the conversion is possible.
     pub is_dry_run: bool,
-    /// Gets a line for each step, and some during long steps.
+    /// Receives a progress message for each step, and periodically during long steps.
     pub report: &'a dyn Fn(&str),
 }
 
 /// The result of a conversion.
 pub(crate) enum Converted {
-    /// The directory has the wanted form. These folders hold the old data, if this run has put it there.
+    /// The directory is in the target format. The paths are the directories to which this run moved the old data, if
+    /// any.
     Done(Vec<PathBuf>),
-    /// A dry run found nothing against the conversion.
+    /// A dry run found no obstacle to the conversion.
     Possible,
 }
 
-/// Imports the data of etcd at a start, or finishes an interrupted import.
+/// Implements `--take-over`: imports etcd's data at startup, or finishes an interrupted import.
 ///
 /// # Errors
 /// See `Error`.
@@ -111,7 +112,7 @@ pub(super) fn is_fresh_from_restore(config: &Config) -> bool {
     EtcdWal::read(&wal_dir).is_ok_and(|log| log.is_fresh_from_restore())
 }
 
-/// The settings of a server with this store, for entries of etcd.
+/// Returns the settings for applying etcd's raft entries, for a member whose store is at `store`.
 pub(super) fn etcd_settings(config: &Config, store: &Path) -> EtcdSettings {
     EtcdSettings {
         versions: Some(EtcdVersions::next_to(store)),
@@ -122,7 +123,8 @@ pub(super) fn etcd_settings(config: &Config, store: &Path) -> EtcdSettings {
 }
 
 impl Conversion<'_> {
-    /// Only a take-over has the flags of the member. Otherwise any limit for learners is possible.
+    /// Returns the settings for applying etcd's raft entries. Only `--take-over` knows the member's flags, so other
+    /// conversions allow any number of learners.
     fn etcd_settings(&self, store: &Path) -> EtcdSettings {
         let settings = etcd_settings(self.config, store);
         if self.config.take_over {
@@ -132,7 +134,8 @@ impl Conversion<'_> {
         }
     }
 
-    /// Locks the directory, and runs `convert` if it holds data of `from`.
+    /// Locks the data directory, and runs `convert` if the directory is in the format `from`. Unless this is a dry run,
+    /// it then completes the file swap, including one that was interrupted earlier.
     fn run(
         &self,
         from: ServerKind,
@@ -151,7 +154,8 @@ impl Conversion<'_> {
         })
     }
 
-    /// Runs `write` on new folders, and makes them the data of the directory. After an error, they are deleted.
+    /// Runs `write` on new directories, and swaps them with the member's current data. After an error, the new
+    /// directories are deleted.
     fn replace(
         &self,
         exchange: &Exchange,
@@ -167,7 +171,8 @@ impl Conversion<'_> {
         replaced
     }
 
-    /// Reports the begin of the copy. The returned function takes the bytes so far.
+    /// Reports that copying `bytes` of data has started. Returns a progress callback that takes the bytes copied so
+    /// far.
     fn report_copy(&self, bytes: u64) -> impl FnMut(u64) + '_ {
         let total = bytes.div_ceil(MEBIBYTE);
         (self.report)(&format!("copying {total} MiB"));

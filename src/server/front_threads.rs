@@ -1,4 +1,4 @@
-//! The front-end threads. Each serves its own connections, on its own runtime.
+//! The front-end threads, which serve clients. Each has its own connections and its own tokio runtime.
 
 use std::thread::{Builder, JoinHandle, available_parallelism};
 
@@ -7,18 +7,20 @@ use tokio::sync::watch;
 use super::thread_runtime::ThreadRuntime;
 use crate::base::budget::Account;
 
-/// More threads do not help, because the later stages are the limit then.
+/// More front-end threads would not help, because the later pipeline stages then limit throughput.
 const MAX_THREADS: usize = 16;
 
-/// One thread for every two cores, because the later stages need cores too. With fewer threads, each wake-up serves
-/// more connections, and wake-ups are a large part of a request's cost. Measured with 100 clients on two cores: puts
-/// take an eighth longer, and gets need a fifth less CPU.
+/// Returns the number of front-end threads: one per two cores, because the later pipeline stages also need cores. With
+/// fewer threads, each wake-up serves more connections, and wake-ups are a large part of a request's cost. Measured
+/// with 100 clients on two cores, the lower thread count makes puts take an eighth longer, while gets need a fifth less
+/// CPU.
 pub fn count() -> usize {
     available_parallelism().map_or(1, usize::from).div_ceil(2).min(MAX_THREADS)
 }
 
-/// Starts one thread for each queue of connections. A thread cuts its last connections when the sender of `stopping`
-/// is dropped. They would keep the store open in a process that outlives the server.
+/// Starts one thread for each queue of accepted connections. A thread drops its remaining connections when the sender
+/// of `stopping` is dropped. Those connections would otherwise keep the store open in a process that outlives the
+/// server.
 pub fn begin<Q, F>(
     queues: Vec<Q>,
     stopping: &watch::Receiver<bool>,
@@ -29,7 +31,8 @@ where
 {
     let start_thread = |(number, queue)| {
         let (serve, mut stopping) = (serve(queue), stopping.clone());
-        // Tasks that other threads woke run first, so all replies of a batch are ready before a connection writes them.
+        // Poll tasks that other threads woke first, so that all replies of a batch are ready before a connection writes
+        // them.
         let runtime =
             tokio::runtime::Builder::new_current_thread().global_queue_interval(1).enable_all().build()?;
         let runtime = ThreadRuntime::from(runtime);

@@ -1,5 +1,5 @@
-//! Logs that an empty cluster begins, and warns if data is nearby. A wrong path or a missing volume looks like a first
-//! start, and the empty cluster passes every health check.
+//! Logs that a new, empty cluster is being bootstrapped, and warns if there is existing data nearby. A wrong path or a
+//! missing volume looks like a first startup, and the empty cluster passes every health check.
 
 use std::path::{PathBuf, absolute};
 use std::time::Duration;
@@ -10,10 +10,11 @@ use crate::backup::Archive;
 use crate::config::{BackupConfig, BackupLocation, Config};
 use crate::storage::datadir::{self, DataDirPaths, MemberIdentity};
 
-/// The start waits this long for the searches. A slower one logs its result later.
+/// How long startup waits for the searches for existing data. A slower search logs its result later.
 const MAX_WAIT: Duration = Duration::from_millis(500);
 
-/// Runs after the data directory is created, and before this member writes to its backup.
+/// Logs the bootstrap, and searches for existing data. Call this after creating the data directory, and before this
+/// member writes to its backup.
 pub(super) async fn log_bootstrap(config: &Config, identity: MemberIdentity) {
     let data_dir = absolute(&config.data_dir).unwrap_or_else(|_no_working_directory| config.data_dir.clone());
     tracing::info!(data_dir = %data_dir.display(), "beginning a new, empty cluster");
@@ -32,7 +33,8 @@ pub(super) async fn log_bootstrap(config: &Config, identity: MemberIdentity) {
     }
 }
 
-/// The receiver completes when the search has ended, or could not begin. No part of the server waits for the thread.
+/// Runs `search` on a detached thread, which the server never joins. The receiver completes when the search has
+/// finished or could not start.
 fn in_background(search: impl FnOnce() + Send + 'static) -> oneshot::Receiver<()> {
     let (running, finished) = oneshot::channel();
     let spawned = std::thread::Builder::new().name("nearby".to_owned()).spawn(move || {
@@ -58,7 +60,8 @@ fn warn_about_files(paths: &DataDirPaths, identity: &MemberIdentity, backup_dir:
     }
 }
 
-/// The writer of the backup reports a target that fails.
+/// Warns if the configured backup already has data. An inaccessible backup target causes no warning here, because the
+/// backup writer reports it.
 fn warn_about_backup(BackupConfig { location, variables, .. }: &BackupConfig) {
     match Archive::open(location, None, variables).and_then(|archive| archive.timelines()) {
         Ok(timelines) if timelines.is_empty() => {}

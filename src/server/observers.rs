@@ -1,4 +1,4 @@
-//! Starts and ends the audit log, the traces and the log of slow calls, and logs which member starts.
+//! Opens and closes the audit log, the trace exporter and the slow-request log, and writes the startup log messages.
 
 use super::Error;
 use crate::api::front::dispatch::Observers;
@@ -10,8 +10,10 @@ use crate::telemetry::audit::AuditLog;
 use crate::telemetry::slow_calls::SlowCalls;
 use crate::telemetry::traces::Traces;
 
+/// Opens the audit log, the trace exporter and the slow-request log, as configured.
+///
 /// # Errors
-/// The audit log cannot be opened, or an `OTEL_` variable is invalid. A collector that is down is no error.
+/// The audit log cannot be opened, or an `OTEL_` variable is invalid. An unreachable trace collector is not an error.
 pub(super) fn open(server: &Config) -> Result<Observers, Error> {
     let config = &server.member.features.telemetry;
     let audit = config.audit.as_ref().map(|audit| {
@@ -26,7 +28,8 @@ pub(super) fn open(server: &Config) -> Result<Observers, Error> {
     Ok(Observers { slow_calls: SlowCalls::new(config.slow_request), audit: audit.transpose()?, traces })
 }
 
-/// Precedes every step that can wait, so that the log of a waiting member shows its version and its data directory.
+/// Logs the version and the main settings. Call this before any startup step that can wait, so that the output of a
+/// waiting member shows its version and data directory.
 pub(super) fn log_start(config: &Config, memory_limit: usize) {
     let list = |urls: &[Url]| urls.iter().map(Url::as_str).collect::<Vec<_>>().join(",");
     tracing::info!(
@@ -42,7 +45,8 @@ pub(super) fn log_start(config: &Config, memory_limit: usize) {
     );
 }
 
-/// `cargo run` builds without optimization, and nobody should judge or operate Decklog by such a build.
+/// Warns about an unoptimized build, such as that of `cargo run`, which should not be benchmarked or used in
+/// production.
 pub(super) fn log_build() {
     if env!("DECKLOG_OPT_LEVEL") == "0" {
         tracing::warn!(
@@ -51,14 +55,15 @@ pub(super) fn log_build() {
     }
 }
 
-/// The ids come from the data directory or from the cluster, so `log_start` does not know them yet.
+/// Logs the member and cluster IDs. They come from the data directory or from the cluster, so `log_start` runs too
+/// early to know them.
 pub(super) fn log_identity(data_dir: &DataDir) {
     let (member, cluster) = (format!("{:x}", data_dir.member().0), format!("{:x}", data_dir.cluster().0));
     tracing::info!(member, cluster, "opened the data directory");
 }
 
-/// Lets an operator see at a glance whether the settings that matter most have taken effect. Whether users are on
-/// is a state of the cluster, so it follows in a second line when the member has caught up.
+/// Logs whether TLS, automatic compaction and the backup are on, so that an operator can check the most important
+/// settings at a glance. Authentication is cluster state, so it is logged separately once the member has caught up.
 pub(super) fn log_protections(config: &Config) {
     let is_secure = |urls: &[Url]| urls.iter().all(Url::is_secure);
     let client_tls = is_secure(&config.listen.client) && is_secure(&config.listen.client_http);
@@ -74,7 +79,8 @@ pub(super) fn log_protections(config: &Config) {
     );
 }
 
-/// Writes the last audit lines and sends the last spans. `revision` is that of the stopped server.
+/// Writes the remaining audit records and sends the remaining trace spans. `revision` is the server's revision at
+/// shutdown.
 pub(super) async fn finish(Observers { audit, traces, .. }: Observers, revision: Revision) {
     let finished = tokio::task::spawn_blocking(move || {
         audit.inspect(|audit| audit.finish(revision));

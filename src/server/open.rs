@@ -1,4 +1,4 @@
-//! Opens the listeners, the raft log and the store, and recovers the state. Starts no stage.
+//! Opens the listeners, the WAL and the store, and recovers the replicated state. No pipeline stage is started here.
 
 mod single_member;
 
@@ -33,7 +33,7 @@ use crate::wire::etcdserverpb as pb;
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
 const RELEASE_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The TLS settings for clients, and those for other members.
+/// The TLS settings for client connections and for peer connections.
 #[derive(Clone)]
 pub struct ServerTls {
     pub clients: Tls,
@@ -45,16 +45,18 @@ pub struct OpenedDataDir {
     pub data_dir: DataDir,
     pub store: Arc<dyn Store>,
     pub state: ReplicatedState,
+    /// Whether a compaction was interrupted, and must be resumed.
     pub compaction_is_open: bool,
     pub node: Node,
     /// Receives snapshots from other members.
     pub importer: Importer,
     pub metrics: Metrics,
-    /// Members that the log has removed, but that the store still lists.
+    /// Members whose removal is in the WAL, but has not been applied to the store yet.
     pub removed: BTreeSet<MemberId>,
 }
 
-/// Opens every socket of the configuration, except for one that is `bound` already.
+/// Binds a socket for every configured listen address. If `bound` is already bound to one of them, it is used for that
+/// address.
 ///
 /// # Errors
 /// `Url`, `Listen`, `ListenTwice`.
@@ -78,7 +80,7 @@ pub fn listeners(
         (&config.metrics, metrics),
         (&config.peer, peer),
     ];
-    // URLs with the same address share one socket. It serves what each of them needs.
+    // URLs with the same address share one socket, which provides the services of all of them.
     let mut addresses: BTreeMap<BindAddress, (ListenerServices, Security)> = BTreeMap::new();
     for (urls, serves) in wanted {
         for url in urls {
@@ -89,7 +91,7 @@ pub fn listeners(
             };
             match addresses.entry(url.bind_address()?) {
                 Entry::Vacant(entry) => drop(entry.insert((serves, security))),
-                // Members and clients need different certificates, so they cannot share an address with TLS.
+                // Peers and clients need different certificates, so they cannot share an address that uses TLS.
                 Entry::Occupied(entry)
                     if entry.get().0.peer != serves.peer
                         && (url.is_secure() || entry.get().1.tls.is_some()) =>
@@ -124,7 +126,7 @@ fn bind_error(address: BindAddress, all: &[BindAddress], source: io::Error) -> E
         }
         _ => false,
     };
-    // Sockets are opened in this order, so only an earlier one can be in the way.
+    // Sockets are bound in the order of `all`, so only an earlier address can have caused the conflict.
     let mut before = all.iter().take_while(|other| **other != address);
     match before.find(covers_address).filter(|_| source.kind() == io::ErrorKind::AddrInUse) {
         Some(all) => Error::ListenTwice { address, all: all.clone() },
@@ -132,7 +134,7 @@ fn bind_error(address: BindAddress, all: &[BindAddress], source: io::Error) -> E
     }
 }
 
-/// The data directory and its raft log.
+/// An opened data directory with its WAL, before the store is opened.
 pub struct OpenedLog {
     pub data_dir: DataDir,
     pub wal: Wal,
@@ -163,7 +165,9 @@ impl OpenedLog {
         Ok(Self { data_dir, wal, content })
     }
 
-    /// Refuses a log that lacks the vote in the member's vote file, or one in the term that others have `witnessed`.
+    /// Rejects an outdated WAL that lacks this member's latest vote, because the member could then vote twice in one
+    /// term. The term of that vote is the later of the one in the vote file and `witnessed`, the last term in which
+    /// peers saw this member vote.
     ///
     /// # Errors
     /// `DamagedLog`.
@@ -179,7 +183,8 @@ impl OpenedLog {
         Ok(())
     }
 
-    /// Opens the store that belongs to the log. In a new cluster, it also writes the initial state.
+    /// Opens the store, checks that the WAL continues it, and recovers the state. In a new cluster, this also writes
+    /// the initial state.
     ///
     /// # Errors
     /// `Store`, `StoreBehind`, `Keyspace`, `Removed`.
@@ -209,8 +214,8 @@ impl OpenedLog {
         Ok(OpenedStore { store, state, compaction_is_open })
     }
 
-    /// Like `open_store`, and retries while it is locked. The storage engine releases a closed database in the
-    /// background.
+    /// Calls `open_store`, and retries while the store is locked. The storage engine releases a closed database only in
+    /// the background.
     pub async fn open_store_when_unlocked(&mut self) -> Result<OpenedStore, Error> {
         let deadline = Instant::now() + RELEASE_TIMEOUT;
         loop {
@@ -223,7 +228,8 @@ impl OpenedLog {
         }
     }
 
-    /// The same, but the loss of a store that no other member can replace is `LostAlone`.
+    /// Opens the store, retrying while it is locked. If the store is lost and there is no other member to fetch a
+    /// snapshot from, the error is wrapped in `LostAlone`.
     pub async fn open_replaceable_store(&mut self) -> Result<OpenedStore, Error> {
         match self.open_store_when_unlocked().await {
             Err(lost) if lost.is_lost_store() && self.other_members()?.is_empty() => {
@@ -233,7 +239,7 @@ impl OpenedLog {
         }
     }
 
-    /// The other members, as far as the directory and the log know them.
+    /// Returns the other members, according to the saved member list and the membership changes in the WAL.
     ///
     /// # Errors
     /// `DataDir`, `Log`.
@@ -249,6 +255,8 @@ impl OpenedLog {
         Ok(other_members.map(|member| to_initial_member(&member)).collect())
     }
 
+    /// Creates the raft node from the WAL and the opened store, and returns everything that the pipeline stages need.
+    ///
     /// # Errors
     /// `Consensus`, `Log`.
     pub fn finish_opening(
@@ -267,7 +275,8 @@ impl OpenedLog {
             tracing::info!(count = removed.len(), "the WAL removes members that are still in the store");
         }
         let node = node(config, (wal, content), store.applied(), &metrics, (data_dir.member(), membership))?;
-        // Nothing refuses this data any more, so the files of the store may change. On a full disk, reads still work.
+        // All checks that could reject this data have passed, so the store may modify its files from here on. A full
+        // disk is not an error, because reads still work.
         match store.check_space(0) {
             Ok(()) | Err(storage::Error::Full { .. }) => {}
             Err(error) => return Err(error.into()),
@@ -276,7 +285,7 @@ impl OpenedLog {
     }
 }
 
-/// Opens the log and the store. A lost store is restored from another member, if there is one.
+/// Opens the WAL and the store. A lost store is replaced with a snapshot from another member, if there is one.
 ///
 /// # Errors
 /// See `Error`.
@@ -291,8 +300,8 @@ pub async fn open(
     Ok((log, opened))
 }
 
-/// Receives snapshots from other members into a second store, next to the live one. Creates the live store if there is
-/// none.
+/// Returns an importer that receives snapshots from peers into a second store, next to the live one. Creates the live
+/// store if it does not exist.
 ///
 /// # Errors
 /// `Store`.
@@ -300,7 +309,8 @@ pub fn snapshot_importer(data_dir: &DataDir) -> Result<Importer, Error> {
     Ok(importer_at(&data_dir.store())?.for_directory(data_dir.format()))
 }
 
-/// The same for any store directory, also one that does not belong to a data directory yet.
+/// Returns a snapshot importer for the store at `path`, which need not belong to a data directory yet. Creates the
+/// store if it does not exist.
 ///
 /// # Errors
 /// `Store`.
@@ -312,8 +322,9 @@ pub fn importer_at(path: &Path) -> Result<Importer, Error> {
     Ok(Importer::new(move || Ok(Arc::new(DiskStore::create_staged(&path, &options)?))))
 }
 
-/// Writes the initial state of a new cluster, which is the same on every member. Does nothing when there already is a
-/// state. After a crash in between, the next start completes it. Public for tests that start members themselves.
+/// Writes the initial state of a new cluster, which is identical on every member, to the WAL and the store. Does
+/// nothing if the member already has a state. After a crash between the two writes, the next startup completes the
+/// work. This is public for tests that start members themselves.
 ///
 /// # Errors
 /// `Log`, `Store`.
@@ -337,7 +348,7 @@ pub fn bootstrap(
     Ok(())
 }
 
-/// A list of members that have not announced their names yet.
+/// Builds a membership from IDs and peer URLs only, as if no member had published its name yet.
 pub fn membership_of(members: &[InitialMember]) -> Membership {
     let members = members.iter().map(|member| pb::Member {
         id: member.id.0,

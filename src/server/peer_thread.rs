@@ -1,5 +1,5 @@
-//! The thread for other members: serves the peer URLs, and runs the links to them. It has its own runtime, so that no
-//! load from clients delays a heartbeat.
+//! The peer thread, which serves the peer URLs and runs the connections to other members. It has its own runtime, so
+//! that client load cannot delay heartbeats.
 
 use std::io;
 use std::sync::Arc;
@@ -13,10 +13,10 @@ use crate::api::front::connection_limits::ConnectionLimits;
 use crate::api::front::dispatch::Dispatcher;
 use crate::api::front::listener::{self, ConnectionOptions, ServiceListener, Workers};
 
-/// The thread's runtime, before the thread starts.
+/// The runtime of the peer thread. Tasks can be spawned on it before the thread starts.
 pub struct PeerThread(ThreadRuntime);
 
-/// The thread's listeners, and how to serve them.
+/// The listeners of the peer thread, and the settings for serving them.
 pub struct PeerServing {
     pub listeners: Vec<ServiceListener>,
     pub dispatcher: Arc<Dispatcher>,
@@ -31,7 +31,7 @@ impl PeerThread {
         Ok(Self(runtime.into()))
     }
 
-    /// The runtime for the links to other members.
+    /// Returns the runtime on which the connections to other members run.
     pub fn handle(&self) -> Handle {
         self.0.handle().clone()
     }
@@ -52,8 +52,8 @@ impl PeerThread {
                     tokio::spawn(listener::serve(queue, dispatcher.clone(), options, stopping.clone()));
                 }
                 let mut shutdown = stopping;
-                // Also ends when the sender is gone. Open streams of members are cut, because they never end by
-                // themselves.
+                // Wait for shutdown, or until the sender is dropped. Open peer streams are then aborted, because they
+                // never finish on their own.
                 drop(shutdown.wait_for(|stopping| *stopping).await);
             });
         };

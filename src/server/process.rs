@@ -1,12 +1,13 @@
-//! The process around the server: panics, memory pages, the limit of open files, stop signals, and systemd.
+//! Process-wide setup for the server: panics, huge pages, the open file limit, shutdown signals and systemd
+//! notification.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::base::{system, systemd};
 
-/// Makes every uncaught panic end the process at once, because its state may be wrong. `print_exit_reason` reports the
-/// reason.
+/// Makes every uncaught panic abort the process immediately, because its state may be inconsistent. `print_exit_reason`
+/// is called with the panic message first.
 pub fn abort_on_panic(print_exit_reason: fn(&str)) {
     std::panic::set_hook(Box::new(move |panic| {
         if crate::storage::panics_are_caught_here() {
@@ -21,24 +22,25 @@ pub fn abort_on_panic(print_exit_reason: fn(&str)) {
     }));
 }
 
-/// Disables transparent huge pages. With them, one used byte makes 2 MiB resident. An idle server then takes 50 MB
-/// instead of 26.
+/// Disables transparent huge pages. With them, touching one byte makes 2 MiB resident, and an idle server takes 50 MB
+/// instead of 26 MB.
 pub fn use_small_pages() {
     if let Err(error) = system::disable_huge_pages() {
         tracing::debug!(%error, "cannot disable huge pages");
     }
 }
 
-/// The lowest usable limit of open files. Below it, the runtime that waits for signals panics.
+/// The lowest usable open file limit. Below it, the tokio runtime that waits for signals panics.
 const MIN_OPEN_FILES: usize = 8;
-/// macOS reports no maximum, but may refuse more than this, its `OPEN_MAX`. Linux always has a maximum.
+/// The open file limit to request if the system reports no hard limit. That happens only on macOS, which may reject
+/// values above its `OPEN_MAX`.
 const MACOS_MAX_OPEN_FILES: u64 = 10_240;
 
-/// Raises the limit of open files to the maximum, and returns it. Many systems start with 1024, and every connection
-/// needs one.
+/// Raises the open file limit to the hard limit, and returns the result. Many systems default to 1024, and every
+/// connection needs a file descriptor.
 ///
 /// # Errors
-/// If the limit is too low for a start.
+/// If the limit is too low to start the server.
 pub fn use_all_files() -> std::io::Result<usize> {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let wanted = maximum.unwrap_or(MACOS_MAX_OPEN_FILES);
@@ -50,14 +52,14 @@ pub fn use_all_files() -> std::io::Result<usize> {
     max_open_files()
 }
 
-/// The present limit of open files. Fails if it is too low for a start.
+/// Returns the current open file limit. Fails if it is too low to start the server.
 pub(crate) fn max_open_files() -> std::io::Result<usize> {
     let limit = getrlimit(Resource::Nofile).current;
     let limit = limit.map_or(usize::MAX, |limit| usize::try_from(limit).unwrap_or(usize::MAX));
     if limit < MIN_OPEN_FILES { Err(rustix::io::Errno::MFILE.into()) } else { Ok(limit) }
 }
 
-/// The signals that stop the server. After `listen`, they do not end the process directly.
+/// The signals that shut the server down. Once `listen` has been called, they no longer terminate the process directly.
 pub struct StopSignals {
     terminate: Signal,
     interrupt: Signal,
@@ -71,7 +73,8 @@ impl StopSignals {
         Ok(Self { terminate, interrupt })
     }
 
-    /// Waits for SIGTERM or SIGINT and returns its name. A signal that arrived earlier counts, too.
+    /// Waits for SIGTERM or SIGINT, and returns its name. A signal that arrived between `listen` and this call also
+    /// counts.
     pub async fn wait(&mut self) -> &'static str {
         tokio::select! {
             _ = self.terminate.recv() => "SIGTERM",
@@ -80,18 +83,20 @@ impl StopSignals {
     }
 }
 
-/// Replaces this process by a new start with the same arguments and process id. That frees all threads, files and
-/// memory, and no supervisor sees an exit. Returns only on an error.
+/// Restarts the server with `exec`, keeping the arguments and the process ID. This frees all threads, files and memory,
+/// without a supervisor seeing an exit. Returns only on an error.
 pub fn start_again() -> std::io::Error {
     use std::os::unix::process::CommandExt;
-    // An upgrade may have replaced the file.
+    // An upgrade may have replaced the binary, so that its path no longer resolves. In that case, fall back to the path
+    // of the running executable.
     let binary = std::env::current_exe().ok().filter(|path| path.exists());
     let mut args = std::env::args_os();
     let mut command = std::process::Command::new(binary.unwrap_or_else(system::running_binary));
     command.arg0(args.next().unwrap_or_default()).args(args).exec()
 }
 
-/// Tells systemd that the server is ready. `socket` is the value of `NOTIFY_SOCKET`. Without it, this does nothing.
+/// Notifies systemd that the server is ready. `socket` is the value of `NOTIFY_SOCKET`; if it is `None`, nothing is
+/// sent.
 pub fn notify_ready(socket: Option<&str>) {
     let Some(path) = socket else {
         return;

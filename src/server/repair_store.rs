@@ -1,6 +1,8 @@
-//! Repairs the store of a member that has lost it, but still has its log, term and vote. The member fetches a snapshot
-//! from another one before it takes part in anything. Its log then continues after the snapshot. A crash at any point
-//! is safe. The snapshot counts only once the log refers to it, and the next start finishes or repeats the work.
+//! Repairs a member that has lost its store, but still has its WAL, term and vote. Before it takes part in raft, the
+//! member fetches a snapshot from a peer, and its WAL then continues after that snapshot.
+//!
+//! A crash at any point is safe. The snapshot takes effect only once the WAL refers to it, and the next startup
+//! finishes or repeats the repair.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -18,10 +20,11 @@ use crate::storage;
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const MAX_PAUSE: Duration = Duration::from_secs(2);
 
-/// The id and the peer URLs of another member.
+/// The ID and the peer URLs of another member.
 type PeerAddress = (MemberId, Vec<String>);
 
-/// Opens the store of a member without `auto`, or replaces it. A store that must stay is tried again.
+/// Opens the store outside auto mode, or replaces it if it is lost. While no replacement is available, a corrupt store
+/// is kept, and opening it is retried.
 ///
 /// # Errors
 /// See `Error`.
@@ -33,7 +36,8 @@ pub async fn open_or_replace_store(log: &mut OpenedLog, tls: &Tls) -> Result<Ope
             Err(lost) if lost.is_lost_store() => lost,
             opened => return opened,
         };
-        // An attempt may read all values, so the disk rests at least as long.
+        // Opening the store may read all its values, so pause for at least as long as the attempt took, to let the disk
+        // rest.
         let (cause, pause) = (lost.to_string(), started.elapsed().max(MAX_PAUSE));
         let Some(reason) = reason_to_keep_store(log, lost.store_is_empty(), tls).await? else {
             set_store_aside(log, &cause, lost.store_is_empty())?;
@@ -48,8 +52,9 @@ pub async fn open_or_replace_store(log: &mut OpenedLog, tls: &Tls) -> Result<Ope
     }
 }
 
-/// A fault may hit most members at once, and pass. So a damaged store stays in its place until the log, or the snapshot
-/// that another member offers, can replace it.
+/// Returns why a corrupt store must be kept, or `None` if it may be replaced. A transient fault may hit most members at
+/// once, and all copies would be lost if each discarded its store. The store is therefore kept until the WAL alone can
+/// rebuild it, or a peer offers a snapshot.
 ///
 /// # Errors
 /// `Removed`, `DataDir`, `Log`.
@@ -77,14 +82,14 @@ pub async fn reason_to_keep_store(
     )))
 }
 
-/// `None` if the log has all entries.
+/// Returns the request for the snapshot that the WAL needs, or `None` if the WAL alone can rebuild the store.
 fn snapshot_request(log: &OpenedLog) -> Option<SnapshotFetch> {
     let NeededSnapshot { at_least, confirmed } = consensus::needed_snapshot(&log.content)?;
     let (cluster, member) = (log.data_dir.cluster(), log.data_dir.member());
     Some(SnapshotFetch { cluster, member, incarnation: log.data_dir.incarnation(), at_least, confirmed })
 }
 
-/// Moves the rest of the store aside, unless it is empty.
+/// Moves the files of the lost store aside, unless it is empty, and logs the loss.
 ///
 /// # Errors
 /// `DataDir`.
@@ -95,15 +100,16 @@ pub fn set_store_aside(log: &OpenedLog, lost: &str, is_empty: bool) -> Result<()
     Ok(())
 }
 
-/// Installs a snapshot of another member. Retries until a member provides one.
+/// Fetches and installs a snapshot from a peer, retrying until one provides it. Does nothing if the WAL needs no
+/// snapshot.
 ///
 /// # Errors
-/// `Removed`; errors of the disk; a log that contradicts the snapshot.
+/// `Removed`; disk errors; a WAL that contradicts the snapshot.
 pub async fn fetch_store(log: &mut OpenedLog, tls: &Tls) -> Result<(), Error> {
     let Some(request) = snapshot_request(log) else {
         return Ok(());
     };
-    // On a full disk, this frees the kept segments.
+    // On a full disk, repairing the WAL makes space by deleting the segments retained for lagging members.
     log.wal.repair().map_err(Error::from_wal)?;
     let importer = snapshot_importer(&log.data_dir)?;
     let sources: Vec<PeerAddress> = log.other_members()?.iter().map(to_peer_address).collect();
@@ -126,7 +132,8 @@ fn to_peer_address(member: &InitialMember) -> PeerAddress {
     (member.id, member.peer_urls.iter().map(ToString::to_string).collect())
 }
 
-/// Asks each member, at each of its URLs, for a snapshot. The inner error says why all of them failed.
+/// Requests a snapshot from each peer, at each of its URLs, until one succeeds. The inner error explains why all of
+/// them failed, and the outer error is fatal.
 async fn fetch_from_any(
     request: &SnapshotFetch,
     remembered: &[PeerAddress],
@@ -149,12 +156,13 @@ async fn fetch_from_any(
     Ok(Err(failed.into_iter().collect::<Vec<_>>().join("; ")))
 }
 
-/// Whether the fault is in this member's disk, and not in the received data.
+/// Returns whether the fault lies in this member's disk, rather than in the received data.
 fn is_local_fault(fault: &storage::Error) -> bool {
     !matches!(fault, storage::Error::Damaged { .. })
 }
 
-/// The other members, as the first of them to answer lists them. Without an answer, the remembered ones.
+/// Returns the other members, as listed by the first `remembered` member that responds. If none responds for this
+/// cluster, returns `remembered`.
 async fn current_members(
     request: &SnapshotFetch,
     remembered: &[PeerAddress],

@@ -1,4 +1,5 @@
-//! Creates a data directory from a snapshot file. Every member of the new cluster is restored from the same file.
+//! Creates a data directory from a snapshot file or a backup. Every member of the new cluster is restored from the same
+//! data.
 
 use std::fs;
 use std::path::Path;
@@ -19,16 +20,17 @@ use crate::storage::datadir::{self, DataDirPaths, MemberIdentity, RestoreMark, S
 use crate::storage::disk::RealDisk;
 use crate::storage::wal::{Owner, Wal, WalOptions};
 
-/// The log entry of a restored snapshot. It comes after the first entry of a new cluster. Otherwise a member that later
-/// loses its store would start with an empty state.
+/// The raft log position of a restored snapshot. It lies after the first entry of a new cluster. Otherwise the WAL
+/// would look complete, and a member that later lost its store would start with an empty state.
 pub(super) const RESTORED: LogPosition =
     LogPosition { index: LogIndex(BEGINNING.index.0 + 1), term: BEGINNING.term };
 
-/// Creates the data directory of a configuration. `fill` writes the state into a store. A mark is written first and the
-/// member's identity last, so no server accepts an incomplete directory. Root gives the files to the directory's owner.
+/// Creates the configured data directory, and calls `fill` to write the state into its store. A restore marker is
+/// written first and the member's identity last, so that no server accepts an incomplete directory. When run as root,
+/// this hands the files to the directory's owner.
 ///
 /// # Errors
-/// Errors of `fill`; errors of the disk. The store and the log are removed then.
+/// Errors of `fill`, and disk errors. The incomplete store and WAL are then removed.
 pub fn restore<E: From<Error>>(
     config: &Config,
     fill: impl FnOnce(IncomingSnapshot, LogPosition, &Membership) -> Result<ReceivedSnapshot, E>,
@@ -36,7 +38,8 @@ pub fn restore<E: From<Error>>(
     restore_replacing(config, &[], fill)
 }
 
-/// The same for a cluster that takes the place of these timelines of a backup.
+/// Creates a data directory as `restore` does, and records that the new cluster supersedes the backup timelines
+/// (cluster histories) in `replaces`.
 pub(crate) fn restore_replacing<E: From<Error>>(
     config: &Config,
     replaces: &[TimelineEnd],
@@ -58,7 +61,8 @@ pub(crate) fn restore_replacing<E: From<Error>>(
     }
     marker.remove().map_err(Error::DataDir)?;
     let mut restored_dirs = [&*paths.member_dir, &*paths.wal_dir].into_iter().chain(new_dirs);
-    // The data is complete, and a server of root can use it. Another one refuses it, and names the remedy.
+    // A failed ownership change is only a warning. The data is complete, and a server running as root can use it. A
+    // server running as another user rejects it, and explains the remedy.
     if let Some(user) = user
         && let Err(error) = restored_dirs.try_for_each(|dir| user.chown_tree(dir))
     {
@@ -67,8 +71,8 @@ pub(crate) fn restore_replacing<E: From<Error>>(
     Ok(())
 }
 
-/// Creates a temporary data directory, which the caller removes, also after an error. Its store stays open for
-/// `start_with`, because reading all keys again would add a fifth to the time of the restore.
+/// Creates a temporary data directory, which the caller must remove, even after an error. The store is returned open
+/// for `start_with`, because reading all keys again would make the restore take a fifth longer.
 pub(crate) fn restore_temporary<E: From<Error>>(
     config: &Config,
     fill: impl FnOnce(IncomingSnapshot, LogPosition, &Membership) -> Result<ReceivedSnapshot, E>,
@@ -80,8 +84,9 @@ pub(crate) fn restore_temporary<E: From<Error>>(
     Ok(store)
 }
 
-/// Fills a store with a state in a backup, at a raised revision. All earlier revisions count as compacted, so clients
-/// must list again. `show` gets the number of keys so far.
+/// Fills a store with the state at a backup's restore point, and bumps the revision to `start_revision`. All earlier
+/// revisions count as compacted, so clients must list their keys again. `report_progress` receives the number of keys
+/// written so far.
 pub(crate) fn fill_from_backup(
     (archive, replay, start_revision): (&Archive, &Replay, i64),
     mut store: IncomingSnapshot,
@@ -106,13 +111,14 @@ pub(crate) fn fill_from_backup(
     Ok(store.finish_local()?)
 }
 
-/// The folders above this one that do not exist yet, from the deepest.
+/// Returns the ancestors of `dir` that do not exist yet, deepest first.
 fn missing_ancestors(dir: &Path) -> Vec<&Path> {
     let is_missing = |path: &&Path| !path.as_os_str().is_empty() && path.symlink_metadata().is_err();
     dir.ancestors().skip(1).take_while(is_missing).collect()
 }
 
-/// Removes what a failed restore has created. The mark is in `home`, and goes after the data.
+/// Removes what a failed restore has created. The restore marker is in the member directory, which is removed after the
+/// data, so that partial data is never left unmarked.
 fn discard(paths: &DataDirPaths, marker: &RestoreMark, is_wal_dir_new: bool, new_dirs: &[&Path]) {
     let mut removals = vec![fs::remove_dir_all(paths.store()), RestoreMark::remove_wal(paths)];
     removals.extend(is_wal_dir_new.then(|| fs::remove_dir(&paths.wal_dir)));

@@ -1,6 +1,7 @@
-//! The server as a process: from its configuration, through signals, to its exit code.
+//! Runs the server as a process: sets up logging and signals, serves, and produces the exit code.
 //!
-//! This is not in `main.rs`, because the program would then compile much of the library's generic code a second time.
+//! This code is not in `main.rs`, because the binary crate would then compile much of the library's generic code a
+//! second time.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -12,13 +13,13 @@ use crate::config::Config;
 use crate::server::{self, process, startup};
 use crate::telemetry::logging;
 
-/// Enough for the runtime to deliver a signal that has arrived.
+/// Long enough for the tokio runtime to deliver a signal that has already arrived.
 const SIGNAL_DELIVERY_TIME: Duration = Duration::from_millis(10);
-/// Follows any advice to use `--rejoin`, which needs a leader that runs Decklog.
+/// Appended on a standby to any error that recommends `--rejoin`, because that flag needs a leader that runs Decklog.
 const REATTACH_STANDBY: &str = ". If the voters run etcd, --rejoin does not work: detach and reattach this standby \
                                 instead (docs/standby-etcd.md#detach-the-standby)";
 
-/// Runs the server until a signal or an error stops it. An error is printed.
+/// Runs the server until a signal or an error stops it. Prints the error, if there is one.
 #[must_use]
 pub fn run(config: Config) -> ExitCode {
     let (has_other_log_outputs, is_standby) = (config.log.has_other_outputs(), config.member.is_standby);
@@ -33,7 +34,7 @@ pub fn run(config: Config) -> ExitCode {
             if is_standby && error.contains("--rejoin") {
                 error += REATTACH_STANDBY;
             }
-            // The reason for the exit is printed on stderr in any case.
+            // The exit reason is always printed on stderr, so log it only if the log output also goes elsewhere.
             if has_other_log_outputs {
                 tracing::error!(%error, "decklog cannot continue");
             }
@@ -45,7 +46,7 @@ pub fn run(config: Config) -> ExitCode {
 
 fn with_remedy(error: &(dyn std::error::Error + 'static)) -> String {
     let message = error.to_string();
-    // A stage that fails while the member runs has named its remedy already.
+    // The error of a stage that failed while serving already ends with a remedy, so do not add a second one.
     match systemd::read_only_remedy(&message).filter(|_| !message.ends_with(server::CHECK_DISK)) {
         Some(remedy) => format!("{message}; {remedy}"),
         None => message + error.downcast_ref().map_or("", server::Error::remedy),
@@ -94,14 +95,15 @@ fn serve(config: Config) -> Result<(), Box<dyn std::error::Error>> {
                 true
             }
             failed = running.failed() => {
-                // A new start may follow, which must not swallow a stop signal.
+                // In auto mode, the process may restart itself to repair its data. Exit on a shutdown signal until
+                // then, so that the restart does not lose the signal.
                 early_stop = config.member.auto.as_ref().and_then(|_| EarlyStop::start().ok());
                 return Err(failed.into());
             }
         };
         running.stop().await?;
         if is_removed && server::note_removal(&config)? {
-            // A stop signal may have arrived meanwhile.
+            // Restart only if no shutdown signal has arrived while the server was stopping.
             if tokio::time::timeout(SIGNAL_DELIVERY_TIME, signals.wait()).await.is_err() {
                 return restart_to_rejoin();
             }
@@ -109,7 +111,8 @@ fn serve(config: Config) -> Result<(), Box<dyn std::error::Error>> {
         tracing::info!("stopped");
         Ok(())
     });
-    // No task writes the notes after this.
+    // Stop all tasks first, so that none writes the persisted startup state while the corruption is recorded in it
+    // below.
     drop(runtime);
     let error = result.as_ref().err().and_then(|error| error.downcast_ref::<server::Error>());
     let can_repair = error.is_some_and(|error| startup::record_damage(&config, error));
@@ -117,7 +120,8 @@ fn serve(config: Config) -> Result<(), Box<dyn std::error::Error>> {
     if can_repair && !is_stopping { start_again() } else { result }
 }
 
-/// With `--initial-cluster-state=auto`, a removed member does not exit.
+/// Restarts the process, which then waits until it can join a cluster. With `--initial-cluster-state=auto`, a removed
+/// member does this instead of exiting.
 fn restart_to_rejoin() -> Result<(), Box<dyn std::error::Error>> {
     tracing::info!("this member must not serve clients; restarting to wait until it can join a cluster");
     start_again()
@@ -128,8 +132,8 @@ fn start_again() -> Result<(), Box<dyn std::error::Error>> {
     Err(format!("cannot restart: {}", process::start_again()).into())
 }
 
-/// Ends the process at a stop signal, until this is dropped. It has its own thread, because opening the data blocks the
-/// main one. The start may end at any point, as it may in a crash.
+/// Exits the process on a shutdown signal, until this value is dropped. It waits on its own thread, because opening the
+/// data blocks the main thread. Exiting at any point of startup is safe, because startup must survive a crash anyway.
 struct EarlyStop {
     _cancel: oneshot::Sender<()>,
 }

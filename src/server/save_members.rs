@@ -1,5 +1,5 @@
-//! Saves the list of members to a file. After the loss of its store, a member reads there whom to ask for a snapshot.
-//! The file is only a hint: the member that is asked checks who asks.
+//! Saves the member list to a file, so that a member that loses its store knows where to request a snapshot. The file
+//! is only a hint: the peer that receives the request checks the requester's identity.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::storage::datadir::KnownMembers;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs until it is dropped.
+/// Saves the member list whenever it has changed, until the future is dropped.
 pub async fn run(members: Members, known: Arc<KnownMembers>) {
     let mut ticks = ticks::every(CHECK_INTERVAL);
     let mut saved: Option<Arc<Membership>> = None;

@@ -1,4 +1,6 @@
-//! Starts the stages and connects them: a thread each for consensus, apply, watch and store, and the front-end threads.
+//! Starts the pipeline stages and connects them. Consensus, apply, watch and store each get a thread, in addition to
+//! the front-end threads and the peer thread. *Jobs* are background tasks on the main runtime that are aborted at
+//! shutdown.
 
 mod corruption;
 mod missing_members;
@@ -82,8 +84,9 @@ pub struct Stages {
     importer: Importer,
     watches: HubHandle,
     mailbox: Arc<Mailbox>,
+    /// The compaction revision up to which old changes have been physically removed from the store.
     swept_through: watch::Receiver<Revision>,
-    /// A permit for each snapshot that clients may download at once.
+    /// Limits how many snapshots clients may download at the same time.
     snapshots: Arc<Semaphore>,
     tokens: Tokens,
     passwords: Passwords,
@@ -95,14 +98,16 @@ pub struct Stages {
     exits: mpsc::Receiver<StageExit>,
 }
 
-/// The handles and counters for the calls of one thread. Cores that share a counter wait for each other's caches.
+/// The handles and counters that one serving thread uses for its requests. Each thread has its own, because sharing a
+/// counter between cores causes cache-line contention.
 struct PerThread {
     consensus: Handle,
     metrics: Metrics,
     in_flight: InFlight,
 }
 
-/// The signals that end long-lived streams.
+/// The signals that close long-lived streams such as watches: shutdown, loss of the leader, and a member that is not
+/// serving.
 #[derive(Clone)]
 struct StreamSignals {
     stopping: watch::Receiver<bool>,
@@ -110,7 +115,7 @@ struct StreamSignals {
     serving_state: ServingState,
 }
 
-/// Starts consensus, apply, store and watch.
+/// Starts the threads of the consensus, apply, store and watch stages.
 ///
 /// # Errors
 /// `Thread`.
@@ -205,7 +210,8 @@ fn persist_parts(
     }
 }
 
-/// Creates the consensus thread and the links to other members. Members that the log has removed get no link.
+/// Creates the consensus loop and the peer connections, without starting their threads. Members in `removed`, whose
+/// removal is in the WAL, get no connection.
 fn consensus(
     config: &Config,
     node: Node,
@@ -248,7 +254,7 @@ fn addresses_of(listeners: &[ServiceListener]) -> std::io::Result<Vec<SocketAddr
 }
 
 impl Stages {
-    /// Serves other members and probes at once, and clients when this member is ready.
+    /// Starts serving peers and health probes immediately, and clients once this member is ready.
     ///
     /// # Errors
     /// See `become_ready`; `Thread`, `Listen`.
@@ -284,7 +290,7 @@ impl Stages {
             listeners.into_iter().partition(|listener| listener.serves.is_for_probes());
         let (mut client_workers, mut queues) = Workers::new(front_threads::count());
         client_workers.serving_state = signals.serving_state.clone();
-        // Probes have a thread of their own, so that no load from clients delays them.
+        // Health probes get their own thread, so that client load cannot delay them.
         let (probe_workers, probe_queues) = Workers::new(usize::from(!for_probes.is_empty()));
         queues.extend(probe_queues);
         let mut jobs = self.start_early_jobs(config, startup);
@@ -301,7 +307,7 @@ impl Stages {
                 tokio::spawn(listener::accept(socket, workers.clone(), limits.clone(), stopping.clone()));
             }
         };
-        // As in etcd, probes and scrapers are served while the member waits for the others. Clients are not.
+        // As in etcd, probes and metrics scrapes are served while the member waits for its peers, but clients are not.
         accept(for_probes, probe_workers);
         self.become_ready(config).await?;
         let corruption = self.start_corruption_checks(config, &mut jobs).await?;
@@ -332,7 +338,7 @@ impl Stages {
         })
     }
 
-    /// The jobs that also run while this member waits for the others.
+    /// Starts the background jobs that must already run while this member waits for its peers.
     fn start_early_jobs(&self, config: &Config, startup: Startup) -> JoinSet<()> {
         let mut jobs = JoinSet::new();
         jobs.spawn(MissingMembers::of(self).run());

@@ -1,5 +1,5 @@
-//! A running server, and its shutdown: the leases are saved, new requests are refused, open ones finish, and then the
-//! stages stop in order.
+//! A running server and its graceful shutdown. The shutdown checkpoints the leases, rejects new requests, lets open
+//! requests finish, and then stops the pipeline stages in order.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,16 +21,16 @@ use crate::state::members::Members;
 use crate::state::mvcc::Reader;
 use crate::storage::datadir::DataDir;
 
-/// How long open requests may take to finish.
+/// How long a shutdown waits for open requests to finish.
 const REQUEST_GRACE: Duration = Duration::from_secs(5);
-/// How long connections may take to close after that. They have no open requests any more. Some clients never confirm
+/// How long a shutdown waits for connections to close once they have no open requests. Some clients never acknowledge
 /// the shutdown, or never send the rest of a request.
 const CONNECTION_GRACE: Duration = Duration::from_millis(500);
-/// How long another member may take to become the leader.
+/// How long a shutdown waits for another member to take over leadership.
 const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The parts of the front end that a shutdown needs.
+/// The parts of the client-facing front end that a shutdown needs.
 pub struct FrontEnd {
     pub(super) stop: watch::Sender<bool>,
     /// The open requests of each thread that serves connections.
@@ -40,7 +40,7 @@ pub struct FrontEnd {
     pub(super) jobs: JoinSet<()>,
 }
 
-/// How a stage ended.
+/// The result that the thread of a pipeline stage reports when it exits.
 #[derive(Debug)]
 pub struct StageExit {
     pub(super) stage: &'static str,
@@ -48,7 +48,8 @@ pub struct StageExit {
 }
 
 impl StageExit {
-    /// The error for the first stage that ended. `None` means that no stage is left to report one.
+    /// Returns the server error for the first stage that exited. `exit` is `None` if the channel has closed, because no
+    /// stage is left to report.
     pub(super) fn error_for(exit: Option<Self>) -> Error {
         let Some(Self { stage, result }) = exit else {
             return Error::Stage { stage: "every stage", reason: "they exited unexpectedly".to_owned() };
@@ -67,9 +68,9 @@ pub struct RunningServer {
     pub(super) consensus: Handle,
     /// Becomes true when this member has been removed from the cluster.
     pub(super) removed: watch::Receiver<bool>,
-    /// Becomes true when another member reports that this one has lost its data.
+    /// Becomes true when a peer reports that this member has lost its data.
     pub(super) lost_data: watch::Receiver<bool>,
-    /// Gets the error if the data of this member differs from that of the others.
+    /// Receives an error if a corruption check finds that this member's data differs from that of its peers.
     pub(super) corruption: mpsc::Receiver<Error>,
     pub(super) stop_peers: watch::Sender<bool>,
     pub(super) peer_thread: JoinHandle<()>,
@@ -84,7 +85,7 @@ pub struct RunningServer {
 }
 
 impl RunningServer {
-    /// The addresses that it listens on.
+    /// Returns the IP addresses on which the server listens, except for those that serve only peers.
     pub fn addresses(&self) -> &[SocketAddr] {
         &self.front.addresses
     }
@@ -93,8 +94,8 @@ impl RunningServer {
         self.data_dir.member()
     }
 
-    /// Waits until a stage fails, or other members show that this one has lost or wrong data. The server must not answer
-    /// any more then, and the process must end.
+    /// Waits until a stage fails, or peers show that this member's data is lost or wrong. The server must then stop
+    /// responding, and the process must exit.
     pub async fn failed(&mut self) -> Error {
         let local_id = self.data_dir.member().0;
         tokio::select! {
@@ -115,14 +116,14 @@ impl RunningServer {
         }
     }
 
-    /// Transfers the leadership before the stop, so that clients need not wait for an election.
+    /// Transfers leadership before shutdown, so that clients need not wait for an election.
     async fn transfer_leadership(&self) {
         let has_others = self.members.now().voters().len() > 1;
         if !has_others || !self.consensus.status().is_leader {
             return;
         }
         self.consensus.transfer_leadership(None);
-        // The successor may need this member's vote.
+        // Wait until the new leader is known, because it may need this member's vote.
         let has_successor = || {
             let status = self.consensus.status();
             !status.is_leader && status.leader.0 != 0
@@ -130,20 +131,22 @@ impl RunningServer {
         wait(LEADERSHIP_TRANSFER_TIMEOUT, has_successor).await;
     }
 
-    /// Ends the remaining stages after `failed`, in a process that continues.
+    /// Stops the remaining stages after `failed` has returned. This is for an embedded member, whose process keeps
+    /// running.
     pub(crate) async fn stop_after_failure(self) {
         if let Err(error) = self.shut_down().await {
             tracing::debug!(%error, "another stage has failed after the first one");
         }
     }
 
-    /// Stops in order. Afterwards the store holds everything that was acknowledged, unless its disk is full.
+    /// Shuts the server down gracefully. Afterwards, the store holds every acknowledged write, unless its disk is full.
     ///
     /// # Errors
-    /// When a stage ended with a fault.
+    /// If a stage exited with an error.
     pub async fn stop(self) -> StopResult {
-        // After a restart, leases continue with the time that they have left. Saving many leases takes seconds, so
-        // clients must be able to renew theirs meanwhile. A removed member must stop serving at once.
+        // Checkpoint the leases, so that they keep their remaining TTL after a restart. With many leases this takes
+        // seconds, so it happens while clients can still renew. A removed member skips it, because it must stop serving
+        // immediately.
         let is_removed = *self.removed.borrow();
         if !is_removed {
             background::leases::checkpoint(&self.leases, &self.consensus, Duration::ZERO).await;
@@ -159,19 +162,20 @@ impl RunningServer {
         self.stopper.stop();
         let [consensus, apply, watch, store] = <[JoinHandle<()>; 4]>::try_from(self.threads)
             .unwrap_or_else(|_| unreachable!("four stages were started"));
-        // `apply` would wait for ever for a store that has no space, or has failed. The log has all that it then misses.
+        // The apply thread would wait forever for a store that is out of space or has failed, so stop waiting in that
+        // case. The WAL has all entries that the store then lacks.
         let is_stuck =
             || store.is_finished() || self.consensus.progress().disk_full() && self.mailbox.is_full();
         wait(Duration::MAX, || apply.is_finished() || is_stuck()).await;
         self.mailbox.close();
-        // Apply ends after consensus, and the watch hub after apply.
+        // The stages exit in this order: apply exits after consensus, and the watch hub after apply.
         join(vec![consensus, apply, watch, store]).await?;
         self.stop_peers.send_replace(true);
         let mut serving_threads = self.front.threads;
         serving_threads.push(self.peer_thread);
         let have_exited = || serving_threads.iter().all(JoinHandle::is_finished);
         wait(CONNECTION_GRACE, have_exited).await;
-        // This cuts the remaining connections.
+        // Dropping the sender makes the front-end threads drop their remaining connections.
         drop(self.front.stop);
         wait(CONNECTION_GRACE, have_exited).await;
         observers::finish(self.observers, self.reader.revision()).await;

@@ -1,11 +1,11 @@
-//! A tokio runtime that may be dropped anywhere.
+//! A tokio runtime that may be dropped anywhere, including in async code.
 
 use std::ops::Deref;
 
 use tokio::runtime::Runtime;
 
-/// tokio panics when a runtime is dropped inside another one. This one ends in the background, so a failed start can
-/// report why.
+/// A runtime that shuts down in the background when dropped. Dropping a plain runtime inside another one panics, which
+/// would hide the error of a failed startup.
 pub struct ThreadRuntime(Option<Runtime>);
 
 impl From<Runtime> for ThreadRuntime {

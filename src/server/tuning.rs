@@ -1,4 +1,4 @@
-//! The options of the stages, taken from the configuration.
+//! Derives the options of the pipeline stages from the configuration.
 
 use std::sync::Arc;
 
@@ -12,7 +12,8 @@ use crate::pipeline::watch::{HubLimits, HubOptions};
 use crate::storage;
 use crate::telemetry::metrics::Metrics;
 
-/// Fixes the memory limit of this process, and returns it. Queues and caches that are created later follow it.
+/// Sets the memory limit of this process, and returns it. Queues and caches that are created afterwards derive their
+/// sizes from it.
 pub fn set_memory_limit(config: &Config) -> usize {
     let available = storage::available_memory();
     let bytes = config.member.features.memory_limit.unwrap_or(available);
@@ -67,7 +68,7 @@ pub fn persist_options(config: &Config) -> PersistOptions {
     }
 }
 
-/// The metrics of the store stage. Public for tests that connect the stages themselves.
+/// Returns the metrics of the store stage. This is public for tests that connect the stages themselves.
 pub fn persist_metrics(metrics: &Metrics) -> PersistMetrics {
     PersistMetrics {
         write_seconds: metrics.store_write_seconds.clone(),

@@ -1,5 +1,5 @@
-//! One turn of the apply thread: applies entries, publishes the result once, then sends the replies. Owns the order of
-//! these steps. It has no thread and waits for no input, so that a simulation can drive it.
+//! Runs one *apply batch*: applies committed entries, publishes the result, and only then sends the replies. This
+//! module enforces that order. It has no thread and never waits for input, so that a simulation can drive it.
 
 use std::time::Instant;
 
@@ -16,11 +16,13 @@ use crate::telemetry::metrics::Metrics;
 
 /// An idle apply thread delivers up to this many changes to watchers itself, which saves waking the watch thread.
 const MAX_DIRECT_CHANGES: usize = 8;
-/// A turn publishes early when this many rows have changed. A lease takes a few bytes in the log, but a hundred times
-/// as much in a batch of the store. A member that catches up would otherwise put all its leases into one batch.
+/// An apply batch publishes early once this many table rows have changed. A lease takes a few bytes in the raft log,
+/// but a hundred times as much in a store batch. A member that is catching up would otherwise put all its leases into
+/// one store batch.
 const MAX_CHANGED_ROWS: usize = 1000;
 
-/// The state machine, and everything that learns of its results.
+/// One apply batch, or one snapshot installation. It borrows the state machine, and everything that receives the
+/// results.
 pub struct ApplyTurn<'a> {
     pub applier: &'a mut Applier,
     pub mailbox: &'a Mailbox,
@@ -28,9 +30,9 @@ pub struct ApplyTurn<'a> {
     pub outbox: &'a mut Outbox,
     pub progress: &'a Progress,
     pub metrics: &'a Metrics,
-    /// The format of the data directory, if the store is in one.
+    /// The on-disk format version of the data directory, or `None` if the store is not in a data directory.
     pub format: Option<&'a Format>,
-    /// Further work waits for the next turn.
+    /// Whether more work is already queued for the next apply batch.
     pub more_is_queued: bool,
 }
 
@@ -44,7 +46,7 @@ pub enum Error {
 }
 
 impl ApplyTurn<'_> {
-    /// Replaces the state with a received snapshot. All earlier entries are applied and published by now.
+    /// Replaces the state with a received snapshot. All earlier entries must already be applied and published.
     pub fn install(self, install: Install) {
         assert_eq!(
             install.snapshot.position(),
@@ -73,7 +75,7 @@ impl ApplyTurn<'_> {
         self.apply_observed(entries, applied)
     }
 
-    /// Like `apply`, with an observer that also sees the commands.
+    /// Applies entries, publishes the result and sends the replies. `observer` is called before and after each command.
     pub(crate) fn apply_observed(
         mut self,
         entries: Vec<CommittedEntry>,
@@ -110,7 +112,8 @@ impl ApplyTurn<'_> {
         Ok(())
     }
 
-    /// Waits if the store is behind. The replies follow at the end of the turn.
+    /// Publishes the entries applied so far, in the middle of an apply batch. Blocks if the store is behind. The
+    /// replies are still sent at the end of the batch.
     fn publish_early(&mut self) -> Result<(), Error> {
         let (revision, changes) = self.publish()?;
         if !changes.is_empty() {
@@ -119,7 +122,8 @@ impl ApplyTurn<'_> {
         Ok(())
     }
 
-    /// Shows the applied entries to readers, before clients and watchers hear of them. Returns the changes for
+    /// Makes the applied entries visible to readers, and queues them for the store. This must precede replies and watch
+    /// events, so that a client can read every change that it learns of. Returns the new revision and the changes for
     /// watchers.
     fn publish(&mut self) -> Result<(Revision, Vec<Change>), Error> {
         if self.applier.is_pruning() {
@@ -162,7 +166,8 @@ mod tests {
         }
     }
 
-    /// Applies five entries with 500 grants each. Returns the last entry and the number of rows of each store batch.
+    /// Applies five entries with 500 lease grants each. Returns the last applied index and the row count of each store
+    /// batch.
     fn store_batches(prepare: fn(&mut Applier)) -> Vec<(u64, usize)> {
         let (state, _) = ReplicatedState::recover(Arc::new(MemoryStore::new())).expect("recovered");
         let options = HubOptions { progress_interval: Duration::from_secs(600), limits: HubLimits::DEFAULT };

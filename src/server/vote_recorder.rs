@@ -1,5 +1,6 @@
-//! Writes the term of each vote to the `VoteFile`, after the log has the vote and before it is sent. A thread of its own
-//! does that, because the file is on the store's disk, whose faults must not stop an election.
+//! Keeps a second record of this member's last vote, with which startup can detect an outdated WAL. The term of each
+//! vote is written to the `VoteFile` after the WAL has the vote, and before the vote is sent. A separate thread writes
+//! the file, because it is on the store's disk, whose faults must not block an election.
 
 use std::io;
 use std::sync::mpsc::{SyncSender, sync_channel};
@@ -10,10 +11,11 @@ use crate::state::members::Membership;
 use crate::storage::datadir::VoteFile;
 
 pub(super) struct VoteRecorder {
-    /// Each term comes with the way back for its confirmation. While the queue is full, votes are not recorded.
+    /// The queue to the writer thread. Each term comes with a channel that confirms the write. While the queue is full,
+    /// votes are sent without being recorded.
     terms: SyncSender<(u64, SyncSender<()>)>,
     last_term: u64,
-    /// How long a vote waits for the file.
+    /// How long a vote waits for the file to be written before it is sent anyway.
     timeout: Duration,
 }
 
@@ -23,13 +25,13 @@ struct RecordingTransport {
 }
 
 impl VoteRecorder {
-    /// The thread ends when this is dropped.
+    /// Starts the writer thread, which exits when the recorder is dropped.
     pub fn start(file: VoteFile, timeout: Duration) -> io::Result<Self> {
         let (terms, requests) = sync_channel::<(u64, SyncSender<()>)>(1);
         std::thread::Builder::new().name("votes".to_owned()).spawn(move || {
             for (term, confirmation) in requests {
                 match file.write(term) {
-                    // The vote may have left without it.
+                    // The receiver is gone if the vote timed out and was sent without this confirmation.
                     Ok(()) => confirmation.send(()).unwrap_or_default(),
                     Err(error) => tracing::warn!(%error, "cannot record a vote outside the WAL"),
                 }

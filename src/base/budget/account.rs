@@ -1,4 +1,5 @@
-//! A connection's part of the budget: its shares, its turns, and the memory that waits for its client.
+//! One connection's account in the memory budget. It tracks the connection's share of each pool, limits its concurrent
+//! expensive calls, and counts its *transfers*: data that holds memory until the client sends or reads it.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -16,24 +17,25 @@ use tonic::Status;
 
 use super::{Allowance, Budget, Lane, Permit};
 
-/// The logins of one connection that may wait for the threads that check passwords.
+/// How many logins of one connection may wait for the password-checking threads at the same time.
 const MAX_LOGINS: usize = 4;
-/// A client that sends less at a time makes no progress.
+/// The smallest request frame that counts as progress. A client that sends only smaller frames counts as stalled.
 const MIN_PROGRESS_BYTES: usize = 512;
 
 thread_local! {
-    /// See `Account::require_on_this_thread`.
+    /// Whether every request on this thread must have an account. See `Account::require_on_this_thread`.
     static IS_REQUIRED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Cheap to clone. Each request of the connection has it among its extensions.
+/// A handle to one connection's memory account. It is cheap to clone, and every request of the connection carries it in
+/// its HTTP extensions.
 #[derive(Clone)]
 pub(crate) struct Account(pub(super) Arc<AccountState>);
 
 pub(super) struct AccountState {
     budget: Arc<Budget>,
     pub number: u64,
-    /// The name in log lines.
+    /// Identifies the client in log messages.
     pub client: String,
     pub lanes: [LaneState; Lane::ALL.len()],
     yield_lock: Mutex<()>,
@@ -46,15 +48,17 @@ pub(super) struct AccountState {
 
 pub(super) struct LaneState {
     pub share: Allowance,
-    /// The number of transfers that wait for the client, and of those that it has completed.
+    /// The number of transfers that are waiting for the client to send or read data.
     pub open_transfers: AtomicUsize,
+    /// The number of transfers completed so far. A client is stalled while this count does not change.
     pub done_transfers: AtomicU64,
 }
 
-/// Bytes that the client has to send or to read. Dropping this completes the transfer.
+/// Marks data that the client has yet to send or read. Dropping the value completes the transfer.
 pub(crate) struct ClientTransfer(Account, Lane);
 
-/// Bytes on their way to the client. hyper holds them after their call has ended.
+/// Response bytes that keep their permit until they are sent, because hyper still buffers them after their call has
+/// returned.
 struct UnsentBytes {
     bytes: Bytes,
     _permit: Permit,
@@ -84,20 +88,21 @@ impl Account {
         Self(state)
     }
 
-    /// The account for members, and for callers inside the process. Its budget has no limit.
+    /// Returns the account for peers and for callers inside the process. Its budget is unlimited.
     pub fn internal() -> &'static Self {
         static INTERNAL: LazyLock<Account> =
             LazyLock::new(|| Account::open(&Budget::new(usize::MAX / 2, None), String::new()));
         &INTERNAL
     }
 
-    /// For threads that serve clients. A request without an account would escape the budget there, so in a debug build
-    /// it ends the process. Thus every test of a route also checks its account.
+    /// Marks the calling thread as one that serves clients. A request without an account would escape the budget there,
+    /// so in a debug build it aborts the process. Every test of a route thus also checks that the route has an account.
     pub fn require_on_this_thread() {
         IS_REQUIRED.set(true);
     }
 
-    /// The account of a request. A program that calls the library's services itself has none, and gets no limit.
+    /// Returns the account in a request's extensions. An application that calls the library's services directly sets
+    /// none, and gets the unlimited internal account.
     pub fn of(extensions: &Extensions) -> &Self {
         extensions.get().unwrap_or_else(|| {
             debug_assert!(
@@ -116,36 +121,37 @@ impl Account {
         &self.0.lanes[lane as usize].share
     }
 
-    /// The most that this connection holds in a lane.
+    /// Returns the maximum memory that this connection may hold in `lane`.
     pub fn share_bytes(&self, lane: Lane) -> usize {
         self.share(lane).capacity
     }
 
-    /// A permit without bytes.
+    /// Returns an empty permit, which the caller can grow.
     pub fn permit(&self, lane: Lane) -> Permit {
         Permit::empty(self.clone(), lane)
     }
 
-    /// Waits for memory.
+    /// Waits until `bytes` are available in `lane`, and returns a permit for them.
     ///
     /// # Errors
-    /// If no request may have this size.
+    /// If `bytes` exceeds the per-request limit.
     pub async fn take(&self, lane: Lane, bytes: usize) -> Result<Permit, Status> {
         let mut permit = self.permit(lane);
         permit.resize(bytes).await?;
         Ok(permit)
     }
 
-    /// Takes memory of the pool for calls, which has no queue.
+    /// Takes memory without waiting. This is meant for the lanes of the `calls` pool, which has no wait queue.
     ///
     /// # Errors
-    /// If the memory is not free.
+    /// If the memory is not available.
     pub fn take_now(&self, lane: Lane, bytes: usize) -> Result<Permit, Status> {
         let mut permit = self.permit(lane);
         permit.grow_now(bytes).map(|()| permit)
     }
 
-    /// Whether the pool of events has room. The hub never waits: without room, its watchers fall behind.
+    /// Returns whether the `events` pool has free capacity. The watch hub never waits for memory: while the pool is
+    /// full, its watchers fall behind and catch up later.
     pub fn has_capacity_for_events(&self) -> bool {
         let pool = self.budget().pool(Lane::Events);
         let has_capacity = pool.main.used() < pool.main.capacity;
@@ -155,8 +161,9 @@ impl Account {
         has_capacity
     }
 
-    /// Takes memory for events, if the connection holds little or the pool has room. `is_light` says that the stream
-    /// holds little, which is enough, too.
+    /// Takes memory for watch events without waiting. Succeeds if the connection holds little memory, or if the
+    /// `events` pool is not full. With `is_light`, which says that the receiving stream holds little memory, the pool's
+    /// reserve may be used even if the connection holds a lot.
     pub fn take_for_events(&self, bytes: usize, is_light: bool) -> Option<Permit> {
         let mut permit = self.permit(Lane::Events);
         let is_reserved = permit.try_add_light(bytes) || (is_light && permit.try_add_reserve(bytes));
@@ -166,8 +173,10 @@ impl Account {
         Some(permit)
     }
 
+    /// Checks that a single request may use `bytes` of memory.
+    ///
     /// # Errors
-    /// If no request may have this size.
+    /// If `bytes` exceeds the per-request limit.
     pub fn check_size(&self, lane: Lane, bytes: usize) -> Result<(), Status> {
         let max_bytes = self.budget().max_permit_bytes();
         if bytes <= max_bytes {
@@ -188,25 +197,27 @@ impl Account {
         }
     }
 
-    /// Waits until the other connections of this thread have run. For work that takes more than microseconds.
+    /// Lets the other connections of this thread run first. Call this before work that takes more than a few
+    /// microseconds. While the guard is held, other calls of this connection wait here.
     pub async fn yield_to_others(&self) -> MutexGuard<'_, ()> {
         let guard = self.0.yield_lock.lock().await;
         tokio::task::yield_now().await;
         guard
     }
 
-    /// Waits until no other write of this member examines many keys.
+    /// Waits until no other wide write, which compares or deletes many keys, is running on this member. The write must
+    /// hold the guard until it has been applied.
     pub async fn lock_wide_write(&self) -> OwnedMutexGuard<()> {
         let _connection_guard = self.0.wide_write.lock().await;
         self.budget().wide_write.clone().lock_owned().await
     }
 
-    /// Waits until the connection has no other report of usage.
+    /// Waits until the connection has no other index scan or usage report running.
     pub async fn lock_scan(&self) -> MutexGuard<'_, ()> {
         self.0.scan.lock().await
     }
 
-    /// Waits until the connection has few other logins.
+    /// Waits until the connection has fewer than `MAX_LOGINS` other logins in progress.
     pub async fn acquire_login_slot(&self) -> impl Send {
         self.0.logins.acquire().await
     }
@@ -216,7 +227,8 @@ impl Account {
         ClientTransfer(self.clone(), lane)
     }
 
-    /// Wraps the body of a request that has its memory. The client must keep sending until the body is dropped.
+    /// Wraps the body of a request whose memory is already reserved. Until the body is dropped, the client must keep
+    /// sending, or it counts as stalled and may be disconnected.
     pub fn track_request_body<B: Body<Data = Bytes>>(
         &self,
         body: B,
@@ -230,7 +242,7 @@ impl Account {
         })
     }
 
-    /// Charges bytes to this account until they are sent.
+    /// Charges `bytes` plus `overhead` to this account until the returned buffer has been sent and dropped.
     pub fn charge_until_sent(&self, lane: Lane, bytes: Bytes, overhead: usize) -> Bytes {
         let mut permit = self.permit(lane);
         if !permit.try_add_light(bytes.len() + overhead) {
@@ -239,7 +251,8 @@ impl Account {
         Bytes::from_owner(UnsentBytes { bytes, _permit: permit, _transfer: self.start_transfer(lane) })
     }
 
-    /// Returns when the connection must close, because its client keeps memory from others.
+    /// Waits until the connection must be closed, because its client has stalled while holding memory that calls are
+    /// waiting for.
     pub async fn must_close(&self) {
         poll_fn(|context| {
             self.0.connection.register(context.waker());
@@ -248,7 +261,7 @@ impl Account {
         .await;
     }
 
-    /// Returns `false` if the connection was told to close before.
+    /// Signals the connection to close. Returns `false` if it had already been signalled.
     pub(super) fn close(&self) -> bool {
         let was_open = !self.0.must_close.swap(true, Ordering::AcqRel);
         self.0.connection.wake();

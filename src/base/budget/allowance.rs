@@ -1,5 +1,5 @@
-//! A number of bytes that callers take and return, with a queue for those that must wait. Unlike a semaphore, it can
-//! be overdrawn: some memory exists before its size is known.
+//! A byte quota that callers take from and return to, with a first-in, first-out queue for callers that must wait.
+//! Unlike a semaphore, it can be overdrawn, because some memory is allocated before its size is known.
 
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::SeqCst;
@@ -9,14 +9,14 @@ use tokio::sync::{Mutex, MutexGuard, Notify};
 pub(super) struct Allowance {
     pub capacity: usize,
     used: AtomicUsize,
-    /// The number of `QueuePlace`s.
+    /// The number of callers in the wait queue, each of which holds a `QueueSlot`.
     waiting: AtomicUsize,
-    /// The first waiter holds this lock, which serves the others in order.
+    /// Held by the waiter at the head of the queue. The lock is fair, so the other waiters get it in arrival order.
     head: Mutex<()>,
     returned: Notify,
 }
 
-/// A place in the queue.
+/// A caller's position in the wait queue of an `Allowance`. Dropping the slot leaves the queue.
 pub(super) struct QueueSlot<'a> {
     allowance: &'a Allowance,
     head: Option<MutexGuard<'a, ()>>,
@@ -36,13 +36,13 @@ impl Allowance {
         self.waiting.load(SeqCst) > 0
     }
 
-    /// Takes bytes if they fit, and no other caller waits.
+    /// Takes `bytes` if they fit and no other caller is waiting. Returns whether they were taken.
     pub fn try_take(&self, bytes: usize) -> bool {
         !self.has_waiters() && self.add_if(bytes, |used| used + bytes <= self.capacity)
     }
 
-    /// Waits in the queue, and takes bytes. The next waiter moves up when the returned place is dropped.
-    /// An allowance that is nearly unused gives any amount.
+    /// Waits in the queue, then takes `bytes`. The next waiter proceeds only when the returned slot is dropped. If at
+    /// most an eighth of the capacity is in use, any amount is granted, so that an oversized request can run.
     pub async fn take(&self, bytes: usize) -> QueueSlot<'_> {
         self.waiting.fetch_add(1, SeqCst);
         let mut slot = QueueSlot { allowance: self, head: None };

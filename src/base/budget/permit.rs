@@ -1,4 +1,5 @@
-//! Memory that a connection holds. Owns the order in which a pool's parts are asked for it.
+//! Permits, which represent memory that a connection holds. This module decides in which order a pool's reserve and its
+//! main part are tried.
 
 use std::time::{Duration, Instant};
 
@@ -6,16 +7,18 @@ use tonic::Status;
 
 use super::{Account, Lane};
 
-/// A connection always gets this much in each lane. Its slot among the connections pays for that.
+/// A connection always gets this much memory in each lane, even if the pool is full. The limit on the number of
+/// connections allows for that.
 const GUARANTEED_BYTES: usize = 32 << 10;
-/// The time for which a cancelled write keeps its permit.
+/// How long a cancelled write keeps its permit.
 const CANCELLED_WRITE_TIME: Duration = Duration::from_millis(250);
 
-/// The memory returns when this is dropped.
+/// Memory that is reserved in the budget. Dropping the permit releases the memory.
 pub(crate) struct Permit {
     account: Account,
     lane: Lane,
-    /// Bytes of the connection's share. Except during a wait, they are the sum of the two others.
+    /// The bytes charged to the connection's share. This equals `from_main + from_reserve`, except while the permit
+    /// waits for the pool.
     bytes: usize,
     from_main: usize,
     from_reserve: usize,
@@ -26,7 +29,7 @@ impl Permit {
         Self { account, lane, bytes: 0, from_main: 0, from_reserve: 0 }
     }
 
-    /// Changes the size if that needs no wait.
+    /// Changes the permit's size if that is possible without waiting. Returns whether it was.
     pub fn try_resize(&mut self, bytes: usize) -> bool {
         if bytes <= self.bytes {
             self.shrink(bytes);
@@ -35,10 +38,12 @@ impl Permit {
         self.try_add_light(bytes - self.bytes) || self.try_add(bytes - self.bytes)
     }
 
-    /// Grows to at least this size, in the pool for calls.
+    /// Grows the permit to at least `bytes` without waiting. This is meant for the `calls` pool, which has no wait
+    /// queue.
     ///
     /// # Errors
-    /// If the memory is not free. Clients retry reads and watches after this code.
+    /// `Unavailable` if the memory is not free, because clients retry reads and watches after that status code.
+    /// `ResourceExhausted` if `bytes` exceeds the per-request limit.
     pub fn grow_now(&mut self, bytes: usize) -> Result<(), Status> {
         if bytes <= self.bytes || self.try_resize(bytes) {
             return Ok(());
@@ -51,7 +56,8 @@ impl Permit {
         ))
     }
 
-    /// Changes the size, for memory that exists already. Later calls wait longer.
+    /// Changes the permit's size even if that exceeds the pool, for memory that is already allocated. Later calls wait
+    /// longer as a result.
     pub fn overdraw(&mut self, bytes: usize) {
         if bytes <= self.bytes {
             return self.shrink(bytes);
@@ -63,17 +69,17 @@ impl Permit {
         self.from_main += more;
     }
 
-    /// Changes the size. If that needs a wait, the permit is empty meanwhile.
+    /// Changes the permit's size, waiting for memory if necessary. The permit releases all its memory before it waits.
     ///
     /// # Errors
-    /// If no request may have this size.
+    /// If `bytes` exceeds the per-request limit.
     pub async fn resize(&mut self, bytes: usize) -> Result<(), Status> {
         if self.try_resize(bytes) {
             return Ok(());
         }
         self.account.check_size(self.lane, bytes)?;
         self.shrink(0);
-        // Boxed, because it would enlarge the futures of all calls.
+        // The rarely needed wait is boxed, because its state would otherwise enlarge the future of every call.
         Box::pin(self.wait_for(bytes)).await;
         Ok(())
     }
@@ -82,7 +88,8 @@ impl Permit {
         let (started, account) = (Instant::now(), self.account.clone());
         let (budget, pool) = (account.budget(), account.budget().pool(self.lane));
         budget.shortage.notify_one();
-        // The connection's next call stays behind this one, so the pool's queue has one call per connection.
+        // Holding this slot keeps the connection's later calls waiting, so the pool's queue has at most one call per
+        // connection.
         let _connection_slot = account.share(self.lane).take(bytes).await;
         self.bytes = bytes;
         drop(pool.main.take(bytes).await);
@@ -95,7 +102,7 @@ impl Permit {
         }
     }
 
-    /// Takes memory that is set aside for connections which hold little.
+    /// Tries to take `more` bytes from the pool's reserve, which is set aside for connections that hold little memory.
     pub(super) fn try_add_light(&mut self, more: usize) -> bool {
         let (share, pool) = (self.account.share(self.lane), self.account.budget().pool(self.lane));
         let held = share.used() + more;
@@ -161,8 +168,8 @@ impl Drop for Permit {
     }
 }
 
-/// The permit of a write. A cancelled write stays in the log's queue, so its permit returns a little later. Otherwise a
-/// client that cancels its writes could fill that queue.
+/// The permit of a write. A cancelled write stays in the proposal queue, so dropping this releases the memory only
+/// after a short delay. Without the delay, a client could fill that queue by cancelling its writes.
 pub(crate) struct WritePermit(Option<Permit>);
 
 impl WritePermit {
@@ -170,7 +177,7 @@ impl WritePermit {
         Self(Some(permit))
     }
 
-    /// The write has its outcome.
+    /// Marks the write as completed, and returns a plain permit that releases its memory without delay.
     pub fn finish(mut self) -> Permit {
         self.0.take().expect("only this and the drop take the permit")
     }

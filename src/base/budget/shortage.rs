@@ -1,5 +1,6 @@
-//! Watches the pools while calls wait for them. Names the client that holds the most, and closes connections that keep
-//! memory without reading or sending. A blocked response is not polled, so it cannot have a timeout of its own.
+//! Monitors the pools while calls are waiting for memory. It logs the client that holds the most, and closes *stalled*
+//! connections, which hold memory without reading or sending. A blocked response is not polled, so it cannot enforce a
+//! timeout itself.
 
 use std::collections::HashMap;
 use std::sync::atomic::Ordering;
@@ -11,22 +12,23 @@ use tokio::time::{Instant, sleep};
 use super::{Account, Budget, Lane, Pool, PoolKind};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// A client may pause for this time while the pool is full.
+/// How long a client may hold memory without reading or sending while the pool is full.
 pub(super) const MAX_STALL: Duration = Duration::from_secs(2);
-/// The same while only its own calls wait.
+/// How long a client may hold memory without reading or sending if only its own calls are waiting.
 pub(super) const MAX_SELF_BLOCKING_STALL: Duration = Duration::from_secs(30);
 /// The minimum interval between two warnings about one pool.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 struct ShortageMonitor {
-    /// For each account and lane with open transfers: the number of its completed ones, and when that last changed.
+    /// Maps each account number and lane with open transfers to its count of completed transfers, and the time when
+    /// that count last changed.
     stalls: HashMap<(u64, usize), (u64, Instant)>,
     warned_at: [Option<Instant>; PoolKind::ALL.len()],
 }
 
 impl Budget {
-    /// Runs until it is dropped. It sleeps while no call waits.
+    /// Runs the shortage monitor until the future is dropped. The monitor sleeps while no call is waiting for memory.
     pub async fn watch_shortages(self: Arc<Self>) {
         let mut monitor = ShortageMonitor::default();
         loop {
@@ -39,7 +41,8 @@ impl Budget {
 }
 
 impl ShortageMonitor {
-    /// Returns whether any call waits.
+    /// Warns about each pool that is short of memory, and closes its stalled connections. Returns whether any pool is
+    /// short.
     fn check(&mut self, budget: &Budget) -> bool {
         let accounts: Vec<_> =
             budget.accounts.lock().values().filter_map(Weak::upgrade).map(Account).collect();
@@ -68,7 +71,8 @@ impl ShortageMonitor {
         any_waits
     }
 
-    /// The time since a client last completed a transfer. `None` if it keeps no memory waiting.
+    /// Returns the time since the client last completed a transfer in `lane`, or `None` if it has no open transfer or
+    /// holds only a little memory.
     fn stall_time(
         &mut self,
         account: &Account,

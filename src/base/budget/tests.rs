@@ -1,4 +1,4 @@
-//! Tests of the order in which connections get memory. The clock is tokio's.
+//! Tests the order in which connections get memory. Tests that depend on time use tokio's paused clock.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -13,7 +13,8 @@ use super::shortage::{MAX_SELF_BLOCKING_STALL, MAX_STALL};
 use super::*;
 
 const MIB: usize = 1 << 20;
-/// With a limit of 512 MiB, three such shares fill the main part of the pool for answers.
+/// One connection's share of the pool for responses at a memory limit of 512 MiB. Three shares fill the pool's main
+/// part.
 const SHARE: usize = 16 * MIB;
 
 type Waiter = Pin<Box<dyn Future<Output = Result<Permit, Status>>>>;
@@ -126,7 +127,7 @@ async fn a_cancelled_write_keeps_its_permit_briefly() {
 proptest! {
     #![proptest_config(crate::tests::seeds::properties(256))]
 
-    /// Calls begin, change their size, and end or are cancelled in any order.
+    /// Calls start, resize their permits, and finish or are cancelled in a random order.
     #[test]
     fn all_waiters_are_served_and_memory_returns(
         steps in proptest::collection::vec((0u8..5, 0usize..5, 0u32..27), 0..80),

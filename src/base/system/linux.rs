@@ -1,4 +1,4 @@
-//! The calls and files of Linux.
+//! The Linux implementation of the platform-specific functions.
 
 mod memory;
 mod timer;
@@ -23,46 +23,48 @@ pub use memory::memory;
 pub use timer::SystemTimer;
 pub use usage::process_usage;
 
-/// A monotonic clock that is cheap to read, and a few milliseconds late.
+/// A monotonic clock that is cheap to read, but lags by up to a few milliseconds.
 pub const COARSE_CLOCK: ClockId = ClockId::MonotonicCoarse;
 /// A monotonic clock that continues while the machine is suspended.
 pub const UPTIME_CLOCK: ClockId = ClockId::Boottime;
-/// A folder that is in memory.
+/// A directory whose files are kept in memory (tmpfs).
 pub const MEMORY_DIR: Option<&str> = Some("/dev/shm");
 
-/// Whether a file system has found its own structures damaged.
+/// Returns whether `errno` means that the file system has detected corruption in its own structures.
 pub fn is_file_system_damage(errno: Errno) -> bool {
     errno == Errno::UCLEAN
 }
 
-/// Allocates space for a range of a file, and keeps its length. Fails with `OPNOTSUPP` where that is impossible.
+/// Allocates disk space for a range of a file without changing the file's length. Fails with `OPNOTSUPP` where that is
+/// unsupported.
 pub fn reserve_space(file: &File, from: u64, bytes: u64) -> Result<(), Errno> {
     rustix::fs::fallocate(file, FallocateFlags::KEEP_SIZE, from, bytes)
 }
 
-/// Begins to write a range of a file to the device, and drops the cached pages that are there already. `None` is the
-/// rest of the file.
+/// Starts writeback for a range of a file, and drops the range's clean pages from the page cache. If `bytes` is `None`,
+/// the range extends to the end of the file.
 pub fn drop_cached(file: &File, from: u64, bytes: Option<NonZeroU64>) -> io::Result<()> {
     Ok(rustix::fs::fadvise(file, from, bytes, Advice::DontNeed)?)
 }
 
-/// Begins to read a range of a file into the cache, without waiting.
+/// Starts reading a range of a file into the page cache, without waiting.
 pub fn read_ahead(file: &File, from: u64, bytes: Option<NonZeroU64>) -> io::Result<()> {
     Ok(rustix::fs::fadvise(file, from, bytes, Advice::WillNeed)?)
 }
 
-/// Whether a read of this byte is known to wait for the device.
+/// Returns `true` if the byte at `offset` is known to be missing from the page cache, so that reading it would block.
 pub fn is_uncached(file: &File, offset: u64) -> bool {
     let read = rustix::io::preadv2(file, &mut [IoSliceMut::new(&mut [0])], offset, ReadWriteFlags::NOWAIT);
     read == Err(Errno::AGAIN)
 }
 
-/// Lets reads of this file bypass the cache.
+/// Makes reads of this file bypass the page cache (`O_DIRECT`).
 pub fn read_directly(file: &File) -> io::Result<()> {
     Ok(rustix::fs::fcntl_setfl(file, OFlags::DIRECT)?)
 }
 
-/// Whether writes to a file, or changes of names in a folder, wait for the device (`chattr +S`).
+/// Sets or clears the synchronous attribute (`chattr +S`). With it, writes to a file, or changes to a directory's
+/// entries, return only when they are on the device.
 pub fn set_synchronous(path: &Path, is_synchronous: bool) -> io::Result<()> {
     let file = File::open(path)?;
     let mut flags = ioctl_getflags(&file)?;
@@ -74,9 +76,9 @@ pub fn is_on_btrfs(file: &File) -> bool {
     rustix::fs::fstatfs(file).is_ok_and(|found| found.f_type == 0x9123_683e)
 }
 
-/// For a folder on btrfs, whose new files inherit this (`chattr +C`).
+/// Disables copy-on-write for a directory on btrfs (`chattr +C`). Files created in it afterwards inherit the attribute.
 pub fn turn_off_copy_on_write(dir: &File) -> io::Result<()> {
-    // btrfs compresses only what it copies.
+    // The compression flag must be cleared, because btrfs compresses only copy-on-write files.
     Ok(ioctl_setflags(dir, (ioctl_getflags(dir)? - IFlags::COMPRESSED) | IFlags::NOCOW)?)
 }
 
@@ -84,7 +86,7 @@ pub fn copies_on_write(file: &File) -> bool {
     is_on_btrfs(file) && ioctl_getflags(file).is_ok_and(|flags| !flags.contains(IFlags::NOCOW))
 }
 
-/// Makes everything durable on the file system of this file.
+/// Makes all pending writes durable on the file system that contains `file`.
 pub fn sync_file_system(file: &File) -> io::Result<()> {
     Ok(rustix::fs::syncfs(file)?)
 }
@@ -94,32 +96,32 @@ pub fn is_mount_point(path: &Path) -> bool {
     found.is_ok_and(|found| found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
 }
 
-/// The mounted file systems, in the form of fstab.
+/// Returns the mounted file systems, in fstab format.
 pub fn mount_table() -> Option<String> {
     fs::read_to_string("/proc/self/mounts").ok()
 }
 
-/// A file in memory, which has no name. `None` if the system has no such files.
+/// Creates an anonymous in-memory file. Returns `None` on systems without such files.
 pub fn memory_file(label: &str) -> Option<io::Result<File>> {
     Some(rustix::fs::memfd_create(label, MemfdFlags::CLOEXEC).map(File::from).map_err(io::Error::from))
 }
 
-/// A path by which this process can open a file again, even if the file has no name.
+/// Returns a path through which this process can reopen `file`, even if the file has no name.
 pub fn path_of_open_file(file: BorrowedFd<'_>) -> Option<PathBuf> {
     Some(format!("/proc/self/fd/{}", file.as_raw_fd()).into())
 }
 
-/// A path of this process's program. It still works after an upgrade has replaced the file.
+/// Returns a path to this process's executable that still works after an upgrade has replaced the file.
 pub fn running_binary() -> PathBuf {
     "/proc/self/exe".into()
 }
 
-/// Holds back the packets of a TCP socket that are not full, or sends them and all later ones.
+/// Sets or clears `TCP_CORK`. A corked socket holds back packets that are not full, and uncorking sends them.
 pub fn cork(socket: BorrowedFd<'_>, is_corked: bool) -> io::Result<()> {
     Ok(rustix::net::sockopt::set_tcp_cork(socket, is_corked)?)
 }
 
-/// The address of a unix socket that has no file.
+/// Returns the address of a Unix socket in the abstract namespace, which has no file.
 pub fn abstract_address(name: &str) -> io::Result<SocketAddr> {
     SocketAddr::from_abstract_name(name)
 }
@@ -128,13 +130,14 @@ pub fn disable_huge_pages() -> io::Result<()> {
     Ok(rustix::thread::disable_transparent_huge_pages(true)?)
 }
 
-/// For the calling thread, and those that it starts later.
+/// Sets the nice value of the calling thread. Threads that it starts later inherit the value.
 pub fn set_thread_niceness(niceness: i32) -> io::Result<()> {
-    // On Linux this affects one thread, not the whole process.
+    // On Linux, `setpriority` affects only the calling thread, not the whole process.
     Ok(rustix::process::setpriority_process(None, niceness)?)
 }
 
-/// Returns a function that tells any thread whether the calling one may be running, or waiting only for a processor.
+/// Returns a function with which any thread can check whether the calling thread may be runnable: running, or waiting
+/// only for a CPU.
 pub fn observe_this_thread() -> io::Result<impl Fn() -> bool + Send + Sync + 'static> {
     let path = fs::canonicalize("/proc/thread-self/stat")?;
     Ok(move || {
@@ -143,7 +146,7 @@ pub fn observe_this_thread() -> io::Result<impl Fn() -> bool + Send + Sync + 'st
     })
 }
 
-/// Whether this process ignores the signal with this number, as after `nohup`.
+/// Returns whether this process ignores the signal with this number, as it does under `nohup`.
 pub fn ignores_signal(number: i32) -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask =

@@ -1,5 +1,5 @@
-//! What replaces the calls and files of Linux elsewhere, above all on macOS. Most of them only tune the server, and
-//! are left out. `linux.rs` describes each item.
+//! The platform-specific functions for systems other than Linux, mainly macOS. Most of the Linux functions only tune
+//! performance, so they do nothing here. `linux.rs` documents each item.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -17,7 +17,7 @@ use rustix::time::ClockId;
 use super::ProcessUsage;
 
 pub const COARSE_CLOCK: ClockId = ClockId::Monotonic;
-/// On macOS, this one continues while the machine sleeps.
+/// On macOS, the monotonic clock keeps running while the machine sleeps.
 pub const UPTIME_CLOCK: ClockId = ClockId::Monotonic;
 pub const MEMORY_DIR: Option<&str> = None;
 
@@ -37,7 +37,7 @@ impl SystemTimer {
     }
 }
 
-/// That of the smallest Mac with Apple's processors. `--memory-limit` overrides it.
+/// Assumes 8 GiB, the memory of the smallest Apple silicon Mac. `--memory-limit` overrides this value.
 pub fn memory() -> u64 {
     8 << 30
 }
@@ -50,7 +50,8 @@ pub fn is_file_system_damage(_errno: Errno) -> bool {
     false
 }
 
-/// This must not call the `fallocate` that rustix has for Apple's systems: it cuts the file off after the range.
+/// Always fails. This must not call rustix's `fallocate`, which on Apple systems truncates the file at the end of the
+/// range.
 pub fn reserve_space(_file: &File, _from: u64, _bytes: u64) -> Result<(), Errno> {
     Err(Errno::OPNOTSUPP)
 }
@@ -71,7 +72,7 @@ pub fn read_directly(_file: &File) -> io::Result<()> {
     Err(ErrorKind::Unsupported.into())
 }
 
-/// Without `sync_file_range`, the storage engine flushes each write to its log by itself.
+/// Does nothing. On systems without `sync_file_range`, the storage engine fsyncs each write to its own log anyway.
 pub fn set_synchronous(_path: &Path, _is_synchronous: bool) -> io::Result<()> {
     Ok(())
 }
@@ -88,7 +89,7 @@ pub fn copies_on_write(_file: &File) -> bool {
     false
 }
 
-/// On macOS, `sync_all` also flushes the device's cache, with all that was written before.
+/// On macOS, `sync_all` also flushes the device's write cache, including all earlier writes.
 pub fn sync_file_system(file: &File) -> io::Result<()> {
     file.sync_all()
 }
@@ -108,7 +109,8 @@ pub fn memory_file(_label: &str) -> Option<io::Result<File>> {
     None
 }
 
-/// The files in `/dev/fd` of macOS only duplicate a descriptor, with its offset, its locks and its access mode.
+/// Always returns `None`. On macOS, opening a path in `/dev/fd` only duplicates the descriptor, sharing its offset,
+/// locks and access mode.
 pub fn path_of_open_file(_file: BorrowedFd<'_>) -> Option<PathBuf> {
     None
 }
@@ -129,18 +131,18 @@ pub fn disable_huge_pages() -> io::Result<()> {
     Ok(())
 }
 
-/// `setpriority` would slow the whole process, for good.
+/// Does nothing, because `setpriority` would permanently lower the priority of the whole process.
 pub fn set_thread_niceness(_niceness: i32) -> io::Result<()> {
     Ok(())
 }
 
-/// The state of a thread is unknown here, and that must not count as a hang.
+/// Reports the thread as always runnable, because its state is unknown here and must not be mistaken for a hang.
 pub fn observe_this_thread() -> io::Result<impl Fn() -> bool + Send + Sync + 'static> {
     Ok(|| true)
 }
 
-/// Asking the system needs `unsafe` code, so this asks a shell. It inherits the ignored signals, and POSIX does not let
-/// it trap those.
+/// Tests the signal in a child shell, because querying the system directly needs `unsafe` code. The shell inherits
+/// ignored signals, and POSIX does not let it trap them.
 pub fn ignores_signal(number: i32) -> bool {
     let script = format!("trap 'exit 1' {number}; kill -{number} $$; exit 0");
     let mut shell = Command::new("/bin/sh");

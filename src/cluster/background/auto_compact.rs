@@ -1,5 +1,6 @@
-//! Automatic compaction: keeps a number of revisions, or the revisions of a period. `--compact-when-full` keeps a
-//! period, too, but compacts only while history crowds the store.
+//! Automatic compaction, which retains either a number of revisions or the revisions of a time period.
+//! `--compact-when-full` also retains a period, but compacts only while the store is nearly full and history takes up
+//! much of it.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -13,12 +14,13 @@ use crate::state::command::{Command, Kind, Rejection};
 use crate::state::mvcc::Reader;
 use crate::wire::etcdserverpb::CompactionRequest;
 
-/// How often the number of revisions is checked.
+/// How often revision mode checks whether a compaction is due.
 const REVISION_INTERVAL: Duration = Duration::from_secs(300);
 const HOUR: Duration = Duration::from_secs(3600);
-/// In percent of the quota: a store is crowded above the first, if its history takes the second. A compaction of a store
-/// that is full of live keys would gain nothing, and make lagging watchers list again.
+/// `--compact-when-full` compacts only if the store uses more than this percentage of the quota.
 const NEARLY_FULL_PERCENT: u64 = 80;
+/// `--compact-when-full` compacts only if history takes at least this percentage of the quota. Compacting a store that
+/// is full of live keys would gain nothing, and would force lagging watchers to list again.
 const HISTORY_PERCENT: u64 = 10;
 
 /// Decides when to compact, and at which revision, from the revisions seen over time. The caller passes the time.
@@ -38,7 +40,7 @@ impl Schedule {
         Self { retention, samples: VecDeque::new(), compacted: Revision(0), next_due: now + first_delay }
     }
 
-    /// How often to call `check`. For a period, that is ten times between two compactions.
+    /// Returns how often to call `check`. In periodic mode, that is ten times between two compactions.
     fn check_interval(&self) -> Duration {
         match self.retention {
             AutoCompaction::Periodic(period) => (period.min(HOUR) / 10).max(Duration::from_millis(10)),
@@ -46,7 +48,7 @@ impl Schedule {
         }
     }
 
-    /// Records the current revision. Returns the revision to compact at, when it is time.
+    /// Records the current revision. Returns the revision to compact at, if a compaction is due.
     fn check(&mut self, now: Instant, current: Revision) -> Option<Revision> {
         let target = match self.retention {
             AutoCompaction::Revision(retention) => Revision(current.0 - retention),
@@ -65,8 +67,8 @@ impl Schedule {
         (now >= self.next_due && target.0 > 0 && target > self.compacted).then_some(target)
     }
 
-    /// Notes a compaction at the revision that a check returned at `checked`. Without it, the next check returns one
-    /// again.
+    /// Records a successful compaction at `revision`, which `check` returned at time `checked_at`. Until this is
+    /// called, every `check` reports that a compaction is due.
     fn record_compaction(&mut self, checked_at: Instant, revision: Revision) {
         self.compacted = revision;
         if let AutoCompaction::Periodic(period) = self.retention {
@@ -75,16 +77,19 @@ impl Schedule {
     }
 }
 
-/// The bytes in the store, and how far its last compaction has come.
+/// The store's size in bytes, and the progress of its last compaction.
 struct StoreUsage {
     in_use: u64,
     live: u64,
     compacted: Revision,
+    /// The store has finished removing compacted history up to this revision.
     swept_through: Revision,
 }
 
 impl StoreUsage {
-    /// A snapshot or a backup can delay the removal of compacted history. Another compaction would not speed it up.
+    /// Checks whether `--compact-when-full` should compact at revision `at`. It never does while the previous
+    /// compaction is still removing history. A snapshot or a backup can delay that removal, and another compaction
+    /// would not speed it up.
     fn needs_compaction(&self, at: Revision, quota_bytes: u64) -> bool {
         self.in_use > quota_bytes / 100 * NEARLY_FULL_PERCENT
             && self.in_use.saturating_sub(self.live) >= quota_bytes / 100 * HISTORY_PERCENT
@@ -93,7 +98,7 @@ impl StoreUsage {
     }
 }
 
-/// Runs until it is dropped. Only the leader compacts.
+/// Runs automatic compaction until the future is dropped. Only the leader proposes compactions.
 pub async fn run(retention: AutoCompaction, reader: Reader, consensus: Handle) {
     let mut schedule = Schedule::new(retention, now());
     let mut ticks = tokio::time::interval(schedule.check_interval());
@@ -109,7 +114,8 @@ pub async fn run(retention: AutoCompaction, reader: Reader, consensus: Handle) {
     }
 }
 
-/// Runs until it is dropped. Followers record revisions, too, so that a new leader can compact at once.
+/// Runs `--compact-when-full` until the future is dropped. Only the leader compacts, but followers also record
+/// revisions, so that a new leader can compact immediately.
 pub(crate) async fn run_when_full(
     retention: Duration,
     quota_bytes: u64,
@@ -124,7 +130,8 @@ pub(crate) async fn run_when_full(
         let current = reader.revision();
         let Some(revision) = schedule.check(now(), current) else { continue };
         let store = StoreUsage {
-            // Read before the size, which is too high until the removal has ended.
+            // Read the compaction's progress before the size, which stays too high until the compacted history has been
+            // removed.
             swept_through: *swept_through.borrow(),
             in_use: reader.sizes().in_use,
             live: reader.live_bytes_in_use(),
@@ -141,7 +148,7 @@ pub(crate) async fn run_when_full(
     }
 }
 
-/// Returns whether the revision is compacted now.
+/// Proposes a compaction at `revision`. Returns `true` if it succeeded or the revision was already compacted.
 async fn compact(consensus: &Handle, revision: Revision) -> bool {
     let request = CompactionRequest { revision: revision.0, physical: false };
     let command: Command = Kind::Compact(request).into();
@@ -156,7 +163,7 @@ async fn compact(consensus: &Handle, revision: Revision) -> bool {
     true
 }
 
-/// tokio's clock, which tests can control.
+/// Returns the time on tokio's clock, which tests can control.
 fn now() -> Instant {
     tokio::time::Instant::now().into_std()
 }
@@ -201,7 +208,8 @@ mod tests {
         assert_eq!(compactions, [(10, 1), (20, 101), (30, 201)]);
     }
 
-    /// As in etcd, a failed compaction does not wait for the next period. Nor does that of a new leader.
+    /// As in etcd, a failed compaction is retried at the next check, not in the next period. A new leader also compacts
+    /// at its next check.
     #[test]
     fn a_failed_compaction_is_repeated_soon() {
         let start = Instant::now();

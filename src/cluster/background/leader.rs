@@ -1,4 +1,4 @@
-//! Watches for a missing leader: ends streams that require one when there has been none for long.
+//! Detects a prolonged lack of a leader, so that streams which require one are cancelled.
 
 use std::time::Duration;
 
@@ -8,10 +8,12 @@ use crate::base::ids::MemberId;
 use crate::base::ticks;
 use crate::pipeline::consensus::Handle;
 
-/// Streams that require a leader end after this many checks without one, an election timeout apart, as in etcd.
+/// As in etcd, streams that require a leader are cancelled after this many consecutive checks find none. Checks are one
+/// election timeout apart.
 const MAX_CHECKS_WITHOUT_LEADER: u32 = 3;
 
-/// Runs until it is dropped. `leaderless` is true while streams that require a leader must end.
+/// Checks for a leader until the future is dropped. Sets `leaderless` to true while streams that require a leader must
+/// be cancelled.
 pub async fn run(consensus: Handle, election_timeout: Duration, leaderless: watch::Sender<bool>) {
     let mut ticks = ticks::every(election_timeout);
     let mut checks_without_leader = 0_u32;

@@ -14,20 +14,23 @@ use crate::telemetry::metrics::Metrics;
 use crate::wire::etcdserverpb as pb;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// The most revocations that are proposed together. The next ones wait until these are applied, so clients get a turn.
+/// Maximum number of revocations that are proposed together. The next batch waits until these are applied, so that a
+/// mass expiry does not starve client writes.
 const MAX_REVOKES_IN_FLIGHT: usize = 256;
-/// The pause before an expired lease is checked again, if the log may already revoke it.
+/// Delay before an expired lease is checked again, if an unapplied raft entry may already revoke it.
 const REVOCATION_WAIT: Duration = Duration::from_millis(10);
-/// How often the remaining time of leases is written to the log.
+/// How often the remaining time of long leases is written to the raft log.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(300);
 const MAX_CHECKPOINTS_PER_COMMAND: usize = 1000;
 
-/// Runs until it is dropped. `lead` starts the lease timers in a term in which this member leads. It returns `false`
-/// while this member does not know all leases.
+/// Revokes expired leases and checkpoints long ones while this member is the leader. Runs until the future is dropped.
+/// `lead` starts the lease deadlines for the given term, and returns `false` while this member may not know all leases
+/// yet.
 pub async fn run(leases: Leases, consensus: Handle, metrics: Metrics, lead: impl Fn(Term) -> bool) {
     let mut ticks = ticks::every(CHECK_INTERVAL);
     let mut next_checkpoint = Instant::now() + CHECKPOINT_INTERVAL;
-    // With many leases, a round of checkpoints takes seconds. Other leases must expire meanwhile.
+    // With many leases, a round of checkpoints takes seconds. It runs concurrently with this loop, because leases must
+    // keep expiring meanwhile.
     let mut round = pin!(Fuse::terminated());
     loop {
         tokio::select! {
@@ -49,9 +52,9 @@ pub async fn run(leases: Leases, consensus: Handle, metrics: Metrics, lead: impl
 
 /// Revokes the leases that have expired, as the leader of `term`.
 ///
-/// A client may grant an id again as soon as its lease is revoked, and a second revocation would end that new lease. So
-/// an expiry has no timeout after which it could be repeated. It waits for its outcome while the term lasts, and in a
-/// later term it has no effect.
+/// A client may grant an ID again as soon as its lease is revoked, and a second revocation would then revoke the new
+/// lease. A revocation therefore never times out and is never repeated while its outcome is unknown. It waits for its
+/// outcome as long as the term lasts, and has no effect in a later term.
 pub(crate) async fn expire(leases: &Leases, consensus: &Handle, metrics: &Metrics, term: Term) {
     let progress = consensus.progress();
     let term_changed = async {
@@ -67,11 +70,12 @@ pub(crate) async fn expire(leases: &Leases, consensus: &Handle, metrics: &Metric
     }
 }
 
-/// Revokes the expired leases, as fast as the log takes them. Ends at the first failure. That lease is still due, so the
-/// next check tries again.
+/// Revokes the expired leases in batches, as fast as raft accepts them. Stops after the first batch with a failure. The
+/// failed lease is still due, so the next check retries it.
 ///
-/// `observe` returns the time and the applied index, and `revoke` gets that index. The time must be fresh for each batch:
-/// `Leases::due` also starts the leases that were granted during the previous one, which may have taken seconds.
+/// `observe` returns the current time and the applied index, which is passed on to `revoke`. The time must be read
+/// again for each batch, because `Leases::due` also starts the deadlines of leases granted during the previous batch,
+/// which may have taken seconds.
 async fn revoke_due<F>(
     leases: &Leases,
     observe: impl Fn() -> (Instant, LogIndex),
@@ -98,28 +102,31 @@ async fn revoke(
     consensus: &Handle,
     metrics: &Metrics,
 ) -> Result<(), ConsensusError> {
-    // The client may have revoked this lease and granted its id again, at a member that has applied more than this one.
+    // The client may have revoked this lease and granted its ID again, through a member that has applied more entries
+    // than this one. Another revocation would then hit the new lease.
     if consensus.progress().may_revoke_after(id, applied) {
         consensus.progress().sleep(REVOCATION_WAIT).await;
         return Ok(());
     }
     let kind = Kind::LeaseRevoke(pb::LeaseRevokeRequest { id: id.0 });
-    // A deposed leader may not know it yet. The term stops it from revoking leases.
+    // A deposed leader may not know yet that it was replaced. `only_in_term` prevents it from revoking leases.
     match consensus.propose_once(Command { only_in_term: term.0, ..kind.into() }).await {
         Ok(_) => {
             metrics.lease_expired.inc();
             metrics.lease_revoked.inc();
             Ok(())
         }
-        // Its client was faster.
+        // The client revoked the lease first.
         Err(ConsensusError::Rejected(Rejection::LeaseNotFound)) => Ok(()),
         Err(error) => Err(error),
     }
 }
 
-/// Writes the remaining time of each lease longer than `longer_than` to the log.
+/// Writes the remaining time of each lease whose TTL exceeds `longer_than` to the raft log. Does nothing on a follower
+/// or in a mixed cluster.
 pub async fn checkpoint(leases: &Leases, consensus: &Handle, longer_than: Duration) {
-    // By default, etcd never clears a checkpoint. Its leader would renew the lease only for that time.
+    // Mixed clusters get no checkpoints. By default, etcd never clears one, so an etcd leader would renew the lease
+    // only for the checkpointed time.
     if !consensus.status().is_leader || consensus.progress().mixed().is_some() {
         return;
     }
@@ -129,8 +136,9 @@ pub async fn checkpoint(leases: &Leases, consensus: &Handle, longer_than: Durati
     }
 }
 
-/// The deadlines are right only in the term in which this member has started them. A round can outlast that term, and
-/// the next leader may renew leases meanwhile. So each of its commands has an effect only in `term`.
+/// Proposes one round of lease checkpoints, whose commands take effect only in `term`. This member's lease deadlines
+/// are valid only in the term in which it started them. A round can outlast that term, and would otherwise overwrite
+/// renewals made by the next leader.
 async fn checkpoint_in_term<F: Future<Output = Result<Outcome, ConsensusError>>>(
     leases: &Leases,
     term: Term,
@@ -186,14 +194,15 @@ mod tests {
         assert_eq!(leases.list(now), [LeaseId(1)]);
     }
 
-    /// Prevents this bug: the rest of a round had the term of the next leader, and overwrote its renewals.
+    /// Prevents this bug: after an election, the remaining checkpoints of a round carried the next leader's term, and
+    /// overwrote that leader's renewals.
     #[tokio::test]
     async fn checkpoints_apply_only_in_the_term_of_their_deadlines() {
         let (leases, start) = (Leases::default(), Instant::now().checked_sub(Duration::from_secs(5)));
         (1..=2500).for_each(|id| assert_eq!(leases.grant(LeaseId(id), 60), Ok(60)));
         assert!(leases.lead(Term(3), Term(3), start.expect("the machine has run that long"), Duration::ZERO));
         let terms = std::cell::RefCell::new(Vec::new());
-        // The election comes after the first command.
+        // Simulate an election after the first command: all later commands are rejected.
         let submit = |command: &Command| {
             terms.borrow_mut().push(command.only_in_term);
             let is_first = terms.borrow().len() == 1;

@@ -1,4 +1,5 @@
-//! `--promote-when-ready`: a learner asks to become a voter until it is one. The leader decides whether it is in sync.
+//! Implements `--promote-when-ready`: a learner keeps requesting its promotion until it is a voter. The leader decides
+//! whether the learner is in sync.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use crate::pipeline::consensus::Handle;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs until this member is a voter. `promote` asks the leader.
+/// Retries the promotion every second until this member is a voter. `promote` sends the request to the leader.
 pub async fn run<F, E>(consensus: Handle, promote: impl Fn() -> F)
 where
     F: Future<Output = Result<(), E>>,

@@ -1,5 +1,5 @@
-//! Warns before the store reaches its quota, and if the memory cannot index a store of that size. May disarm NOSPACE
-//! when there is room again.
+//! Warns before the store reaches its quota, and if there is too little memory to index a store of that size. If so
+//! configured, it also disarms the NOSPACE alarm once there is free space again.
 
 use std::time::Duration;
 
@@ -16,21 +16,25 @@ use crate::wire::etcdserverpb::alarm_request::AlarmAction;
 use crate::wire::usage::Share;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// In percent of the quota.
+/// Store sizes at which a warning is logged, in percent of the quota.
 const WARNING_LEVELS: [u64; 2] = [80, 90];
+/// NOSPACE is disarmed automatically only below this percentage of the quota.
 const DISARM_BELOW: u64 = 90;
-/// A warning is repeated only after the store was this far below its level.
+/// A warning is repeated only after the store has shrunk more than this many percentage points below the warning's
+/// level.
 const MARGIN: u64 = 5;
 const LOGGED_PREFIXES: usize = 5;
-/// The index has this many bytes for a key, and the key itself.
+/// Estimated memory of one index entry, excluding the bytes of the key.
 const INDEX_BYTES_PER_KEY: u64 = 100;
-/// The part of a stored pair that counts as its key. That fits an event of Kubernetes, whose lease has the key, too.
+/// The estimate counts at most this many bytes of a stored key-value pair as its key. The value fits a Kubernetes
+/// event, whose key is also held by its lease.
 const MAX_KEY_BYTES: u64 = 150;
-/// The bytes in the store for each key of a large Kubernetes cluster. They stand in until the store has enough data.
+/// Store bytes per key in a large Kubernetes cluster. The estimate uses this until the store has enough data of its
+/// own.
 const TYPICAL_BYTES_PER_KEY: u64 = 3300;
-/// One part in this many of the quota is enough data to judge the rest.
+/// The store has enough data to extrapolate from once it reaches the quota divided by this number.
 const SAMPLE_DIVISOR: u64 = 10;
-/// Only a higher quota gets a warning before there is data.
+/// etcd's default quota. Only a higher quota can cause the memory warning while the store is still empty.
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 
 pub(crate) struct QuotaMonitor {
@@ -44,7 +48,7 @@ pub(crate) struct QuotaMonitor {
 }
 
 impl QuotaMonitor {
-    /// Runs until it is dropped.
+    /// Checks the store's size every second until the future is dropped.
     pub async fn run(self) {
         let mut ticks = ticks::every(CHECK_INTERVAL);
         let (mut warned_level, mut warned_of_memory) = (0, false);
@@ -96,7 +100,8 @@ impl QuotaMonitor {
         );
     }
 
-    /// Disarms one alarm: this member's, or one whose member is gone. Another member may have a smaller quota.
+    /// Disarms one NOSPACE alarm: this member's, or that of a member that has left the cluster. Alarms of other members
+    /// stay, because they may have a smaller quota.
     async fn disarm(&self, percent: u64) {
         let kind = pb::AlarmType::Nospace;
         let may_disarm = |id: &u64| *id == self.member.0 || !self.members.now().contains(MemberId(*id));
@@ -113,7 +118,8 @@ impl QuotaMonitor {
     }
 }
 
-/// An estimate of the index of a store that has reached its quota. Without a reason for one, it is that of today's keys.
+/// Estimates the memory that the index will need when the store reaches its quota. If the store has too little data to
+/// extrapolate from and the quota is at most the default, returns the estimate for the current keys.
 fn full_index_bytes(quota_bytes: u64, bytes_in_use: u64, keys: u64) -> u64 {
     let stored_bytes = bytes_in_use.checked_div(keys).unwrap_or(TYPICAL_BYTES_PER_KEY).max(1);
     let index_of =
@@ -126,7 +132,7 @@ fn full_index_bytes(quota_bytes: u64, bytes_in_use: u64, keys: u64) -> u64 {
     typical.max(index_of(keys, stored_bytes))
 }
 
-/// The highest warning level that is reached, or 0.
+/// Returns the highest warning level that `percent` has reached, or 0.
 fn level(percent: u64) -> u64 {
     WARNING_LEVELS.into_iter().rfind(|level| percent >= *level).unwrap_or(0)
 }

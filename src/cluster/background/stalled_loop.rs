@@ -1,5 +1,6 @@
-//! Stands in for the consensus loop while that waits for its disk. The loop then reads no messages, so this job asks
-//! the other members for their status: does another member lead now, or is a majority still in this term?
+//! Polls the other members while the consensus loop is blocked on WAL I/O. A blocked loop reads no messages, so this
+//! job finds out from the peers' status whether another member has become leader, or whether a majority is still in
+//! this member's term.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +17,8 @@ use crate::wire::etcdserverpb::{Member, StatusResponse};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs until it is dropped.
+/// Checks every second whether the consensus loop is blocked, and polls the peers if it is. Runs until the future is
+/// dropped.
 pub(crate) async fn run(consensus: Handle, peers: Peers, members: Members) {
     let (mut ticks, progress, mut has_warned) = (ticks::every(INTERVAL), consensus.progress(), false);
     loop {
@@ -47,22 +49,25 @@ async fn find_leader(consensus: &Handle, peers: &Peers, members: &Members) -> Op
     None
 }
 
-/// One round of questions to the other members. The simulation of clusters runs it, too.
+/// Evaluates the responses to one round of status requests to the other members. The cluster simulation also uses this
+/// type.
 pub(crate) struct StatusPoll<'a> {
     progress: &'a Progress,
     started_at: Instant,
     term: Term,
     voters: Vec<u64>,
-    /// The answers of other voters that a confirmation of the term still needs.
+    /// How many more voters must report this member's term before a majority has confirmed that term.
     responses_needed: usize,
 }
 
 impl<'a> StatusPoll<'a> {
-    /// Call this before the first question is sent.
+    /// Starts a poll. Call this before sending the first request, because only responses given after the recorded start
+    /// time prove that the term was still current at that time.
     pub fn start(consensus: &'a Handle, members: &Members) -> Self {
         let (progress, local) = (&**consensus.progress(), consensus.status());
-        // Once a leader has applied an entry of its term, its log has at most one membership change that it has not
-        // applied. A majority of the voters that it knows then overlaps with every majority that could elect another.
+        // A leader can confirm its term only after it has applied an entry of that term. From then on, its raft log
+        // holds at most one unapplied membership change, so a majority of the voters that it knows overlaps with every
+        // majority that could elect another leader.
         let voters = if local.applied.term == local.term { members.now().voters() } else { Vec::new() };
         Self {
             progress,
@@ -73,10 +78,11 @@ impl<'a> StatusPoll<'a> {
         }
     }
 
-    /// Takes the status of another member. Returns that member if it leads in this term or a later one. A leader whose
-    /// own loop waits does not say so.
+    /// Records the status of member `id`. Returns that member if it is the leader in this member's term or a later one.
+    /// A leader whose own consensus loop is blocked does not report itself as leader.
     ///
-    /// As soon as a majority is in this term, that is published. It confirms a leader's renewals of leases.
+    /// As soon as a majority of voters has reported this member's term, the term is published in
+    /// `Progress::confirmed_term`. A leader uses that to confirm lease renewals without a read barrier.
     pub fn record_status(&mut self, id: MemberId, status: &StatusResponse) -> Option<RemoteLeader> {
         let (term, applied) = (Term(status.raft_term), LogIndex(status.raft_applied_index));
         if status.leader == id.0 && term >= self.term {

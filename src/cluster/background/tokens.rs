@@ -1,4 +1,4 @@
-//! Drops unused simple tokens, and reloads changed keys of JSON Web Tokens.
+//! Expires unused simple tokens, and reloads the JWT keys when their files change.
 
 use std::time::{Duration, Instant};
 
@@ -7,11 +7,12 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use crate::state::auth::{Sessions, Tokens};
 
-/// How often the key files are checked, and how often unused tokens are dropped.
+/// How often the JWT key files are checked for changes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often unused simple tokens are expired.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Runs until it is dropped.
+/// Expires simple tokens or reloads JWT keys, depending on the token type. Runs until the future is dropped.
 pub async fn run(sessions: Sessions, tokens: Tokens) {
     let mut ticks = interval(if matches!(tokens, Tokens::Jwt(_)) { CHECK_INTERVAL } else { SWEEP_INTERVAL });
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -25,9 +26,10 @@ pub async fn run(sessions: Sessions, tokens: Tokens) {
             }
             Tokens::Jwt(jwt) => jwt.clone(),
         };
-        // Other members may still use simple tokens. This member applies their logins, but accepts no such token.
+        // Other members may still use simple tokens. This member applies their logins but accepts only JWTs, so it
+        // discards the resulting sessions.
         sessions.end_all();
-        // The files may be on a slow disk.
+        // Reload on a blocking thread, because the key files may be on a slow disk.
         match spawn_blocking(move || jwt.reload()).await {
             Ok(Ok(false)) => {}
             Ok(Ok(true)) => {

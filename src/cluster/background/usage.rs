@@ -1,4 +1,4 @@
-//! Moves the window of the load, and puts space and load by prefix into the metrics.
+//! Advances the sliding window of request load, and exports space and load per key prefix as metrics.
 
 use std::collections::BTreeSet;
 
@@ -13,10 +13,11 @@ use crate::telemetry::load;
 use crate::telemetry::metrics::Metrics;
 use crate::wire::usage::Traffic;
 
-/// The most prefixes in a metric. The others are summed up under an empty label.
+/// Maximum number of prefixes in a metric. All further prefixes are summed under an empty label.
 const MAX_PREFIXES: usize = 50;
 
-/// Runs until it is dropped. The metrics show the children of `parent`.
+/// Advances the load window until the future is dropped. If `parent` is set, also exports metrics for the prefixes
+/// directly below it.
 pub(crate) async fn run(reader: Reader, metrics: Metrics, parent: Option<String>) {
     let mut ticks = interval(load::SLICE);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -74,7 +75,8 @@ fn export_load(metrics: &Metrics, parent: &[u8]) {
     );
 }
 
-/// Sets all series, and drops those of other prefixes. After a reset, a scrape could find none.
+/// Sets the given series, and then removes the series of all other prefixes. Resetting the gauges first would let a
+/// concurrent scrape find no series.
 fn replace_series(gauges: &IntGaugeVec, series: &[(Vec<String>, i64)]) {
     series.iter().for_each(|(labels, value)| gauges.with_label_values(labels).set(*value));
     let names: BTreeSet<&str> = series.iter().map(|(labels, _)| labels[0].as_str()).collect();
@@ -82,7 +84,7 @@ fn replace_series(gauges: &IntGaugeVec, series: &[(Vec<String>, i64)]) {
         let labels: std::collections::HashMap<_, _> =
             metric.get_label().iter().map(|label| (label.name(), label.value())).collect();
         if !names.contains(labels["prefix"]) {
-            // The series was just found, so it exists.
+            // Removal cannot fail, because the series was just collected.
             drop(gauges.remove(&labels));
         }
     }

@@ -1,6 +1,8 @@
-//! The check after compactions. Each compaction hashes the data that it passes anyway, so the leader only exchanges
-//! these numbers. Where they differ, a comparison of the present data decides. They may differ without any fault, if
-//! the compaction left no key and a member has not applied it yet. In a mixed cluster, each member of Decklog checks.
+//! The corruption check after compactions. A compaction hashes the data that it scans anyway, so the leader only has to
+//! collect these hashes. In a mixed cluster, every Decklog member does so.
+//!
+//! If the hashes differ, a comparison of the current data decides. They can differ without any corruption, if the
+//! compaction left no keys and a member has not applied it yet.
 
 use std::collections::BTreeSet;
 use std::future::pending;
@@ -15,7 +17,8 @@ use crate::state::mvcc::HashKv;
 /// The state of the check for one compaction.
 struct CompactionCheck {
     local_hash: HashKv,
-    /// These members are not asked again. One that has not kept the hash reads all its data for each answer.
+    /// IDs of the members that need no further request for this compaction. A member that has not kept the compaction's
+    /// hash reads all its data for each request.
     done: BTreeSet<u64>,
 }
 
@@ -41,8 +44,9 @@ impl CorruptionChecks {
         if !self.is_mixed() {
             return Some(newest);
         }
-        // Without a kept hash of its newest compaction, etcd reads all its data, and applies no write meanwhile. For an
-        // earlier compaction, it answers with the kept hash or with an error.
+        // In a mixed cluster, compare the previous compaction. If etcd has not kept the hash of its newest compaction,
+        // it reads all its data and applies no writes meanwhile. For an earlier compaction, it returns the kept hash or
+        // an error.
         let (reader, previous) = (self.reader.clone(), newest.compacted.0);
         if previous <= 0 {
             return None;
@@ -57,7 +61,8 @@ impl CorruptionChecks {
         if peers.is_empty() {
             return Ok(());
         }
-        // After a difference, no member is done. So the alarm returns after a disarm.
+        // If the tables differ, no member is marked as done, so the next check raises the alarm again if it was
+        // disarmed.
         if !self.check_tables(CheckTrigger::Compaction).await? {
             return Ok(());
         }
@@ -82,7 +87,8 @@ impl CorruptionChecks {
             let members: Vec<_> = different.iter().map(|member| format!("{member:x}")).collect();
             let members = members.join(",");
             if self.is_standby() && 2 * different.len() <= self.peers_to_compare().len() {
-                // Only a majority of the voters can outvote a standby, so their present data would decide nothing.
+                // Only a majority of the voters can outvote a standby, so comparing their current data could not change
+                // anything.
                 tracing::warn!(
                     revision,
                     members,
@@ -92,8 +98,9 @@ impl CorruptionChecks {
                 return Ok(());
             }
             tracing::warn!(revision, members, "compaction hashes differ: comparing the current data");
-            // A difference that is still there raises the alarm again after a disarm. A standby raises none, so
-            // it makes the voters hash all their data at most once for each compaction.
+            // Members that still differ are not marked as done, so the next check raises the alarm again if it was
+            // disarmed. A standby raises no alarm, so it makes the voters hash all their data at most once per
+            // compaction.
             if self.check(CheckTrigger::Compaction, || ()).await? || self.is_standby() {
                 check.done.extend(different);
             }

@@ -1,5 +1,5 @@
-//! One comparison of the present data. This member hashes its key space, asks the others for the same hash, and counts
-//! the answers as votes.
+//! One comparison of the members' current data. This member hashes its keys, requests the hash at the same revision
+//! from its peers, and counts the responses as votes.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,10 +15,11 @@ use crate::pipeline::consensus::ConsensusError;
 use crate::state::mvcc::{self, HashKv};
 use crate::wire::etcdserverpb::Member;
 
-/// A compaction spoils a comparison that is under way. It is then repeated, up to this number of attempts.
+/// Maximum number of attempts at a comparison. A concurrent compaction can make the hashes incomparable, and the
+/// comparison is then repeated.
 const ATTEMPTS: u32 = 3;
 
-/// Why there is no comparison.
+/// Why the members' data could not be compared.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
     #[error("cannot hash this member's data: {0}")]
@@ -35,7 +36,7 @@ pub(super) enum Error {
 pub(super) enum Vote {
     Hash(u32),
     Tables(TableSums),
-    /// The member has a revision or a compaction that the log has not given this one.
+    /// The member reports a revision or a compaction that this member has not reached, even after a read barrier.
     Ahead,
 }
 
@@ -51,9 +52,9 @@ pub(super) enum VoteResult {
 /// The data that the members vote on.
 #[derive(Clone, Copy)]
 pub(super) enum Subject {
-    /// With the hash of this member.
+    /// The keys. Holds this member's hash of them.
     Keys(HashKv),
-    /// Leases, users and roles after this entry.
+    /// Leases, users and roles, as of the raft entry with this index.
     Tables(LogIndex),
 }
 
@@ -68,16 +69,17 @@ impl Subject {
 
 pub(super) struct Comparison {
     pub subject: Subject,
-    /// With that of this member.
+    /// The vote of each compared member, including this one.
     pub votes: BTreeMap<MemberId, Vote>,
-    /// For each member without a vote, its id and the reason.
+    /// The ID of each member that has no vote, and the reason, formatted for log output.
     pub skipped: Vec<String>,
-    /// This member, if it is a standby. It can be outvoted, but is no part of a majority.
+    /// This member's ID, if it is a standby. A standby can be outvoted, but never counts towards a majority.
     standby: Option<MemberId>,
 }
 
 impl Comparison {
-    /// As in etcd, learners count, and so do members without a vote.
+    /// Counts the votes. As in etcd, the total that a majority is measured against includes learners and members
+    /// without a vote.
     pub fn result(&self) -> VoteResult {
         if self.votes.values().min() == self.votes.values().max() {
             return VoteResult::Equal;
@@ -117,14 +119,15 @@ impl fmt::Display for Comparison {
 }
 
 impl CorruptionChecks {
-    /// A comparison that has only this member's vote so far.
+    /// Creates a comparison that holds only this member's vote.
     pub(super) fn new_comparison(&self, subject: Subject, local_vote: Vote) -> Comparison {
         let (votes, standby) =
             (BTreeMap::from([(self.local_id, local_vote)]), self.is_standby().then_some(self.local_id));
         Comparison { subject, votes, skipped: Vec::new(), standby }
     }
 
-    /// `confirmed` is called once a majority has this member's hash, without waiting for the other answers.
+    /// Compares the hash of the keys with all peers, and retries if a compaction interferes. Calls `on_majority` once a
+    /// majority has reported this member's hash, without waiting for the remaining responses.
     pub(super) async fn compare(&self, on_majority: impl Fn()) -> Result<Comparison, Error> {
         for _ in 1..ATTEMPTS {
             let compacted = self.reader.compacted();
@@ -146,15 +149,17 @@ impl CorruptionChecks {
         if !has_keys && local_hash.compacted > Revision(0) && self.is_mixed() {
             return Err(Error::NoKeys);
         }
-        // At the revision of a compaction, a member answers with the hash that it took then. That says nothing about
-        // its present data, and follows another rule if there are no keys. At revision 0 it always reads its data.
+        // For the revision of a compaction, a member returns the hash that it computed during that compaction. That
+        // hash says nothing about its current data, and follows a different rule if there are no keys. Revision 0 makes
+        // it always read its data.
         let revision = if has_keys && local_hash.revision > local_hash.compacted {
             local_hash.revision
         } else {
             Revision(0)
         };
         let peers = self.peers_to_compare();
-        // A member hashes for one caller at a time, and all may ask at once.
+        // A member computes one hash at a time, and all its peers may send requests at once, so the timeout allows for
+        // queuing.
         let timeout = self.consensus.request_timeout() + start.elapsed().mul_f64(2.0 * peers.len() as f64);
         let query = async |member| (member, self.request_hash(member, revision, timeout).await);
         let mut calls: FuturesUnordered<_> = peers.iter().map(query).collect();
@@ -166,7 +171,7 @@ impl CorruptionChecks {
             }
             responses.push((MemberId(member.id), response));
         }
-        // After the barrier, this member has applied all entries that any answer includes.
+        // After the barrier, this member has applied every entry that any of the responses reflects.
         self.consensus.read_barrier().await?;
         let mut comparison = self.new_comparison(Subject::Keys(local_hash), Vote::Hash(local_hash.hash));
         for (member, response) in responses {

@@ -1,5 +1,6 @@
-//! etcd's peer route `/members/hashkv`: its messages, and the call to another member, which may run etcd or Decklog.
-//! Also Decklog's own route for the sums of the tables. `front` serves both.
+//! The messages and the client of etcd's peer route `/members/hashkv`, which both etcd and Decklog members serve, and
+//! of Decklog's own route for the checksums of leases, users and roles. The server side of both routes is in
+//! `api/front`.
 
 use std::io;
 use std::time::Duration;
@@ -18,22 +19,25 @@ use crate::state::mvcc::HashKv;
 use crate::wire::etcdserverpb::Member;
 
 pub(crate) const PATH: &str = "/members/hashkv";
-/// Its request has the field `index`, and its answer is a `TableSums`. It refuses in the words of etcd's route.
+/// Route for the checksums of leases, users and roles. The request has the field `index`, and the response is a
+/// `TableSums`. Errors use the same texts as etcd's `/members/hashkv`.
 pub(crate) const CHECKSUMS_PATH: &str = "/decklog/table-sums";
 pub(crate) const CLUSTER_HEADER: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
-/// The member that answers, because its predecessor may still run at the same URL. etcd does not send this.
+/// Response header with the ID of the responding member. The caller checks it, because a replaced member may still be
+/// running at the same URL. etcd does not send it.
 pub(crate) const MEMBER_HEADER: HeaderName = HeaderName::from_static("decklog-member");
-/// Requests and answers have about a hundred bytes.
+/// Size limit of a request or response body. Real ones have about a hundred bytes.
 pub(crate) const MAX_BODY_BYTES: usize = 16 << 10;
 pub(crate) const FUTURE_REVISION: &str = "mvcc: required revision is a future revision";
 
-/// A member that has not reached the revision is asked again, because it is usually only a moment behind.
+/// How many times a request is retried if the member has not reached the revision yet. It is usually only slightly
+/// behind.
 const RETRIES: u32 = 5;
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// The most characters of a refusal that a log line shows.
+/// Maximum number of characters of an error response that appear in log output.
 const MAX_LOGGED_CHARS: usize = 200;
 
-/// The answer of a member.
+/// A member's response to a hash request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PeerHash {
     pub hash: HashKv,
@@ -41,7 +45,7 @@ pub(crate) struct PeerHash {
     pub current: Revision,
 }
 
-/// Why a member has given no hash.
+/// Why a member did not return a hash or checksums.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum HashCallError {
     #[error("it has no peer URL")]
@@ -60,7 +64,7 @@ pub(super) enum HashCallError {
     Invalid(#[from] serde_json::Error),
 }
 
-/// The JSON of an answer. Go leaves out fields that are zero.
+/// The JSON body of a `/members/hashkv` response. etcd omits fields that are zero.
 #[derive(Deserialize, Serialize)]
 struct Answer {
     header: Header,
@@ -68,7 +72,7 @@ struct Answer {
     hash: u32,
     #[serde(default, skip_serializing_if = "is_zero")]
     compact_revision: i64,
-    /// Since etcd 3.6.
+    /// The revision that was hashed. etcd sends this field since 3.6.
     hash_revision: Option<i64>,
 }
 
@@ -99,12 +103,12 @@ impl PeerHash {
     }
 }
 
-/// An id as etcd writes it in headers.
+/// Formats an ID as a header value in hexadecimal, as etcd does.
 pub(crate) fn id_header(id: u64) -> HeaderValue {
     HeaderValue::try_from(format!("{id:x}")).expect("hexadecimal digits are a valid header value")
 }
 
-/// Asks a member for its hash at `revision`, where 0 is its newest. `time` limits each call.
+/// Requests a member's hash at `revision`, where 0 means its newest revision. `time_limit` applies to each attempt.
 pub(super) async fn request_hash(
     cluster: ClusterId,
     member: &Member,
@@ -116,7 +120,7 @@ pub(super) async fn request_hash(
     Ok(PeerHash::from_json(&exchange(cluster, member, &request, tls, time_limit).await?, revision)?)
 }
 
-/// Asks a member for the sums of its tables after an entry.
+/// Requests a member's checksums of leases, users and roles as of raft entry `index`.
 pub(super) async fn request_checksums(
     cluster: ClusterId,
     member: &Member,
@@ -128,7 +132,8 @@ pub(super) async fn request_checksums(
     Ok(serde_json::from_slice(&exchange(cluster, member, &request, tls, time_limit).await?)?)
 }
 
-/// Returns the body of the member's answer.
+/// Sends `request` to the member's peer URLs in order until one responds, and returns the response body. Retries while
+/// the member has not reached the revision.
 async fn exchange(
     cluster: ClusterId,
     member: &Member,
@@ -153,7 +158,7 @@ async fn exchange(
     outcome
 }
 
-/// One request on a connection of its own.
+/// Sends one request on a new connection.
 async fn call(
     (url, tls): (&str, &Tls),
     request: Request<Bytes>,

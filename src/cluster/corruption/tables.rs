@@ -1,5 +1,5 @@
-//! The comparison of leases, users and roles, which HashKV does not cover. They have no revisions, so members compare
-//! their sums after the same entry of the log. That reads no data.
+//! Compares leases, users and roles (the *tables*), which HashKV does not cover. They have no revisions, so members
+//! compare their checksums as of the same raft entry. This reads nothing from the store.
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -12,24 +12,25 @@ use crate::base::ids::{LogIndex, MemberId};
 use crate::state::auth::Auth;
 use crate::state::lease::Leases;
 
-/// The sums of a member after one entry.
+/// A member's checksums of its leases, users and roles, as of one raft entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
 pub(crate) struct TableSums {
     pub leases: u64,
-    /// With the roles.
+    /// Checksum of the users and the roles.
     pub users: u64,
 }
 
 impl TableSums {
-    /// The entry must be applied. `None` if that was too long ago.
+    /// Returns the checksums as of entry `index`, which must already be applied. Returns `None` if it was applied too
+    /// long ago.
     pub fn after(index: LogIndex, leases: &Leases, auth: &Auth) -> Option<Self> {
         Some(Self { leases: leases.checksum_after(index)?, users: auth.checksum_after(index)? })
     }
 }
 
 impl CorruptionChecks {
-    /// Compares the tables, and acts on a difference. Returns `false` after an alarm. A mixed cluster is not compared,
-    /// because etcd has no such sums.
+    /// Compares the checksums of leases, users and roles, and acts on a difference. Returns `false` if it acted on one,
+    /// which usually raises the alarm. Skips mixed clusters, because etcd has no such checksums.
     pub(super) async fn check_tables(&self, trigger: CheckTrigger) -> Result<bool, DataDiffers> {
         let index = self.consensus.progress().applied().index;
         let Some(local) = TableSums::after(index, &self.leases, &self.auth).filter(|_| !self.is_mixed())
@@ -37,7 +38,9 @@ impl CorruptionChecks {
             return Ok(true);
         };
         let (comparison, has_earlier_release) = self.compare_tables(trigger, index, local).await;
-        // An alarm would stop an upgrade halfway, and name no member to replace. A starting member can wait instead.
+        // If votes are missing and there is no majority, only log the difference. An alarm would halt an upgrade
+        // halfway, and would not identify a member to replace. At startup, this exception applies only if a peer runs
+        // an older release, because a starting member can stop and wait instead of raising an alarm.
         let lacks_votes =
             has_earlier_release || trigger != CheckTrigger::Startup && !comparison.skipped.is_empty();
         if lacks_votes && comparison.result() == VoteResult::NoMajority {
@@ -54,7 +57,8 @@ impl CorruptionChecks {
         Ok(true)
     }
 
-    /// Also returns whether a member runs a release without sums.
+    /// Collects the peers' table checksums as of entry `index`. The returned flag is true if a peer runs an older
+    /// release that has no such checksums.
     async fn compare_tables(
         &self,
         trigger: CheckTrigger,
@@ -79,7 +83,7 @@ impl CorruptionChecks {
                     comparison.skipped.push(format!("member {:x}: {error}", member.id));
                 }
             }
-            // A member that hangs must not delay a start that a majority allows.
+            // An unresponsive member must not delay startup once a majority allows it.
             let is_allowed =
                 2 * (equal + earlier_releases) > peers.len() + 1 && comparison.result() == VoteResult::Equal;
             if trigger == CheckTrigger::Startup && is_allowed {

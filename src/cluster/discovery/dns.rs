@@ -1,4 +1,5 @@
-//! SRV records: one for each member, by the scheme of its peer URL.
+//! Discovers the initial members from DNS SRV records. Each member has one record, whose service name depends on the
+//! scheme of its peer URL.
 
 use std::net::SocketAddr;
 
@@ -8,11 +9,11 @@ use super::Error;
 use crate::config::Url;
 use crate::net::srv::{Record, search};
 
-/// Service and scheme, in etcd's order.
+/// Each SRV service name with its URL scheme, in the order in which etcd queries them.
 const SERVICES: [(&str, &str); 2] = [("etcd-server-ssl", "https"), ("etcd-server", "http")];
 
-/// All members, in the form of `--initial-cluster`. This member is recognised by its address. The others get numbers as
-/// names.
+/// Looks up all members, and returns them in the format of `--initial-cluster`. This member is recognised by its
+/// address, and the other members get numbers as names.
 pub async fn members(
     (name, local_urls): (&str, &[Url]),
     (domain, suffix): (&str, &str),
@@ -36,7 +37,7 @@ pub async fn members(
         for Record { host, port, .. } in records {
             let found = addresses((&host, port)).await;
             let is_local = found.iter().any(|address| local_addresses.contains(&(scheme, *address)));
-            // This member's address under the other scheme is no further member.
+            // Skip a record that lists this member's address under the other scheme: it is not an additional member.
             if !is_local && local_addresses.iter().any(|(_, address)| found.contains(address)) {
                 failed
                     .push(format!("_{service}: {host}:{port} is this member, but it does not use {scheme}"));
@@ -56,7 +57,7 @@ pub async fn members(
     }
 }
 
-/// Empty when the name does not resolve.
+/// Resolves a host and port. Returns no addresses if the name does not resolve.
 async fn addresses(host: (&str, u16)) -> Vec<SocketAddr> {
     lookup_host(host).await.map(Iterator::collect).unwrap_or_default()
 }

@@ -1,5 +1,6 @@
-//! The client of etcd's discovery service, version 3. The service is any running cluster. An operator has written the
-//! size of the new cluster there, and each new member registers itself. The first ones to register are the members.
+//! A client for etcd's v3 discovery service, which can be any running cluster. An operator stores the size of the new
+//! cluster there, and each new member registers itself. The first members to register, up to that size, form the
+//! cluster.
 
 use std::time::Duration;
 
@@ -17,9 +18,9 @@ use crate::wire::etcdserverpb::kv_client::KvClient;
 use crate::wire::etcdserverpb::{PutRequest, RangeRequest};
 
 const REGISTRY: &str = "/_etcd/registry";
-/// The error for a JSON Web Token after a change of users or roles.
+/// etcd's error for a JWT that was issued before a change of users or roles.
 const OLD_REVISION: &str = "revision of auth store is old";
-/// How often a registered member checks whether the others have come.
+/// How often a registered member checks whether all other members have registered.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const MAX_PAUSE: Duration = Duration::from_secs(30);
@@ -28,7 +29,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(30);
 enum Failure {
     /// A later request may succeed.
     Retryable(String),
-    /// The token has expired or is outdated. A new login helps.
+    /// The authentication token has expired or is outdated, so the client must log in again.
     OldToken(String),
     Permanent(Error),
 }
@@ -49,7 +50,8 @@ fn refused(why: &str) -> Failure {
     Failure::Permanent(Error::Service(why.to_owned()))
 }
 
-/// Registers a member, and waits until the cluster is complete. Returns all members in the form of `--initial-cluster`.
+/// Registers a member, and waits until the cluster is complete. Returns all members in the format of
+/// `--initial-cluster`.
 pub async fn join(service: &DiscoveryService, id: MemberId, registration: &str) -> Result<String, Error> {
     let (mut pause, tls) = (FIRST_PAUSE, Tls::load(service.tls.clone())?);
     loop {

@@ -9,7 +9,7 @@ use crate::state::members::size;
 use crate::wire::etcdserverpb as pb;
 use crate::wire::log::member_change::Kind as Change;
 
-/// Checks and normalizes the peer URLs of a member, by the rules of the flags.
+/// Validates and normalizes a member's peer URLs, by the same rules as the URLs in command-line flags.
 ///
 /// # Errors
 /// `MemberBadURLs`.
@@ -25,11 +25,11 @@ pub fn peer_urls(urls: Vec<String>) -> Result<Vec<String>, Status> {
     Ok(urls.iter().map(ToString::to_string).collect())
 }
 
-/// Checks a membership change and keeps only the fields that may enter the log. A member announces its name itself when
-/// it has started.
+/// Validates a membership change, and keeps only the fields that may be written to the raft log. The name is dropped,
+/// because a member publishes its own name once it has started.
 ///
 /// # Errors
-/// `MemberBadURLs`; `MemberNotFound` for an id that no member has.
+/// `MemberBadURLs`; `MemberNotFound` when adding a member with ID 0.
 pub fn validated(change: Change) -> Result<Change, Status> {
     if let Some(size) = size::size_in_change(&change) {
         return Ok(size::resize_change(Some(size)).kind.expect("the change has a kind"));
@@ -48,7 +48,7 @@ pub fn validated(change: Change) -> Result<Change, Status> {
     })
 }
 
-/// Checks a change for a cluster whose members may run etcd.
+/// Checks that etcd can parse the peer URLs in a change. In a mixed cluster, other URLs would harm the etcd members.
 ///
 /// # Errors
 /// `MemberBadURLs`.

@@ -1,7 +1,10 @@
-//! The renewals that members of etcd forward. They send those of a stream one at a time, so a barrier for each would
-//! limit the stream to one renewal per flush, and its leases would expire. Instead, one barrier serves for a short time.
-//! No lease ends early by that: a later leader is elected after the barrier began, and then extends all leases.
-//! But during that time, a deposed leader may still renew a lease that its successor has revoked, as in etcd.
+//! Handles lease renewals that etcd members forward to a Decklog leader. etcd forwards the renewals of a stream one at
+//! a time, so a read barrier for each would limit the stream to one renewal per fsync, and its leases would expire.
+//! Instead, one barrier covers all renewals for a short time.
+//!
+//! This never makes a lease expire early: a newer leader is elected after the barrier started, and then extends all
+//! leases. However, during that short time a deposed leader may still renew a lease that its successor has revoked, as
+//! in etcd.
 
 use std::time::{Duration, Instant};
 
@@ -11,8 +14,8 @@ use tonic::Status;
 use super::Leader;
 use crate::base::ids::{LeaseId, Term};
 
-/// The term that a majority has last confirmed, and when that barrier began. A lock, because any thread may serve a
-/// renewal.
+/// The last term in which a read barrier confirmed this member's leadership, and the time at which that barrier
+/// started. Behind a mutex, because any thread may serve a renewal.
 #[derive(Default)]
 pub(crate) struct LastConfirmation(Mutex<Option<(Term, Instant)>>);
 
@@ -22,7 +25,8 @@ impl LastConfirmation {
         *last = last.max(Some((term, started_at)));
     }
 
-    /// Only half of the extension is used, because the next leader may have another clock or election timeout.
+    /// Returns whether the last barrier still covers a renewal at `now`. `extension` is the time that a new leader adds
+    /// to all leases. Only half of it is used, because the next leader may have a different clock or election timeout.
     fn covers(&self, term: Term, now: Instant, extension: Duration) -> bool {
         self.0
             .lock()
@@ -31,10 +35,12 @@ impl LastConfirmation {
 }
 
 impl Leader {
-    /// Like `renew_lease`, but usually without a barrier.
+    /// Renews a lease for an etcd member, and skips the read barrier if a recent one still covers the renewal. Returns
+    /// the TTL in seconds, or 0 if the lease does not exist.
     pub(crate) async fn renew_for_etcd(&self, id: LeaseId, last: &LastConfirmation) -> Result<i64, Status> {
         let (term, now) = (self.leader_term()?, Instant::now());
-        // In this order: a revocation that is applied by now has left the table of leases.
+        // Check for an unapplied revocation first, and then the lease table. In the opposite order, both checks could
+        // miss a revocation that is applied between them.
         if last.covers(term, now, self.extension)
             && self.lead(term)
             && !self.consensus.progress().may_revoke(id)

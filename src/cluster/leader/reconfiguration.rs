@@ -1,5 +1,6 @@
-//! `--strict-reconfig-check`: refuses membership changes that could cost the quorum, by etcd's rules in etcd's order.
-//! Pure: the caller passes the state of the connections. Only the leader calls it, before it proposes a change.
+//! Implements `--strict-reconfig-check`, which rejects membership changes that could lose quorum. The rules and their
+//! order are etcd's. The check does no I/O: the caller passes the state of the connections, before it proposes a
+//! change.
 
 use crate::base::ids::MemberId;
 use crate::client_error::ClientError;
@@ -7,14 +8,14 @@ use crate::state::command::MemberChange;
 use crate::wire::etcdserverpb::Member;
 use crate::wire::log::member_change::Kind as Change;
 
-/// The leader's connection to a member.
+/// The state of the leader's connection to a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Connection {
-    /// The leader itself.
+    /// The member is the leader itself.
     Local,
-    /// It has lasted long enough to be relied on.
+    /// The connection has lasted long enough to be relied on.
     Stable,
-    /// It is still too young to be relied on.
+    /// The connection is too new to be relied on.
     Recent,
     Down,
 }
@@ -25,7 +26,7 @@ impl Connection {
     }
 }
 
-/// Checks that the started and connected members still are a quorum after a change.
+/// Checks that the started and connected members still form a quorum after a change.
 ///
 /// # Errors
 /// `MemberNotEnoughStarted`, `Unhealthy`.
@@ -40,7 +41,7 @@ pub fn check(
     let connected = voters().filter(|member| connection(MemberId(member.id)).counts_for_quorum()).count();
     match &change.kind {
         Some(Change::Add(added)) => {
-            // Otherwise a cluster of one member could never grow.
+            // Adding the second voter is exempt from the check, or a single-member cluster could never grow.
             let is_second_voter = voter_count == 1 && started == 1;
             if !added.is_learner && !is_second_voter && started < quorum(voter_count + 1) {
                 return Err(ClientError::MemberNotEnoughStarted);
@@ -64,7 +65,8 @@ pub fn check(
             if remaining().filter(|member| is_started(member)).count() < quorum(remaining().count()) {
                 return Err(ClientError::MemberNotEnoughStarted);
             }
-            // A member that is down does not belong to the present quorum.
+            // Removing a member that is down is always allowed here, because it does not contribute to the current
+            // quorum.
             let is_down = connection(MemberId(*id)) == Connection::Down;
             if !is_down && connected < 1 + quorum(voter_count.saturating_sub(1)) {
                 return Err(ClientError::Unhealthy);
@@ -75,7 +77,7 @@ pub fn check(
     Ok(())
 }
 
-/// A member announces its name when it has started.
+/// Returns whether a member has ever started. A member publishes its name when it starts.
 fn is_started(member: &Member) -> bool {
     !member.name.is_empty()
 }

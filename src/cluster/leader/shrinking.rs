@@ -1,5 +1,5 @@
-//! Removes the members that the wanted size does not include, one at a time. `members::size` has the rules. Nothing else
-//! removes a member without a request.
+//! Removes the members that are beyond the desired cluster size (`decklog resize`), one at a time. `members::size`
+//! decides which member is next. No other code removes a member without a request.
 
 use std::time::Duration;
 
@@ -16,14 +16,16 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const WAITING: &str = "too few of the remaining voters have been connected and in sync for several seconds";
 
 impl Leader {
-    /// Runs on every member until it is dropped, and acts while the member leads.
+    /// Checks every second for members beyond the desired cluster size, and removes them. Runs on every member until
+    /// the future is dropped, but acts only on the leader.
     pub(crate) async fn enforce_desired_size(self) {
         let mut ticks = ticks::every(CHECK_INTERVAL);
         let (mut last_logged, mut committed) = (String::new(), None);
         loop {
             ticks.tick().await;
             let status = self.consensus.status();
-            // A new leader knows the progress of the others only at its second check.
+            // Followers are measured against the commit index of the previous check, so a new leader can act only from
+            // its second check on.
             let prev_commit =
                 std::mem::replace(&mut committed, status.is_leader.then_some(status.committed.index));
             let Some(prev_commit) = prev_commit.filter(|_| status.is_leader) else { continue };
@@ -41,11 +43,11 @@ impl Leader {
         }
     }
 
-    /// Takes all steps that are possible now, so that a cluster has two voters only briefly. Sound members have the
-    /// entry `needed`.
+    /// Removes as many excess members as is currently possible, so that a shrinking cluster has two voters only
+    /// briefly. A remaining voter counts as in sync if it has the entry at `min_index`.
     async fn remove_excess_members(&self, min_index: LogIndex) -> Result<(), Status> {
         while self.has_excess_members() {
-            // A new leader may not have applied the newest size yet.
+            // A new leader may not have applied the latest desired size yet, so pass a read barrier first.
             self.confirm_leadership(self.leader_term()?).await?;
             let members = self.members.now();
             let size = members.wanted_size();
@@ -81,7 +83,8 @@ impl Leader {
         size.is_some() && members.list().iter().any(|member| !size::is_member_wanted(member, size))
     }
 
-    /// A member with a stalled disk may stay connected, so its progress counts, too.
+    /// Returns whether a member has a stable connection and has replicated the entry at `min_index`. The connection
+    /// alone is not enough, because a member with a stalled disk may stay connected.
     fn is_in_sync(&self, member: MemberId, min_index: LogIndex) -> bool {
         let allowed_lag = self.consensus.status().committed.index.0.saturating_sub(min_index.0);
         let lags = self.consensus.progress().lags();
@@ -89,7 +92,8 @@ impl Leader {
             && lags.iter().any(|(id, lag)| *id == member && *lag <= allowed_lag)
     }
 
-    /// Checks that a learner may become a voter. An unwanted one may be stopped at any time, which could cost the quorum.
+    /// Rejects the promotion of a learner that is beyond the desired cluster size. Such a member may be stopped at any
+    /// time, which could lose quorum if it were a voter.
     pub(super) fn check_within_size(&self, id: MemberId) -> Result<(), Status> {
         let members = self.members.now();
         match members.get(id).filter(|member| !size::is_wanted(&member.name, members.wanted_size())) {

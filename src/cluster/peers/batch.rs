@@ -1,4 +1,4 @@
-//! Checks the message batches that peers send. Pure.
+//! Validates the message batches that peers send. Does no I/O.
 
 use super::MAX_BATCH_MESSAGES;
 use crate::base::ids::MemberId;
@@ -22,12 +22,13 @@ pub(super) struct CheckedBatch {
     pub messages: Vec<Message>,
     /// The number of dropped messages.
     pub refused: u64,
-    /// Why the first of them was dropped.
+    /// Why the first dropped message was dropped.
     pub why: Option<DropReason>,
 }
 
 impl CheckedBatch {
-    /// Drops invalid messages, messages in another member's name, and those beyond `MAX_BATCH_MESSAGES`.
+    /// Validates a batch from member `from`. Drops invalid messages, messages that claim a different sender, and all
+    /// messages beyond `MAX_BATCH_MESSAGES`.
     pub fn of(from: MemberId, batch: pb::MessageBatch) -> Self {
         let limit = batch.messages.len().min(MAX_BATCH_MESSAGES);
         let mut checked = Self { messages: Vec::with_capacity(limit), ..Self::default() };

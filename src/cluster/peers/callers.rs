@@ -1,5 +1,7 @@
-//! With `--initial-cluster-state=auto`, the decision of the start also judges callers and refusals. The links only
-//! collect the URLs for it, and keep unknown peers out until it has found them to have this member's history.
+//! Filters *callers*, the peers that connect to this member, under `--initial-cluster-state=auto`. In that mode, the
+//! startup decision (`cluster::start`), which keeps running while the member serves, evaluates callers and refusals.
+//! The links only collect the callers' URLs for it, and reject an unknown peer until the decision has found that it
+//! shares this member's history.
 
 use std::collections::BTreeSet;
 
@@ -13,22 +15,25 @@ pub(super) struct CallerFilter {
 }
 
 impl Peers {
-    /// From now on, raft hears only known members and these.
+    /// Makes raft accept messages only from known members and from the peers whose IDs are in `trusted`.
     pub(crate) fn trust_only(&self, trusted: BTreeSet<u64>) {
         self.0.callers.lock().get_or_insert_default().trusted = trusted;
     }
 
-    /// The URLs of the callers that were refused since the last call.
+    /// Returns and clears the peer URLs of the callers that were refused.
     pub(crate) fn take_callers(&self) -> BTreeSet<String> {
         self.0.callers.lock().as_mut().map(|callers| std::mem::take(&mut callers.refused)).unwrap_or_default()
     }
 
-    /// etcd gives no report, so only its refusals tell of a removal.
+    /// Returns whether the links ignore refusals such as "removed", because the startup decision in auto mode detects
+    /// these conditions. That does not apply in a mixed cluster: etcd serves no report to the decision, so only its
+    /// refusals reveal a removal.
     pub(super) fn leaves_refusals_to_decision(&self) -> bool {
         self.0.callers.lock().is_some() && self.0.tables.members.now().mixed().is_none()
     }
 
-    /// A member without data has nothing to lose, and knows no leader yet.
+    /// Returns whether to reject `caller` because it is neither a member nor trusted by the startup decision. A member
+    /// without data rejects nobody, because it has nothing to lose and does not know the leader yet.
     pub(super) fn distrusts(&self, caller: MemberId) -> bool {
         let members = self.0.tables.members.now();
         members.contains(self.0.member)
@@ -43,7 +48,8 @@ impl Peers {
     }
 }
 
-/// Adds the URLs of callers while there is room. Anyone may call, and one that is dropped calls again.
+/// Adds the peer URLs of connecting processes to `collected`, up to a fixed limit. The limit is needed because anyone
+/// can connect, and is harmless because a dropped caller connects again.
 pub(crate) fn add_caller_urls(collected: &mut BTreeSet<String>, urls: impl IntoIterator<Item = String>) {
     const MAX_CALLERS: usize = 16;
     let free_slots = MAX_CALLERS.saturating_sub(collected.len());

@@ -1,12 +1,13 @@
-//! etcd's protocol between members, for a mixed cluster. Decklog's members keep their own protocol among themselves.
+//! etcd's peer protocol, for mixed clusters. Decklog members still use their own protocol with each other.
 //!
-//! While the cluster is mixed, a link first asks its member which program it runs. If that is etcd, the link runs a
-//! `Session` until the member is lost. As in etcd, each side receives on two streams that it has dialled. Messages for
-//! a member that has not dialled are posted one by one.
+//! While the cluster is mixed, a link first checks whether its peer runs etcd or Decklog. For etcd, the link runs a
+//! `Session` until the connection fails. As in etcd, each side receives on two streams that it has dialled. If a peer
+//! has not dialled its stream, messages are sent to it as individual POST requests.
 //!
-//! While authentication is on, the two programs must not serve together. A member then only follows a leader that runs
-//! etcd: it does not vote, lead or forward requests. It cannot leave altogether, because only the log can tell it that
-//! authentication is off again. To raft, the other messages are lost, which is safe.
+//! While authentication is enabled, etcd and Decklog members must not serve together. A Decklog member then only
+//! follows an etcd leader: it does not vote, lead or forward requests. It cannot disconnect completely, because only
+//! the raft log can tell it that authentication is disabled again. Raft treats the suppressed messages as lost, which
+//! is safe.
 
 mod append_order;
 mod bodies;
@@ -50,29 +51,32 @@ use snapshot_pause::SnapshotPause;
 
 const AUTHENTICATION_IS_ON: &str = "etcd cannot mix with Decklog: authentication is on; disable it on the leader, \
                                     or convert all members to the same binary";
-/// The messages that pass in each direction while this member only follows.
+/// The message types that are accepted from etcd while authentication restricts this member to following.
 const TO_FOLLOWER: [u32; 2] = [MessageType::MsgAppend as u32, MessageType::MsgHeartbeat as u32];
+/// The message types that are sent to etcd while authentication restricts this member to following.
 const FROM_FOLLOWER: [u32; 2] =
     [MessageType::MsgAppendResponse as u32, MessageType::MsgHeartbeatResponse as u32];
 
-/// The members that run etcd.
+/// State for communicating with the members that run etcd.
 pub(super) struct EtcdMembers {
-    /// A lock, because links add and remove sessions while other threads look one up.
+    /// The session with each connected etcd member. Links add and remove sessions while other threads look them up.
     sessions: Mutex<BTreeMap<MemberId, Arc<Session>>>,
     allows_untested: AtomicBool,
-    /// This member was added to a running cluster.
+    /// Whether this member was added to a running cluster, as opposed to being an initial member.
     has_joined: bool,
-    /// Holds a snapshot from etcd until it is converted.
+    /// Path of the file that holds a snapshot from etcd until it is converted.
     snapshot_file: PathBuf,
-    /// Only a standby pauses.
+    /// Back-off after a failed snapshot from etcd. Only a standby uses it.
     snapshot_pause: SnapshotPause,
     versions: EtcdVersions,
     v2_data: V2DataMark,
-    /// The last member whose version was refused, and why. A lock, because each link has its own task.
+    /// The last member whose etcd version was rejected, and the reason. Behind a mutex, because each link has its own
+    /// task.
     unsupported: Mutex<Option<(MemberId, String)>>,
     request_budget: RequestBudget,
     confirmation: LastConfirmation,
-    /// When a refused member was last logged. A lock, because any thread may serve its requests.
+    /// When the rejection of an etcd member was last logged. Behind a mutex, because any thread may serve that member's
+    /// requests.
     last_refusal: Mutex<Option<Instant>>,
 }
 
@@ -95,17 +99,17 @@ impl EtcdMembers {
 }
 
 impl Peers {
-    /// `--mix-with-untested-etcd`.
+    /// Allows mixing with etcd versions outside the supported range (`--mix-with-untested-etcd`).
     pub(crate) fn allow_untested_etcd(&self) {
         self.0.etcd.allows_untested.store(true, Ordering::Relaxed);
     }
 
-    /// Whether a member is connected and runs etcd.
+    /// Returns whether a member is connected and runs etcd.
     pub(crate) fn runs_etcd(&self, member: MemberId) -> bool {
         self.session(member).is_some()
     }
 
-    /// Why this member cannot replicate from the members that run etcd, and the remedy.
+    /// Returns the reason and the remedy if this standby cannot replicate from the etcd members.
     pub(crate) fn unmet_etcd_requirement(&self, consensus: &Handle) -> Option<String> {
         if self.only_follows_etcd() && !self.0.etcd.sessions.lock().is_empty() {
             return Some(
@@ -115,7 +119,7 @@ impl Peers {
             );
         }
         let (member, why) = self.0.etcd.unsupported.lock().clone()?;
-        // The member may have been removed or converted since.
+        // The member may have been removed or converted to Decklog since its version was rejected.
         let is_refused = self.0.links.lock().contains_key(&member)
             && consensus.progress().connections.since(member).is_none();
         is_refused.then(|| format!("member {:x} {why}", member.0))
@@ -132,13 +136,15 @@ impl Peers {
         }
     }
 
-    /// Whether members may run etcd. A member that joins learns that only from the leader's data.
+    /// Returns whether any peer may run etcd. A joining member assumes so until the leader's data tells it whether the
+    /// cluster is mixed.
     pub(super) fn may_have_etcd_peers(&self) -> bool {
         let members = self.0.tables.members.now();
         members.mixed().is_some() || self.0.etcd.has_joined && members.voters().is_empty()
     }
 
-    /// Queues the messages if the member runs etcd, and tells whether all had room. Otherwise it leaves them.
+    /// If `to` runs etcd, takes the messages and queues them for it. The result is an error if any were dropped. If
+    /// `to` does not run etcd, returns `None` and leaves `messages` unchanged.
     pub(super) fn send_to_etcd(
         &self,
         to: MemberId,
@@ -157,12 +163,14 @@ impl Peers {
         Some(session.push(messages).and(is_complete.then_some(()).ok_or_else(Vec::new)))
     }
 
-    /// Whether this member must not vote, lead or forward requests among members that run etcd.
+    /// Returns whether authentication is enabled, in which case this member must not vote, lead or forward requests
+    /// among etcd members.
     fn only_follows_etcd(&self) -> bool {
         self.0.tables.auth.is_enabled()
     }
 
-    /// The session for anything that a mere follower does not send.
+    /// Returns the session with an etcd member, for forwarding a request or sending a snapshot. Fails while
+    /// authentication restricts this member to following.
     fn unrestricted_session(&self, member: MemberId) -> Result<Arc<Session>, Status> {
         if self.only_follows_etcd() {
             return Err(Status::unavailable(AUTHENTICATION_IS_ON));
@@ -174,11 +182,11 @@ impl Peers {
         self.0.etcd.sessions.lock().get(&member).cloned()
     }
 
-    /// Checks that this member may work with etcd of this version. Otherwise both are cut off from each other, which is
-    /// safe for raft.
+    /// Checks that this member may work with an etcd member that reports `versions`. If not, the two exchange no
+    /// messages, which is safe for raft.
     ///
     /// # Errors
-    /// Cause and remedy.
+    /// A message with the cause and the remedy.
     fn check_mixing(&self, versions: &ReportedVersions) -> Result<(), String> {
         let cause = if !self.may_have_etcd_peers() {
             "the migration to Decklog is finalized; convert that member with decklog import".to_owned()
@@ -193,7 +201,8 @@ impl Peers {
     }
 
     fn version_refusal(&self, ReportedVersions { server, cluster }: &ReportedVersions) -> Option<String> {
-        // Either side may be replaying the time before an upgrade. The higher version is the present one.
+        // Either member may still be replaying entries from before an upgrade, so the higher of the two cluster
+        // versions is the current one.
         let members = self.0.tables.members.now();
         let known = members.mixed().into_iter().chain(cluster.as_deref());
         let cluster = known.filter_map(etcd_cluster_version).max();

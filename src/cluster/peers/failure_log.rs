@@ -1,13 +1,13 @@
-//! Decides which failures of a link are logged. A link retries every second, so each kind of failure is logged only
-//! once until the link has recovered.
+//! Decides which failures of a peer link are logged. A link retries every second, so each kind of failure is logged
+//! only once until the link has recovered.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Another program at a peer URL may give a different answer each time. After this many kinds, new ones are logged
-/// only once per `PAUSE`.
+/// Number of distinct failures after which new ones are logged only once per `PAUSE`. An unrelated server at a peer URL
+/// may respond differently each time.
 const MAX_KINDS: usize = 16;
 const PAUSE: Duration = Duration::from_secs(60);
 
@@ -18,9 +18,9 @@ pub(super) struct FailureLog {
 }
 
 impl FailureLog {
-    /// Notes a failure, and returns whether to log it.
+    /// Records a failure, and returns whether to log it.
     pub fn should_log(&mut self, url: &str, error: &str) -> bool {
-        // Some errors contain the present time, such as that for an expired certificate.
+        // Ignore digits, because some errors contain the current time, such as the one for an expired certificate.
         let kind = (url.to_owned(), error.replace(|character: char| character.is_ascii_digit(), ""));
         if self.logged.iter().any(|(known, _)| *known == kind) {
             return false;

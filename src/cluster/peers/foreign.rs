@@ -1,4 +1,4 @@
-//! Recognizes other programs that answer at a peer URL, such as an HTTP proxy or a client port.
+//! Recognizes servers other than Decklog members that respond at a peer URL, such as an HTTP proxy or a client port.
 
 use std::time::Duration;
 
@@ -7,27 +7,30 @@ use tokio::time::timeout;
 use super::frames::{FrameReader, PREFACE, write_all};
 use crate::net::{SharedStream, Target, Tls, WireProtocol};
 
-/// A member stays silent after the preface. Other servers refuse it within this time.
+/// How long a probe waits for a response to the preface. A Decklog member stays silent, while other servers reject the
+/// preface within this time.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The most bytes of an answer that a message shows.
+/// Maximum number of response bytes that an error message quotes.
 const MAX_SHOWN_BYTES: usize = 40;
-/// A member checks the certificate of a caller after the caller has finished its side of the handshake. The caller then
-/// sees an alert, a reset or a closed connection, whichever arrives first. One text for all keeps its log quiet.
+/// Error message for a peer that closes the connection right after the TLS handshake. A member verifies a caller's
+/// certificate only after the caller has finished its side of the handshake. The caller then sees an alert, a reset or
+/// a closed connection, whichever arrives first. A single message for all three keeps repeated failures out of the log
+/// output.
 pub(crate) const CLOSED_AFTER_TLS: &str = "it closed the connection after the TLS handshake. Unless it has just stopped, \
                                    it refuses this member's peer certificate because of its CA, name or addresses; \
                                    check its log";
 
-/// Cause and remedy, if the first bytes of an answer are not those of a member.
+/// Returns the cause and the remedy if the first bytes of a response show that the server is not a Decklog member.
 pub(super) fn explain(response: &[u8]) -> Option<String> {
     let line = response.iter().take(MAX_SHOWN_BYTES).take_while(|byte| !b"\r\n".contains(byte));
     let line = String::from_utf8_lossy(&line.copied().collect::<Vec<_>>()).into_owned();
     let sender = match response {
         [b'H', b'T', b'T', b'P', ..] => format!("an HTTP server or proxy responded with {line:?}"),
-        // A SETTINGS frame.
+        // An HTTP/2 SETTINGS frame.
         [0, 0, _, 4, 0, 0, 0, 0, 0, ..] => "an HTTP/2 server or proxy responded".to_owned(),
-        // An alert.
+        // A TLS alert record.
         [0x15, 3, ..] => "a TLS server responded, but the URL does not begin with https".to_owned(),
-        // The length of a short frame.
+        // No data, or the length prefix of a short frame, as a Decklog member sends it.
         [] | [0, ..] => return None,
         _ => format!("another program responded with {line:?}"),
     };
@@ -37,7 +40,8 @@ pub(super) fn explain(response: &[u8]) -> Option<String> {
     ))
 }
 
-/// Finds out which program listens at a URL, after a gRPC call has failed there. `None` for a member, or no answer.
+/// Identifies the server at `url` after a gRPC call to it has failed, and returns an explanation for the error message.
+/// Returns `None` if the server is a Decklog member or does not respond.
 pub(super) async fn probe(url: &str, tls: &Tls) -> Option<String> {
     let attempt = async {
         let target = Target::of(url)?;

@@ -1,5 +1,6 @@
-//! Messages on a plain connection, each behind its length. Owns the bytes that were read and are no whole message
-//! yet. With a gRPC stream instead, a replicated put would cost a fifth more CPU.
+//! Length-prefixed protobuf messages (*frames*) on a plain connection, as used for raft messages between Decklog
+//! members. `FrameReader` buffers incomplete frames. With a gRPC stream instead, a replicated put would cost 20% more
+//! CPU.
 
 use std::io::{Error, ErrorKind, Result};
 
@@ -9,14 +10,15 @@ use tokio::task::consume_budget;
 
 use crate::net::SharedStream;
 
-/// The first bytes of a connection for raft's messages. They are as long as the HTTP/2 preface.
+/// The first bytes on a connection for raft messages. The preface has the same length as HTTP/2's.
 pub const PREFACE: &[u8; 24] = b"DECKLOG MEMBER STREAM 1\n";
 const LENGTH_BYTES: usize = 4;
-/// Bytes reserved for reading, and the free space below which they are reserved again.
+/// Capacity that is reserved in the read buffer at a time.
 const READ_BYTES: usize = 64 << 10;
+/// More capacity is reserved when the read buffer has less free space than this.
 const MIN_FREE_BYTES: usize = 4 << 10;
-/// Messages of at least this size keep the buffer that they were read into. Smaller ones are copied. The log may keep
-/// them long, and would keep the whole buffer with them.
+/// Messages of at least this size keep the buffer that they were read into. Smaller ones are copied, because the raft
+/// log may hold them for a long time, which would keep the whole buffer alive.
 const LARGE_BYTES: usize = READ_BYTES / 2;
 
 /// Appends the length of a message to `out`, then the message.
@@ -27,7 +29,7 @@ pub(super) fn put_frame(message: &impl Message, out: &mut Vec<u8>) {
     message.encode_raw(out);
 }
 
-/// The frames that arrive on a connection.
+/// Buffers the bytes that arrive on a connection, and splits them into length-prefixed messages.
 pub(super) struct FrameReader {
     buffer: BytesMut,
     /// The size limit of a message.
@@ -46,19 +48,20 @@ impl FrameReader {
         self.max_bytes = max_bytes;
     }
 
-    /// Whether data has arrived since the last call. A long message may take a while to become whole.
+    /// Returns whether data has arrived since the last call. This shows progress while a long message is still
+    /// incomplete.
     pub fn has_received(&mut self) -> bool {
         std::mem::take(&mut self.has_received)
     }
 
-    /// The next message. `None` if the connection has ended after a whole message. Cancel safe.
+    /// Reads the next message. Returns `None` if the connection was closed between messages. Cancel safe.
     ///
     /// # Errors
     /// I/O errors of the connection. `InvalidData` if a message is too long or invalid, `UnexpectedEof` if it is
     /// incomplete.
     pub async fn next<M: Message + Default>(&mut self, stream: &SharedStream) -> Result<Option<M>> {
         loop {
-            // Otherwise a connection that always has data would keep the thread busy.
+            // Yield to other tasks occasionally, or a connection that always has data would monopolize the thread.
             consume_budget().await;
             if let Some(message) = self.take()? {
                 return Ok(Some(M::decode(message)?));
@@ -69,7 +72,7 @@ impl FrameReader {
         }
     }
 
-    /// Waits for data, and shows it without taking it. Empty if the connection has ended.
+    /// Waits for data, and returns it without consuming it. Returns an empty slice if the connection was closed.
     ///
     /// # Errors
     /// I/O errors of the connection.
@@ -78,7 +81,8 @@ impl FrameReader {
         Ok(&self.buffer)
     }
 
-    /// Reads the bytes that have arrived, if any. `false` if the connection has ended.
+    /// Waits until the connection is readable, and buffers the bytes that have arrived. Returns `false` if the
+    /// connection was closed.
     async fn read_more(&mut self, stream: &SharedStream) -> Result<bool> {
         self.reserve_capacity();
         stream.readable().await?;
@@ -91,8 +95,9 @@ impl FrameReader {
         Ok(true)
     }
 
-    /// A large message keeps its buffer. Above `READ_BYTES`, the buffer therefore grows only to the end of the message.
-    /// Its length is only a claim, and gets memory in proportion to the bytes that have arrived.
+    /// Ensures free space in the buffer for the next read. A large message keeps its buffer, so above `READ_BYTES` the
+    /// buffer grows only to the end of the message. The declared length is untrusted, so the buffer also grows only in
+    /// proportion to the bytes that have arrived.
     fn reserve_capacity(&mut self) {
         let (filled, capacity) = (self.buffer.len(), self.buffer.capacity());
         let frame_bytes = self.next_length().map_or(0, |bytes| LENGTH_BYTES + bytes);
@@ -133,7 +138,7 @@ impl FrameReader {
     }
 }
 
-/// Writes a whole message, and flushes it.
+/// Writes a whole message, and flushes the connection.
 ///
 /// # Errors
 /// I/O errors of the connection.
@@ -143,6 +148,8 @@ pub(super) async fn write(stream: &SharedStream, message: &impl Message) -> Resu
     write_all(stream, &frame).await
 }
 
+/// Writes all of `bytes`, and flushes the connection.
+///
 /// # Errors
 /// I/O errors of the connection.
 pub(super) async fn write_all(stream: &SharedStream, mut bytes: &[u8]) -> Result<()> {
@@ -152,8 +159,8 @@ pub(super) async fn write_all(stream: &SharedStream, mut bytes: &[u8]) -> Result
     stream.flush().await
 }
 
-/// Waits until the connection accepts data, and removes the written bytes from the front. They may need a `flush`.
-/// Cancel safe.
+/// Waits until the connection is writable, writes what it accepts, and advances `bytes` past the written part. The
+/// caller may still need to `flush`. Cancel safe.
 ///
 /// # Errors
 /// I/O errors of the connection.
@@ -220,7 +227,7 @@ mod tests {
             prop_assert_eq!(&frames.take().expect("not too long").expect("whole")[..], &bytes[LENGTH_BYTES..]);
         }
 
-        /// A message that claims to be long uses no more memory than has arrived.
+        /// A frame that declares a large length uses no more memory than the bytes that have arrived.
         #[test]
         fn any_bytes_are_messages_or_refused(bytes in proptest::collection::vec(any::<u8>(), 0..100)) {
             let mut frames = FrameReader::new(50);

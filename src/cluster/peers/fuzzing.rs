@@ -1,4 +1,4 @@
-//! The frames of members without a cluster around them, for `tests/fuzz`.
+//! Entry points for `tests/fuzz`, which encode and decode peer frames without a running cluster.
 
 use std::io;
 
@@ -10,7 +10,7 @@ use crate::net::SharedStream;
 use crate::pipeline::consensus::Message;
 use crate::wire::peer as pb;
 
-/// The bytes that a member sends after the preface.
+/// Encodes a hello and message batches, as a member sends them on a new connection after `PREFACE`.
 pub fn encode(hello: &pb::Hello, batches: &[pb::MessageBatch]) -> Vec<u8> {
     let mut frames = Vec::new();
     put_frame(hello, &mut frames);
@@ -18,10 +18,10 @@ pub fn encode(hello: &pb::Hello, batches: &[pb::MessageBatch]) -> Vec<u8> {
     frames
 }
 
-/// Reads these bytes, and returns the messages that raft would get.
+/// Reads a hello and message batches from `stream`, and returns the messages that raft would receive.
 ///
 /// # Errors
-/// Those of `FrameReader::next`.
+/// The errors of `FrameReader::next`.
 pub async fn receive(stream: SharedStream) -> io::Result<Vec<Message>> {
     let (mut frames, mut messages) = (FrameReader::new(MAX_MESSAGE_BYTES), Vec::new());
     let hello: pb::Hello = frames.next(&stream).await?.unwrap_or_default();
@@ -31,7 +31,7 @@ pub async fn receive(stream: SharedStream) -> io::Result<Vec<Message>> {
     Ok(messages)
 }
 
-/// Reads the input as the streams of a member that runs etcd. Returns whether it has a valid message.
+/// Decodes `input` as the raft streams of an etcd member. Returns whether it contains a valid message.
 pub fn etcd_streams(input: &[u8]) -> bool {
     super::etcd::fuzz(input)
 }

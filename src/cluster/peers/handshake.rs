@@ -1,4 +1,5 @@
-//! The handshake on a new connection to a member: tells it who calls, and reads whether the call is accepted.
+//! The handshake on a new outbound connection: identifies this member to the peer, and reads whether the peer accepts
+//! it.
 
 use std::io;
 use std::time::Duration;
@@ -12,14 +13,15 @@ use crate::base::ids::MemberId;
 use crate::net::{SharedStream, Target, WireProtocol};
 use crate::wire::peer as pb;
 
-/// The largest frame that the other member may answer with.
+/// Size limit of an acknowledgement (`pb::Heard`) from the peer.
 const MAX_ACK_BYTES: usize = 64 << 10;
 
 impl Peers {
-    /// Connects to a member and does the handshake. `None` if the member does not answer within `handshake_timeout`.
+    /// Connects to a member and performs the handshake. Returns `None` if the member does not respond within
+    /// `handshake_timeout`.
     ///
     /// # Errors
-    /// Why the member cannot be reached, or its refusal.
+    /// The reason why the member cannot be reached, or its refusal.
     pub(super) async fn handshake(
         &self,
         member: MemberId,
@@ -30,7 +32,8 @@ impl Peers {
         let stream = SharedStream::from(stream);
         let exchange = async {
             let mut frames = FrameReader::new(MAX_ACK_BYTES);
-            // In one write, because another program may close the connection after the preface.
+            // Send the preface and the hello in one write, because a server that is not Decklog may close the
+            // connection right after the preface.
             let mut greeting = PREFACE.to_vec();
             put_frame(&self.hello(member), &mut greeting);
             write_all(&stream, &greeting).await.map_err(broken)?;
@@ -47,11 +50,13 @@ impl Peers {
     }
 }
 
+/// Converts the I/O error of a broken connection into an `Unavailable` status.
 pub(super) fn broken(error: io::Error) -> Status {
     Status::unavailable(error.to_string())
 }
 
-/// Returns the `sent_at` of the batch that the other member has read. 0 is a mere sign of life.
+/// Returns the `sent_at` that a peer's acknowledgement echoes, or 0 for a plain keepalive. Fails if the peer sent a
+/// refusal or the connection is closed.
 pub(super) fn parse_ack(ack: io::Result<Option<pb::Heard>>) -> Result<u64, Status> {
     match ack.map_err(broken)? {
         None => Err(Status::unavailable("the member closed the connection")),

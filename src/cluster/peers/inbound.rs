@@ -1,4 +1,8 @@
-//! Receives raft's messages on a connection that another member has opened. They are read on the thread of consensus.
+//! Receives raft messages on a connection that another member has opened. The messages are read on the consensus
+//! thread.
+//!
+//! The receiver sends back only acknowledgements (`pb::Heard`). An *echo* returns the `sent_at` of a batch, and a
+//! *keepalive* is empty.
 
 use std::io;
 use std::sync::Arc;
@@ -17,20 +21,21 @@ use crate::base::version::RELEASE;
 use crate::net::SharedStream;
 use crate::wire::peer as pb;
 
-/// Time and size limits of the first message, in which a member says who it is.
+/// Timeout for the hello, the first message on a connection, in which the peer identifies itself.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_HELLO_BYTES: usize = 64 << 10;
-/// How often the connection is checked. If data has arrived since the last check, the sender gets a sign of life,
-/// unless it got an echo. So it does not give up while a long message is under way.
+/// How often an inbound connection is checked. If data has arrived since the last check but no echo was sent, the
+/// sender gets a keepalive, so that it does not time out during a long message.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The connection ends after more than this many checks without data. A live member sends something each second.
+/// The connection is closed after more than this many consecutive checks without data. A live member sends something
+/// every second.
 const MAX_SILENT_CHECKS: u32 = 10;
-/// After this many intervals without a check, the reading thread must be blocked. Well below the time that the sender
-/// waits for an echo.
+/// The reading thread counts as blocked after this many intervals without a check. The total is well below the time
+/// that the sender waits for an echo.
 const MAX_MISSED_CHECKS: u32 = 2;
 
 impl PeerService {
-    /// Receives the messages of a member, on a connection that has begun with `PREFACE`.
+    /// Receives a member's raft messages, on a connection from which `PREFACE` has already been read.
     ///
     /// # Errors
     /// I/O errors of the connection. `TimedOut` if nothing arrives any more, `InvalidData` if the first message is
@@ -54,11 +59,12 @@ impl PeerService {
         write(&stream, &pb::Heard { release: RELEASE, ..pb::Heard::default() }).await?;
         frames.set_max_bytes(MAX_MESSAGE_BYTES);
         let stream = stream.detach()?;
-        // A second handle that no runtime watches. Otherwise this runtime would be woken for all data that arrives.
+        // Keep a second handle, for sending keepalives while the consensus thread is blocked. No runtime watches it,
+        // because this runtime would otherwise be woken for all incoming data.
         let mut second_handle = stream.try_clone()?;
         let was_checked = Arc::new(AtomicBool::new(true));
         let (service, checked) = (self.clone(), was_checked.clone());
-        // Dropped, and so aborted, when this call ends.
+        // The `JoinSet` aborts the reader task when this function returns or is cancelled.
         let mut reader_task = JoinSet::new();
         let receive_messages = async move {
             let stream = stream.attach()?;
@@ -75,8 +81,8 @@ impl PeerService {
                 _ = checks.tick() => {}
             }
             missed = if was_checked.swap(false, Ordering::Relaxed) { 0 } else { missed.saturating_add(1) };
-            // The reading thread is blocked, perhaps by a stalled disk. The sender must not give up on this member for
-            // that.
+            // The reading thread is blocked, perhaps by a stalled disk. Send a keepalive from here, so that the sender
+            // does not consider this member unreachable.
             if missed >= MAX_MISSED_CHECKS {
                 second_handle.write_now(&keepalive)?;
             }
@@ -91,11 +97,12 @@ impl PeerService {
         was_checked: &AtomicBool,
     ) -> io::Result<()> {
         let mut checks = ticks::every(CHECK_INTERVAL);
-        // The answer to the first message counts as an echo.
+        // The response to the hello counts as an echo, so the first check sends no keepalive.
         let (mut silent, mut has_echoed) = (0, true);
         loop {
             let batch = tokio::select! {
-                // Data first: if this process was suspended, the timer is due, too, but data may have arrived.
+                // Poll for data first. If this process was suspended, the timer has expired too, although data may have
+                // arrived.
                 biased;
                 batch = frames.next::<pb::MessageBatch>(stream) => batch,
                 _ = checks.tick() => {
@@ -113,7 +120,8 @@ impl PeerService {
             let batch = match batch {
                 Ok(Some(batch)) => batch,
                 Ok(None) => return Ok(()),
-                // The sender must learn the reason: it would send the same message again.
+                // The message is too long or invalid. Send the reason to the peer, because it will keep resending that
+                // message.
                 Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                     return refuse(stream, Status::out_of_range(error.to_string())).await;
                 }

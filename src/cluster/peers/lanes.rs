@@ -1,12 +1,12 @@
-//! The two connections to a member. The first one carries all messages in order. While it is slow, the second one
-//! carries those without entries. Otherwise a large value on a slow network would delay heartbeats, and the leader
-//! would lose its leadership.
+//! Distributes messages between the two connections (*lanes*) to a member. The first lane normally carries all messages
+//! in order. While it is slow, the second lane carries everything except appends and proposals. Without it, a large
+//! value on a slow network would delay heartbeats, and the leader would lose its leadership.
 
 use super::queue::{LinkQueue, PushResult};
 use crate::pipeline::consensus::MessageType;
 use crate::wire::peer as pb;
 
-/// The queues of both connections. Cheap to clone.
+/// The send queues of the two connections to a member. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Lanes {
     pub in_order: LinkQueue,
@@ -19,14 +19,14 @@ impl Lanes {
             return self.in_order.push(messages);
         }
         let (urgent, ordered) = messages.into_iter().partition(may_overtake);
-        // Both queues get their messages, even if one of them has no room.
+        // Push to both queues, even if one of them is full.
         let urgent = self.urgent.push(urgent);
         self.in_order.push(ordered).and(urgent)
     }
 }
 
-/// Appends carry entries or how far they are committed, and proposals carry entries. Out of order, raft would send
-/// them again.
+/// Returns whether a message may use the urgent lane. Appends carry entries or the commit index, and proposals carry
+/// entries. They must stay in order, or raft would have to resend them.
 fn may_overtake(message: &pb::RaftMessage) -> bool {
     ![MessageType::MsgAppend as u32, MessageType::MsgPropose as u32].contains(&message.kind)
 }
@@ -43,7 +43,7 @@ mod tests {
     use crate::net::SharedStream;
     use crate::net::testing::shared;
 
-    /// Connects a queue. Returns both ends of the connection.
+    /// Opens a connection for `writer`. Returns the local and the remote end.
     async fn connect(writer: &mut LinkWriter) -> (Arc<SharedStream>, SharedStream) {
         let (local, remote) = shared().await;
         let local = Arc::new(local);
@@ -72,7 +72,7 @@ mod tests {
         while !lanes.in_order.is_slow() {
             tokio::task::yield_now().await;
         }
-        // There is no second connection yet.
+        // The urgent lane is not connected yet, so both messages use the ordered lane.
         assert!(lanes.push(batch()).is_ok());
         let (_local, urgent_stream) = connect(&mut second).await;
         assert!(lanes.push(batch()).is_ok());
@@ -87,7 +87,8 @@ mod tests {
             result = first.write(&local) => panic!("the connection ended: {result:?}"),
         };
         assert_eq!((before, after), (kinds.clone(), vec![kinds[1]]));
-        // The other member has read all of these messages.
+        // Once the peer acknowledges the large append, the ordered lane is not slow any more, and carries heartbeats
+        // again.
         assert!(!first.acknowledge(sent_at + 1) && first.acknowledge(sent_at) && !lanes.in_order.is_slow());
         assert!(lanes.push(batch()).is_ok());
         assert_eq!(next(&remote, &mut frames).await.0, kinds);

@@ -1,4 +1,4 @@
-//! A link to one member: connects, sends what is queued, and reconnects when the connection breaks.
+//! A link to one member: connects, sends the queued raft messages, and reconnects when the connection breaks.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -25,28 +25,31 @@ use crate::pipeline::consensus::{ConnectionGuard, Handle};
 
 const FIRST_BACK_OFF: Duration = Duration::from_millis(50);
 const MAX_BACK_OFF: Duration = Duration::from_secs(1);
-/// Time limits of a handshake. Each one without an answer doubles the limit of the next. The network may have lost
-/// the messages, or the other member is busy.
+/// Initial timeout of a handshake. It doubles after each handshake that times out, up to `MAX_HANDSHAKE_TIMEOUT`,
+/// because either the network lost the messages or the peer is busy.
 const MIN_HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(200);
 const MAX_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often the other member is asked for an echo, and how long it may then stay silent.
+/// How often the link pings the peer by requesting an echo.
 const ECHO_INTERVAL: Duration = Duration::from_secs(1);
+/// The connection is closed if the peer sends nothing for this long after a ping.
 const ECHO_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A member and the connections to it. They end when this is dropped.
+/// The outbound connections and send queues to one peer. Dropping the link closes the connections.
 pub(super) struct Link {
     urls: Vec<String>,
-    /// The streams that an unknown peer has opened. The link ends with the last one. Empty for a member.
+    /// IDs of the inbound streams, if the peer is not a known member. The link is removed when the last one closes.
+    /// Empty for a member.
     unknown_peer_streams: Vec<u64>,
     lanes: Lanes,
     channel: Arc<Mutex<Channel>>,
-    /// Starts the next connection attempt at once.
+    /// Notified to skip the back-off, and start the next connection attempt immediately.
     retry_now: Arc<Notify>,
     task: AbortHandle,
 }
 
 impl Link {
-    /// Starts a link to a member, or to an unknown peer with the number of its stream. `None` if no URL is valid.
+    /// Starts a link to a member or, if `unknown_peer_stream` is set, to the unknown peer that opened that inbound
+    /// stream. Returns `None` if no URL is valid.
     pub fn start(
         peers: &Peers,
         consensus: &Handle,
@@ -84,12 +87,13 @@ impl Link {
         !self.unknown_peer_streams.is_empty()
     }
 
-    /// An unknown peer has opened one more stream.
+    /// Records another inbound stream from this link's unknown peer.
     pub fn add_stream(&mut self, stream: u64) {
         self.unknown_peer_streams.push(stream);
     }
 
-    /// A stream of an unknown peer has ended. Returns whether the link ends with it.
+    /// Records that an inbound stream from an unknown peer has closed. Returns whether it was the last one, so that the
+    /// link must be removed.
     pub fn remove_stream(&mut self, stream: u64) -> bool {
         let was_unknown = self.is_unknown();
         self.unknown_peer_streams.retain(|known| *known != stream);
@@ -104,12 +108,12 @@ impl Link {
         self.lanes.clone()
     }
 
-    /// Ends the back-off: the member has just connected to this one, so it is running.
+    /// Cancels the back-off. Called when the peer has just connected to this member, which shows that it is running.
     pub fn reconnect_now(&self) {
         self.retry_now.notify_one();
     }
 
-    /// The channel for calls, to the URL that was tried last.
+    /// Returns the gRPC channel to the peer URL that the link tried last.
     pub fn channel(&self) -> Channel {
         self.channel.lock().clone()
     }
@@ -121,8 +125,9 @@ impl Drop for Link {
     }
 }
 
-/// Counts a connection for as long as it exists, even if its link ends first. Holds the gauge itself: the series of
-/// an unknown peer is dropped with its link, and must not come back.
+/// Increments a gauge for as long as the guard exists, even if the peer's link is removed first. The guard holds the
+/// gauge instead of looking it up again, because a lookup would recreate an unknown peer's series after it was dropped
+/// with the link.
 pub(super) struct GaugeGuard(IntGauge);
 
 impl GaugeGuard {
@@ -142,7 +147,8 @@ struct LinkTask {
     peers: Peers,
     consensus: Handle,
     member: MemberId,
-    /// Each URL of the member, with its target and its channel. They are tried in turn.
+    /// Each peer URL of the member, with its parsed target and its gRPC channel. Connection attempts cycle through
+    /// them.
     addresses: Vec<(String, Target, Channel)>,
     in_order: LinkWriter,
     urgent: LinkWriter,
@@ -166,8 +172,8 @@ impl LinkTask {
                 Err(status) => status,
             };
             if self.connected.take().is_some() {
-                // Only a connection that has lasted resets the back-off. Otherwise one that always breaks would be
-                // retried without a pause.
+                // Only a connection that has lasted a while resets the back-off. Otherwise, a connection that always
+                // breaks immediately would be retried without a delay.
                 if started_at.elapsed() > MAX_BACK_OFF {
                     (failures, back_off) = (FailureLog::default(), FIRST_BACK_OFF);
                 }
@@ -179,19 +185,21 @@ impl LinkTask {
             let lost = self.in_order.close() + self.urgent.close();
             self.count_lost(lost);
             self.peers.handle_refusal(self.member, &status, &self.consensus.progress().connections);
-            // A removal is logged only when it is believed: Bitnami's scripts delete the data after that line.
+            // A reported removal is logged only once it is confirmed, because Bitnami's scripts delete the data when
+            // they see that line.
             if !says_removed(&status) && failures.should_log(&url, status.message()) {
                 let (peer, name) = (format!("{:x}", self.member.0), self.peers.name(self.member));
                 tracing::warn!(peer, name, url, error = status.message(), "a member cannot be reached");
             }
-            // A member that connects to this one is called back at once. Otherwise a leader that fails just then
-            // could not be replaced.
+            // Cut the back-off short when the peer connects to this member. Otherwise, a leader that fails during the
+            // back-off could not be replaced promptly.
             drop(tokio::time::timeout_at(started_at + back_off, self.retry_now.notified()).await);
             back_off = (back_off * 2).min(MAX_BACK_OFF);
         }
     }
 
-    /// Sends queued messages until the connection breaks.
+    /// Connects to `address`, with etcd's protocol if the peer runs etcd, and sends queued messages until the
+    /// connection breaks.
     async fn run_connection(&mut self, address: &Target) -> Result<Infallible, Status> {
         if self.peers.may_have_etcd_peers()
             && let Some(version) = etcd::version_at(address, &self.peers.0.tls).await.map_err(broken)?
@@ -219,7 +227,7 @@ impl LinkTask {
     }
 
     fn mark_connected(&mut self) {
-        // Bitnami's scripts wait for etcd's words.
+        // The message includes etcd's wording, because Bitnami's scripts wait for it.
         tracing::info!(
             peer = %format!("{:x}", self.member.0),
             "connected to a member: established TCP streaming connection with remote peer"
@@ -230,8 +238,8 @@ impl LinkTask {
         self.consensus.reachable(self.member);
     }
 
-    /// Opens a connection and does the handshake. If the member connects to this one meanwhile, the network has just
-    /// recovered. The first handshake may be lost, so it is repeated once. If it were repeated each time, two members
+    /// Opens a connection and performs the handshake. If the peer connects to this member meanwhile, the network has
+    /// just recovered and the handshake may have been lost, so it is restarted. That happens only once, or two members
     /// could interrupt each other forever.
     async fn open(&mut self, address: &Target) -> Result<(SharedStream, FrameReader), Status> {
         let handshake = || self.peers.handshake(self.member, address, self.handshake_timeout);
@@ -248,7 +256,8 @@ impl LinkTask {
         connection.ok_or_else(|| Status::unavailable("it does not respond"))
     }
 
-    /// Counts dropped pieces. Queued messages are outdated by the time there is a connection.
+    /// Adds dropped batches to the metric of send failures. Batches that are queued without a connection are dropped,
+    /// because they are outdated by the time there is one.
     fn count_lost(&self, batches: u64) {
         if batches > 0 {
             let to = format!("{:x}", self.member.0);
@@ -256,14 +265,14 @@ impl LinkTask {
         }
     }
 
-    /// The labels of the metrics for this member and the other one.
+    /// Returns the metric labels for this link: this member's ID and the peer's ID.
     fn labels(&self) -> [String; 2] {
         [self.peers.0.member.0, self.member.0].map(|id| format!("{id:x}"))
     }
 }
 
-/// Keeps the second connection for as long as the first one lasts, see `lanes`. Consensus does not learn of its
-/// failures.
+/// Maintains the second connection to a member, which carries urgent messages (see `lanes`), for as long as the first
+/// one lasts. Its failures are not reported to consensus.
 async fn run_urgent_connection(
     peers: &Peers,
     (member, address): (MemberId, &Target),
@@ -282,7 +291,8 @@ async fn run_urgent_connection(
     }
 }
 
-/// Sends queued messages over a connection until it breaks. `took` gets the time until each echo.
+/// Sends queued messages and periodic pings over a connection until it breaks. Calls `on_round_trip` with the
+/// round-trip time of each ping.
 async fn exchange(
     writer: &mut LinkWriter,
     stream: &SharedStream,
@@ -290,16 +300,17 @@ async fn exchange(
     on_round_trip: impl Fn(Duration),
 ) -> Result<Infallible, Status> {
     let mut pings = ticks::every(ECHO_INTERVAL);
-    // The time of the first unanswered request for an echo.
+    // The time of the oldest ping that the peer has not responded to.
     let mut ping_pending_since = None;
     loop {
         tokio::select! {
-            // Data first: if this process was suspended, the timer is due, too, but data may have arrived.
+            // Poll for data first. If this process was suspended, the timer has expired too, although data may have
+            // arrived.
             biased;
             ack = frames.next(stream) => {
                 ping_pending_since = None;
                 let sent_at = parse_ack(ack)?;
-                // Without `sent_at` it is a sign of life.
+                // An acknowledgement without `sent_at` is only a keepalive.
                 if sent_at != 0 && !writer.acknowledge(sent_at) {
                     on_round_trip(Duration::from_micros(now_micros().saturating_sub(sent_at)));
                 }

@@ -1,4 +1,5 @@
-//! Sends the messages of consensus. Collects them until a turn ends, then queues one batch per member. Never waits.
+//! Sends the messages of the consensus loop. Collects them during one iteration, and then queues one batch per member.
+//! Never blocks.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -11,17 +12,18 @@ use crate::pipeline::consensus::{Handle, Message, MessageType, Network, Transpor
 use crate::state::members::Membership;
 use crate::wire::peer as pb;
 
-/// How long a member keeps running after its removal. The others may still need its last messages.
+/// How long a member keeps running after it has applied its own removal. Its peers may still need its last messages.
 const REMOVAL_DELAY: Duration = Duration::from_secs(1);
-/// The shortest time between two heartbeat responses of a standby.
+/// Minimum time between two heartbeat responses from a standby.
 pub(super) const STANDBY_RESPONSE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub struct Outbound {
     peers: Peers,
     consensus: Handle,
-    /// The members that a joining member can reach until consensus knows the members.
+    /// The peers that a joining member connects to until consensus knows the membership.
     initial_peers: Membership,
-    /// The queues of links to members. Links to unknown peers come and go, so theirs are looked up.
+    /// Cached send queues of the links to members, by member ID. Links to unknown peers come and go, so their queues
+    /// are looked up each time.
     queues: HashMap<u64, Lanes>,
     members: Membership,
     may_have_etcd_peers: bool,
@@ -43,8 +45,10 @@ impl Outbound {
         }
     }
 
-    /// For each heartbeat response, a leader repeats up to 1 MB of entries to a member that takes none, and each read
-    /// causes a heartbeat. That would flood the link of a full standby, whose responses count for no quorum anyway.
+    /// Returns whether to drop `message` to limit a standby's rate of heartbeat responses. For each response, the
+    /// leader resends up to 1 MB of entries to a member that accepts none, and every linearizable read causes a
+    /// heartbeat. That would flood the link of a standby with a full disk, whose responses do not count towards quorum
+    /// anyway.
     fn should_throttle(&mut self, message: &Message) -> bool {
         let is_response = message.get_msg_type() == MessageType::MsgHeartbeatResponse && !message.reject;
         if !is_response || !self.consensus.progress().is_standby() {
@@ -89,7 +93,8 @@ impl Network for Outbound {
             };
             let Err(unsent) = pushed else { continue };
             self.consensus.not_sent(unsent);
-            // Raft answers every sender. A failure is counted only for known peers.
+            // Raft responds to any sender, whatever its ID. Count failures only for known peers, so that arbitrary IDs
+            // create no metric series.
             if is_known {
                 let metrics = &self.peers.0.metrics;
                 metrics.peer_sent_failures.with_label_values(&[&format!("{to:x}")]).inc();
@@ -106,7 +111,8 @@ impl Transport for Outbound {
     fn set_members(&mut self, members: &Membership) {
         self.members.clone_from(members);
         let local_id = self.peers.0.member;
-        // A member that replays a log of etcd from its beginning first sees only some of the members.
+        // A member that replays etcd's raft log from the beginning sees only some of the members at first, so it keeps
+        // using the initial peers.
         let is_replaying =
             members.mixed().is_some() && !members.contains(local_id) && !members.is_removed(local_id);
         let is_joining = members.voters().is_empty() || is_replaying;
@@ -122,7 +128,8 @@ impl Transport for Outbound {
         }
         self.peers.0.offered_snapshots.lock().retain(|member, _| members.contains(*member));
         let mut links = self.peers.0.links.lock();
-        // The link to an unknown peer that has become a member is replaced: refusals from a member count.
+        // Replace the link to an unknown peer that has become a member, because refusals are only honoured on a
+        // member's link.
         links.retain(|id, link| match members.get(*id) {
             Some(member) => !link.is_unknown() && member.peer_ur_ls == link.urls(),
             None => {

@@ -1,6 +1,6 @@
-//! The messages that a link has to send, in order and grouped into pieces. Pushing never waits. The queue has bounds,
-//! but always takes one message, however large. While the connection accepts data, the pushing thread writes it. So
-//! no other thread has to be woken.
+//! The send queue of a link, which holds raft messages in order, grouped into batches. Pushing never blocks. The queue
+//! is bounded, but an empty queue accepts a message of any size. While the connection accepts data, the pushing thread
+//! writes small batches itself, so that no other thread has to be woken.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -20,24 +20,27 @@ use crate::base::memory;
 use crate::net::SharedStream;
 use crate::wire::peer as pb;
 
-/// The most pieces in the queue, and their bytes. Raft sends a member less than this before it waits for an answer.
+/// Maximum number of batches in the queue; `MAX_QUEUED_BYTES` limits their total size. Raft sends a member less than
+/// either limit before it waits for a response.
 const MAX_QUEUED_BATCHES: usize = 1024;
 const MAX_QUEUED_BYTES: usize = 96 << 20;
-/// The largest batch of several messages, far below the receiver's limit. A single message may be larger.
+/// Size limit of a batch of several messages, far below the receiver's limit. A single message may be larger.
 const MAX_BATCH_BYTES: usize = 1 << 20;
-/// Larger pieces are left to the link's task, because encoding them takes a while.
+/// Largest batch that the pushing thread writes itself. Larger ones are left to the link's task, because encoding them
+/// takes a while.
 const MAX_DIRECT_WRITE_BYTES: usize = 64 << 10;
-/// After this many bytes, the other member must acknowledge them. A connection is slow if that takes longer than
-/// `SLOW_ACK`.
+/// The sender requests an acknowledgement each time it has queued this many bytes.
 const ACK_BYTES: usize = 256 << 10;
+/// A connection counts as slow while a requested acknowledgement has been outstanding for longer than this.
 const SLOW_ACK: Duration = Duration::from_millis(10);
 /// Bytes counted for each message in addition to its encoded length.
 const MESSAGE_COST: usize = 64;
 
-/// An error means that messages are lost. It has those of which certainly no byte was sent.
+/// The result of queuing messages. An error means that messages were lost. It holds those of which certainly no byte
+/// was sent.
 pub(super) type PushResult = Result<(), Vec<pb::RaftMessage>>;
 
-/// Messages that are sent together.
+/// Messages that are sent together in one frame.
 #[derive(Default)]
 struct QueuedBatch {
     batch: pb::MessageBatch,
@@ -55,11 +58,11 @@ impl QueuedBatch {
     }
 }
 
-/// The end that consensus fills. Cheap to clone.
+/// The producer side of a link's send queue, which consensus pushes to. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct LinkQueue(Arc<Shared>);
 
-/// The end that the link's task empties.
+/// The consumer side of a link's send queue, which the link's task drains.
 pub(super) struct LinkWriter {
     shared: Arc<Shared>,
     /// Encoded messages that were taken from the queue and are not fully written.
@@ -67,7 +70,7 @@ pub(super) struct LinkWriter {
 }
 
 struct Shared {
-    /// Held for short writes that do not wait, and for access to the queue.
+    /// The lock is held only for queue access and for short, non-blocking writes.
     state: Mutex<State>,
     wake_writer: Notify,
 }
@@ -76,17 +79,19 @@ struct Shared {
 struct State {
     connection: Option<Connection>,
     batches: VecDeque<QueuedBatch>,
-    /// The bytes of `pieces`.
+    /// Total size of `batches`.
     bytes: usize,
-    /// The part of a frame that the connection has not accepted. It must be sent before all pieces.
+    /// The remainder of a directly written frame that the connection did not accept. It must be sent before all queued
+    /// batches.
     unwritten: Bytes,
-    /// The link's task is writing and will look at the queue again. Until then every message is queued, so that none
-    /// overtakes another.
+    /// True while the link's task is writing and will check the queue again. Meanwhile, all messages are queued instead
+    /// of written directly, so that none overtakes another.
     is_writer_busy: bool,
     is_closed: bool,
-    /// Bytes since the last request for an acknowledgement.
+    /// Bytes pushed since the last request for an acknowledgement.
     bytes_since_ack: usize,
-    /// The open request for an acknowledgement: the `sent_at` that the other member returns, and the local time.
+    /// The outstanding request for an acknowledgement: the `sent_at` that the peer will echo, and the local time of the
+    /// request.
     pending_ack: Option<(u64, Instant)>,
 }
 
@@ -101,7 +106,8 @@ pub(super) fn queue() -> (LinkQueue, LinkWriter) {
 }
 
 impl LinkQueue {
-    /// The first message without room and all after it are lost.
+    /// Queues messages or writes them directly. If the queue fills up, the first message that does not fit and all
+    /// later ones are dropped.
     pub fn push(&self, messages: Vec<pb::RaftMessage>) -> PushResult {
         let (mut queued, mut messages) = (QueuedBatch::default(), messages.into_iter());
         while let Some(message) = messages.next() {
@@ -115,7 +121,7 @@ impl LinkQueue {
         if queued.batch.messages.is_empty() { Ok(()) } else { self.push_batch(queued) }
     }
 
-    /// Whether an acknowledgement is overdue. New messages would wait behind the earlier ones.
+    /// Returns whether an acknowledgement is overdue, in which case new messages would wait behind earlier ones.
     pub fn is_slow(&self) -> bool {
         self.0.state.lock().pending_ack.is_some_and(|(_, since)| since.elapsed() > SLOW_ACK)
     }
@@ -126,7 +132,7 @@ impl LinkQueue {
 
     fn push_batch(&self, mut queued: QueuedBatch) -> PushResult {
         let mut state = self.0.state.lock();
-        // An empty queue takes a piece of any size.
+        // An empty queue accepts a batch of any size.
         let has_capacity = state.batches.is_empty()
             || state.batches.len() < MAX_QUEUED_BATCHES
                 && state.bytes + queued.bytes <= memory::part(16, MAX_QUEUED_BYTES);
@@ -149,7 +155,7 @@ impl LinkQueue {
             match connection.stream.try_write(&frame) {
                 Ok(written) => frame.advance(written),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                // The link's task will get the same error.
+                // Only report the loss. The link's task will hit the same error and reconnect.
                 Err(_broken) => return Err(Vec::new()),
             }
             if frame.is_empty() && !connection.stream.needs_flush() {
@@ -170,15 +176,15 @@ impl LinkQueue {
 }
 
 impl LinkWriter {
-    /// Sends new messages over this connection. Those already queued are outdated and dropped. Returns the number of
-    /// dropped pieces.
+    /// Starts sending new messages over `stream`. Drops the messages that are already queued, because they are
+    /// outdated. Returns the number of dropped batches.
     pub fn open(&mut self, stream: Arc<SharedStream>, sent_bytes: IntCounter) -> u64 {
         let lost = self.close();
         self.shared.state.lock().connection = Some(Connection { stream, sent_bytes });
         lost
     }
 
-    /// The connection is gone. Drops everything that is queued, and returns the number of dropped pieces.
+    /// Detaches the connection, and drops everything that is queued. Returns the number of dropped batches.
     pub fn close(&mut self) -> u64 {
         let mut state = self.shared.state.lock();
         let has_partial_frame = !self.unwritten.is_empty() || !state.unwritten.is_empty();
@@ -189,21 +195,23 @@ impl LinkWriter {
         old.batches.len() as u64 + u64::from(has_partial_frame)
     }
 
-    /// The other member has read the batch with this `sent_at`. Returns whether the queue needed to know that.
+    /// Records that the peer has read the batch with this `sent_at`. Returns `true` if the queue was waiting for that
+    /// acknowledgement, and `false` otherwise, as for the echo of a ping.
     pub fn acknowledge(&self, sent_at: u64) -> bool {
         self.shared.state.lock().pending_ack.take_if(|(pending_ack, _)| *pending_ack == sent_at).is_some()
     }
 
-    /// Asks the other member to return `sent_at`, ahead of all queued messages.
+    /// Queues an empty batch ahead of all others, which makes the peer echo `sent_at`.
     pub fn ping(&self, sent_at: u64) {
         let batch = pb::MessageBatch { messages: Vec::new(), sent_at };
         let mut state = self.shared.state.lock();
         state.batches.push_front(QueuedBatch { batch, bytes: 0 });
-        // The link's task calls this, and looks at the queue again when it continues to write.
+        // No wakeup is needed: the link's task is the caller, and checks the queue when it resumes writing.
         state.is_writer_busy = true;
     }
 
-    /// Writes what the queue has left to the link's task, and waits for more. Cancel safe.
+    /// Writes queued batches to `stream`, and waits for more whenever the queue is empty. Returns only on an error.
+    /// Cancel safe.
     ///
     /// # Errors
     /// I/O errors of the connection.
@@ -220,7 +228,7 @@ impl LinkWriter {
         }
     }
 
-    /// The next bytes to write. Empty if nothing is queued.
+    /// Takes the next bytes to write from the queue. Returns no bytes if nothing is queued.
     fn next(&self) -> Bytes {
         let mut state = self.shared.state.lock();
         if !state.unwritten.is_empty() {
@@ -231,7 +239,7 @@ impl LinkWriter {
             bytes += queued.bytes;
             bytes <= MAX_BATCH_BYTES
         };
-        // A piece above the limit is sent alone.
+        // A batch above the size limit is sent alone.
         let count = state.batches.iter().take_while(fits).count().max(1).min(state.batches.len());
         let taken: Vec<_> = state.batches.drain(..count).collect();
         state.bytes -= taken.iter().map(|queued| queued.bytes).sum::<usize>();
@@ -272,7 +280,7 @@ mod tests {
         pb::RaftMessage { index, entries: vec![entry], ..Default::default() }
     }
 
-    /// Both ends of a connection.
+    /// Returns the local and the remote end of a new connection.
     async fn connection() -> (Arc<SharedStream>, SharedStream) {
         let (local, remote) = shared().await;
         (Arc::new(local), remote)
@@ -282,7 +290,7 @@ mod tests {
         IntCounter::new("sent", "bytes").expect("a name")
     }
 
-    /// The indexes of the next `count` messages, by batch.
+    /// Reads the next `count` messages, and returns their indexes, grouped by batch.
     async fn receive(stream: &SharedStream, count: usize) -> Vec<Vec<u64>> {
         let mut frames = FrameReader::new(usize::MAX);
         let mut batches = Vec::new();
@@ -296,7 +304,8 @@ mod tests {
         batches
     }
 
-    /// The messages that arrive while the link's task writes.
+    /// Calls `fill` on the queue, and runs the writer until `count` messages have arrived. Returns their indexes,
+    /// grouped by batch.
     async fn written(
         (queue, mut writer): (LinkQueue, LinkWriter),
         fill: impl FnOnce(&LinkQueue),
@@ -317,7 +326,7 @@ mod tests {
     #[tokio::test]
     async fn batches_respect_the_receivers_byte_limit() {
         let third = MAX_BATCH_BYTES / 3;
-        // Raft fills the window of a lagging member like this.
+        // Raft sends such a burst when it fills the in-flight window of a lagging member.
         let fill = |queue: &LinkQueue| {
             assert!(queue.push((0..64).map(|index| message(index, third)).collect()).is_ok())
         };
@@ -361,7 +370,7 @@ mod tests {
         assert!(queue.push(vec![message(2, 1)]).is_err(), "the link is gone");
     }
 
-    /// The rest of a partly written message goes before all others. Any thread may write it.
+    /// The remainder of a partly written message is sent before all other messages, whichever thread writes it.
     #[tokio::test]
     async fn nothing_overtakes_a_partly_written_message() {
         let (local, remote) = connection().await;
@@ -383,7 +392,8 @@ mod tests {
         assert_eq!(batches.concat(), (0..sent).collect::<Vec<_>>());
     }
 
-    /// Prevents this bug: a message this large was never replicated, although `--max-request-bytes` may allow it.
+    /// Prevents this bug: a message above the queue's size limit was never replicated, although `--max-request-bytes`
+    /// may allow it.
     #[test]
     fn an_empty_queue_takes_a_message_above_the_limits() {
         let (queue, mut writer) = queue();

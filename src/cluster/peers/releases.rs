@@ -1,5 +1,6 @@
-//! The release of each member. The log gets a new kind of data only when all members know it. A member that does not
-//! know data already in use is refused: its state would diverge.
+//! Tracks each member's *release*, a number that increases when Decklog adds a new kind of replicated data. Such data
+//! is written to the raft log only when all members support it. A member that does not support data already in use is
+//! rejected, because its state would diverge.
 
 use tonic::Status;
 
@@ -9,12 +10,13 @@ use crate::base::version::{RELEASE, RELEASE_OF_MIXING};
 use crate::pipeline::consensus::Handle;
 
 impl Peers {
-    /// Notes the release of a member.
+    /// Records a member's release, and checks that it supports the data that the cluster uses.
     ///
     /// # Errors
-    /// `FailedPrecondition` if the cluster uses data that this release does not know.
+    /// `FailedPrecondition` if the cluster uses data that `release` does not support.
     pub(super) fn check_release(&self, member: MemberId, release: u32) -> Result<(), Status> {
-        // A link may connect before `apply` lists its member. Other peers are not noted: they can choose any id.
+        // Record linked peers too, because a link may connect before `apply` lists its member. Other peers are not
+        // recorded, because they can choose any ID.
         if self.has_link(member) || self.0.tables.members.now().contains(member) {
             self.0.releases.lock().insert(member, release);
         }
@@ -26,18 +28,19 @@ impl Peers {
         ))
     }
 
-    /// Whether the log may get data that releases before this one do not know.
+    /// Checks that all members support this binary's release, so that data which older releases cannot read may be
+    /// written to the raft log.
     ///
     /// # Errors
-    /// `FailedPrecondition`, `Unavailable`: which member prevents it, and what to do.
+    /// `FailedPrecondition` or `Unavailable`, with the member that fails the check and the remedy.
     pub fn all_know_this_release(&self) -> Result<(), Status> {
         self.check_all_support(RELEASE)
     }
 
-    /// Checks that all members except standbys are connected and run a Decklog that can mix with etcd.
+    /// Checks that all members except standbys are connected, and run a Decklog release that supports mixed clusters.
     ///
     /// # Errors
-    /// `FailedPrecondition`, `Unavailable`: which member prevents it, and what to do.
+    /// `FailedPrecondition` or `Unavailable`, with the member that fails the check and the remedy.
     pub(crate) fn check_all_run_decklog(&self, consensus: &Handle) -> Result<(), Status> {
         for member in self.0.tables.members.list().iter().filter(|member| member.id != self.0.member.0) {
             let (id, name) = (MemberId(member.id), &member.name);
@@ -52,13 +55,16 @@ impl Peers {
         self.check_all_support(RELEASE_OF_MIXING)
     }
 
-    /// The same as `all_know_this_release`, for the data of any release.
+    /// Checks that all members run release `needed` or later, so that data introduced by that release may be written to
+    /// the raft log.
     pub(crate) fn check_all_support(&self, needed: u32) -> Result<(), Status> {
         self.check_remaining_support(needed, |_name| true)
     }
 
-    /// Like `all_know`, but members that are to be removed need not have connected. They may have an older release, and
-    /// would then be refused. So the others must be a quorum. A standby never needs to have connected.
+    /// Checks that the members run release `needed` or later. Two kinds of members are exempt if they have not
+    /// connected yet: standbys, and members that are about to be removed (`stays` returns false for their name). An
+    /// exempt member may run an older release and be rejected later, so the voters with a known release must form a
+    /// quorum.
     pub(crate) fn check_remaining_support(
         &self,
         needed: u32,

@@ -1,5 +1,6 @@
-//! Without `auto`: whether to believe a member that refuses this one as removed. A member that was started with
-//! `--force-new-cluster` by mistake says that to all others. It must not end a healthy majority.
+//! Decides whether to believe a peer that rejects this member as removed, unless the startup decision does that in auto
+//! mode. A member that was mistakenly started with `--force-new-cluster` reports a removal to all other members, and
+//! must not shut down a healthy majority.
 
 use std::time::Duration;
 
@@ -9,20 +10,22 @@ use super::Peers;
 use crate::base::ids::MemberId;
 use crate::pipeline::consensus::Connections;
 
-/// How long the other voters have to confirm a removal, or to connect.
+/// How long the other voters have to confirm a reported removal, or to contradict it by accepting a connection.
 pub(super) const REMOVAL_CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The state of one member's report.
+/// The state of one peer's report that this member was removed.
 #[derive(Clone, Copy)]
 pub(super) enum RemovalReport {
     PendingSince(Instant),
-    /// A majority has accepted this member nevertheless. That still counts when one of them restarts.
+    /// A majority has accepted this member despite the report. The report stays overruled even if one of those members
+    /// restarts.
     Overruled,
 }
 
 impl Peers {
-    /// Notes the report of a member, which repeats it at each attempt to connect. Returns whether this member must
-    /// stop: the reports leave no majority, or no majority has accepted this member in time.
+    /// Records that `from` reports this member as removed, which it does on every connection attempt. Returns whether
+    /// this member must stop. That is the case if the voters without such a report are not a majority, or if no
+    /// majority has accepted this member in time.
     pub(super) fn confirm_removal(&self, from: MemberId, connections: &Connections) -> bool {
         let voters: Vec<_> = self.0.tables.members.now().voters().into_iter().map(MemberId).collect();
         let is_majority = |count: usize| count > voters.len() / 2;
@@ -51,12 +54,12 @@ impl Peers {
         false
     }
 
-    /// Stops this member, because the decision of the start has found that it must not serve.
+    /// Stops this member as if it had been removed. Called when the startup decision finds that it must not serve.
     pub(crate) fn signal_removal(&self) {
         self.0.removed.send_replace(true);
     }
 
-    /// Drops the report of a member that accepts this one again, or is gone.
+    /// Discards the removal report of a peer that accepts this member again, or that is gone.
     pub(super) fn withdraw_removal(&self, from: MemberId) {
         self.0.removal_reports.lock().remove(&from);
     }

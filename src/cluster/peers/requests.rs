@@ -1,4 +1,5 @@
-//! Requests to other members, apart from raft's messages: the member list, and work that only the leader does.
+//! Requests to other members, apart from raft messages: fetching the member list, and forwarding requests that only the
+//! leader can handle.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,11 +20,12 @@ use crate::wire::log::member_change::Kind as Change;
 use crate::wire::peer as pb;
 use crate::wire::peer::peer_client::PeerClient;
 
-/// How long a starting member waits for one answer.
+/// How long a starting member waits for one peer to return the member list.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);
-/// Longer than a leader waits for the outcome of a change.
+/// Timeout for a requested membership change. It is longer than the leader's own wait for the outcome.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Concurrent calls for one client, to a leader that renews one lease per call.
+/// Maximum number of concurrent renewal calls per client, if the leader runs an older release that renews only one
+/// lease per call.
 const MAX_SINGLE_RENEWALS: usize = 256;
 
 /// A cluster as one of its members knows it.
@@ -32,11 +34,11 @@ pub struct KnownCluster {
     pub id: ClusterId,
     pub members: Vec<Member>,
     pub removed: Vec<MemberId>,
-    /// Members that the asked member has been in contact with, so they have started.
+    /// The members that are known to have started, because the responding member has been in contact with them.
     pub begun: Vec<MemberId>,
 }
 
-/// Why no member has done what was asked, with the answer of each.
+/// A request failed at every member. The text lists each member's error.
 #[derive(Debug, thiserror::Error)]
 pub enum AskError {
     #[error("could not retrieve cluster information from the given URLs{0}")]
@@ -45,10 +47,11 @@ pub enum AskError {
     Change(String),
 }
 
-/// Asks the URLs in turn for the members of their cluster. Any member may ask, even one that has no data yet.
+/// Fetches the cluster's member list from the first of `urls` that returns it. Any member may call this, even one that
+/// has no data yet.
 ///
 /// # Errors
-/// When no URL answers.
+/// `AskError::Members` if no URL returns the list.
 pub async fn ask_members(urls: &[String], tls: &Tls) -> Result<KnownCluster, AskError> {
     let mut failed = Vec::new();
     for url in urls {
@@ -58,7 +61,8 @@ pub async fn ask_members(urls: &[String], tls: &Tls) -> Result<KnownCluster, Ask
                 Ok(response) => return Ok(response),
                 Err(status) => status,
             };
-            // A member that is still starting lets the call time out.
+            // A member that is still starting lets the call time out. After any other error, probe whether a different
+            // server listens at the URL.
             let is_timeout = status.message() == TimeoutExpired(()).to_string();
             let why = if is_timeout { None } else { foreign::probe(url, tls).await };
             Err(format!("{url}: {}", why.as_deref().unwrap_or(status.message())))
@@ -80,11 +84,11 @@ pub async fn ask_members(urls: &[String], tls: &Tls) -> Result<KnownCluster, Ask
     Err(AskError::Members(format_failures(&failed)))
 }
 
-/// Asks the members in turn to change the membership, until the leader is found and does it. Skips the member at the
-/// URLs `own`, which are the caller's. For a caller that has no id yet.
+/// Requests a membership change for a caller that has no member ID yet. Tries the members in order until the leader
+/// accepts it. Skips the member at `local_urls`, which are the caller's own peer URLs.
 ///
 /// # Errors
-/// The answer of each member.
+/// `AskError::Change`, with the error from each member.
 pub async fn request_change(
     (known, local_urls): (&KnownCluster, &BTreeSet<&str>),
     change: &MemberChange,
@@ -111,14 +115,14 @@ pub async fn request_change(
     Err(AskError::Change(format_failures(&failed)))
 }
 
-/// A channel whose calls have a time limit.
+/// Opens a gRPC channel to `url`, on which each call is limited to `timeout`.
 async fn connect(url: &str, tls: &Tls, timeout: Duration) -> Result<Channel, String> {
     let (endpoint, dialer) = endpoint(url, tls).ok_or_else(|| format!("{url}: invalid URL"))?;
     let connected = endpoint.timeout(timeout).connect_with_connector(dialer).await;
     connected.map_err(|error| format!("{url}: {}", root_cause(&error)))
 }
 
-/// The innermost cause of a failed connection. tonic's own text is just "transport error".
+/// Returns the innermost cause of an error. For a failed connection, tonic's own message is just "transport error".
 pub(super) fn root_cause<'a>(error: &'a (dyn std::error::Error + 'static)) -> &'a dyn std::error::Error {
     std::iter::successors(Some(error), |error| error.source()).last().unwrap_or(error)
 }
@@ -130,20 +134,21 @@ fn format_failures(failed: &[String]) -> String {
 impl Peers {
     fn client(&self, member: MemberId) -> Result<PeerClient<Channel>, Status> {
         let channel = self.channel(member).ok_or_else(|| Status::unavailable("the member is not known"))?;
-        // The answer about a lease can list all its keys.
+        // Raise the size limit, because a LeaseTimeToLive response can list all keys of the lease.
         Ok(PeerClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES))
     }
 
-    /// Has the leader renew a lease. Returns its seconds, 0 if it does not exist.
+    /// Forwards a lease renewal to the leader. Returns the TTL in seconds, or 0 if the lease does not exist.
     ///
     /// # Errors
-    /// The status for the client.
+    /// The status to return to the client.
     pub async fn renew_lease(&self, leader: MemberId, id: LeaseId) -> Result<i64, Status> {
         let request = self.request(leader, LeaseKeepAliveRequest { id: id.0 });
         Ok(self.client(leader)?.renew_lease(request).await?.into_inner().ttl)
     }
 
-    /// The same for several leases, in one call.
+    /// Forwards the renewals of several leases to the leader, in one call if the leader supports that. Returns each TTL
+    /// in seconds, or 0 for a lease that does not exist.
     pub(crate) async fn renew_leases(&self, leader: MemberId, ids: &[LeaseId]) -> Result<Vec<i64>, Status> {
         if self.runs_etcd(leader) {
             return self.renew_at_etcd(leader, ids).await;
@@ -153,7 +158,7 @@ impl Peers {
         match self.client(leader)?.renew_leases(request).await.map(|reply| reply.into_inner().ttls) {
             Ok(ttls) if ttls.len() == ids.len() => Ok(ttls),
             Ok(_) => Err(Status::internal("decklog: the leader did not respond for every lease")),
-            // The leader runs an older release.
+            // The leader runs an older release without `RenewLeases`, so renew the leases individually.
             Err(status) if status.code() == tonic::Code::Unimplemented => {
                 let renewals = stream::iter(ids.to_vec()).map(|id| self.renew_lease(leader, id));
                 renewals.buffered(MAX_SINGLE_RENEWALS).try_collect().await
@@ -162,10 +167,10 @@ impl Peers {
         }
     }
 
-    /// Asks the leader for the remaining time of a lease.
+    /// Queries the leader for the remaining time of a lease.
     ///
     /// # Errors
-    /// The status for the client.
+    /// The status to return to the client.
     pub async fn time_to_live(
         &self,
         leader: MemberId,
@@ -180,10 +185,10 @@ impl Peers {
         Ok(self.client(leader)?.lease_time_to_live(request).await?.into_inner())
     }
 
-    /// Has the leader change the membership. Returns the members after the change.
+    /// Forwards a membership change to the leader. Returns the members after the change.
     ///
     /// # Errors
-    /// The status for the client.
+    /// The status to return to the client.
     pub async fn change_members(
         &self,
         leader: MemberId,

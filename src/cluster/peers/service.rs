@@ -1,4 +1,5 @@
-//! Receives what peers send. Checks who they are, then hands it to consensus or to the leader's services.
+//! The server side of the peer protocol. Verifies each caller's identity, and then passes its request to consensus or
+//! to `Leader`.
 
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -33,20 +34,22 @@ use crate::wire::log::member_change::Kind as Change;
 use crate::wire::peer as pb;
 use crate::wire::peer::peer_server::{Peer, PeerServer};
 
-/// How long this member waits to learn the latest membership before it answers. Shorter than the asking member waits.
+/// How long this member waits for a read barrier, to learn the latest membership before it responds. Shorter than the
+/// caller's timeout.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) const NOT_A_MEMBER: &str = "the caller is not a known member";
 const OTHER_CLUSTER: &str = "cluster ID mismatch";
 const OTHER_MEMBER: &str = "member ID mismatch";
 
-/// A refused peer reconnects every second for as long as it runs, so the log names each peer and reason only now and then.
+/// Rate-limits the log lines about refused peers, per peer and reason. A refused peer reconnects every second for as
+/// long as it runs.
 static REFUSALS: RecentWarnings<(MemberId, &str)> = RecentWarnings::new();
 
-/// Cheap to clone.
+/// Handles connections and requests from other members. Cheap to clone.
 #[derive(Clone)]
 pub struct PeerService {
     pub peers: Peers,
-    /// The runtime on the thread of consensus. Messages from members are read there.
+    /// The runtime of the consensus thread, on which raft messages from peers are read.
     pub consensus_runtime: tokio::runtime::Handle,
     pub consensus: Handle,
     pub members: Members,
@@ -54,7 +57,7 @@ pub struct PeerService {
     pub leader: Leader,
 }
 
-/// A member and its incarnation.
+/// A peer's member ID and its incarnation, the random number that identifies its data directory.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PeerIdentity {
     pub id: MemberId,
@@ -62,23 +65,23 @@ pub(super) struct PeerIdentity {
 }
 
 impl PeerService {
-    /// The gRPC service.
+    /// Wraps this service in a gRPC server.
     pub fn server(self) -> PeerServer<Self> {
         PeerServer::new(self).max_decoding_message_size(MAX_CALL_BYTES)
     }
 
-    /// Whether an error refuses the caller, although its code does not say so. The code tells a member whether to try
-    /// again.
+    /// Returns whether `status` denies the caller access, although its gRPC code does not say so. The code cannot
+    /// express that, because it tells a member whether to retry.
     pub(crate) fn is_refusal(status: &Status) -> bool {
         [NOT_A_MEMBER, REFUSED_BY_LEARNER, OTHER_CLUSTER, OTHER_MEMBER].contains(&status.message())
     }
 
-    /// Identifies the caller by its headers, and checks it.
+    /// Identifies the caller from its gRPC metadata, and checks that it may talk to this member.
     async fn caller(&self, metadata: &MetadataMap) -> Result<PeerIdentity, Status> {
         self.identify(&parse_hello(metadata)?).await
     }
 
-    /// Checks that the caller is another member. Only these may forward the requests of their clients.
+    /// Checks that the caller is another member of the cluster. Only members may forward their clients' requests.
     pub(super) async fn check_member(&self, metadata: &MetadataMap) -> Result<(), Status> {
         let id = self.caller(metadata).await?.id;
         if !self.members.now().contains(id) {
@@ -88,8 +91,8 @@ impl PeerService {
         if self.members.now().contains(id) { Ok(()) } else { Err(Status::unavailable(NOT_A_MEMBER)) }
     }
 
-    /// Checks that a change is a step of `--rejoin`, whose caller has no id. It removes a member that is not running,
-    /// and adds a learner.
+    /// Checks that a change from a caller without a member ID is a step of `--rejoin`: either removing a member that is
+    /// not running, or adding a learner.
     fn check_rejoin(&self, change: &MemberChange) -> Result<(), Status> {
         let connections = &self.consensus.progress().connections;
         let is_running = |id| id == self.peers.0.member || connections.since(id).is_some();
@@ -103,7 +106,8 @@ impl PeerService {
         }
     }
 
-    /// Identifies a peer and checks that it means this member and may talk to it.
+    /// Identifies a peer from its hello. Checks that it is addressing this member, runs a compatible release, and has
+    /// neither been removed nor lost its data.
     pub(super) async fn identify(&self, hello: &pb::Hello) -> Result<PeerIdentity, Status> {
         let caller = self.check_recipient(hello)?;
         self.peers.check_release(caller.id, hello.release)?;
@@ -111,16 +115,16 @@ impl PeerService {
         Ok(caller)
     }
 
-    /// Refuses a removed member, and one that has lost its data since the first contact. The first contact is made
-    /// durable before any message from it counts. So an emptied member never votes under its old id where it was
-    /// known.
+    /// Rejects a removed member, and a member that has lost its data since its first contact. A member's incarnation
+    /// (the random ID of its data directory) is persisted at first contact, before any of its messages is accepted. A
+    /// wiped member, which has forgotten its votes, therefore cannot vote under its old ID at any peer that knew it.
     pub(super) async fn admit(&self, caller: PeerIdentity) -> Result<(), Status> {
         let PeerIdentity { id, incarnation } = caller;
         let members = self.members.now();
         if members.is_removed(id) || self.peers.0.removed_in_log.contains(&id) {
-            // A removed member stops when it is told so. The others need it until one of the voters knows of the
-            // removal. A learner does not tell it: the voters may not know yet, and could not learn it without that
-            // member.
+            // A removed member stops when it is told of its removal, but the cluster needs it until one of the voters
+            // knows of the removal. A learner therefore does not tell it: the voters may not know yet, and could not
+            // find out without that member.
             let is_learner = members.get(self.peers.0.member).is_some_and(|local| local.is_learner);
             return Err(if is_learner {
                 Status::unavailable(REFUSED_BY_LEARNER)
@@ -130,7 +134,8 @@ impl PeerService {
         }
         let known = &self.peers.0.known;
         let is_same = match known.is_same(id, incarnation) {
-            // A member that has run etcd in between kept its votes, but has a new number.
+            // In a mixed cluster, accept a new incarnation. A member that ran etcd in the meantime has a new one, but
+            // has kept its votes.
             Some(false) if members.mixed().is_some() => {
                 let known = known.clone();
                 let recorded =
@@ -155,7 +160,7 @@ impl PeerService {
         Err(Status::permission_denied(LOST_DATA))
     }
 
-    /// Checks that a peer means this cluster and this member.
+    /// Checks that a peer's hello is addressed to this cluster and this member.
     fn check_recipient(&self, hello: &pb::Hello) -> Result<PeerIdentity, Status> {
         let from = MemberId(hello.from);
         if hello.cluster != self.peers.0.cluster.0 {
@@ -173,7 +178,7 @@ impl PeerService {
         if hello.to != self.peers.0.member.0 {
             let local = self.peers.0.member.0;
             if REFUSALS.admit((from, OTHER_MEMBER)) {
-                // Bitnami's scripts look for etcd's words.
+                // The message includes etcd's wording, because Bitnami's scripts look for it.
                 tracing::warn!(
                     from = %format!("{:x}", from.0),
                     wanted = %format!("{:x}", hello.to),
@@ -183,22 +188,22 @@ impl PeerService {
             }
             return Err(Status::failed_precondition(OTHER_MEMBER));
         }
-        // No incarnation is noted for the own id, so any caller could use it.
+        // No incarnation is recorded for this member's own ID, so without this check any caller could use that ID.
         if from == self.peers.0.member {
             return Err(Status::permission_denied("the caller uses this member's ID"));
         }
         Ok(PeerIdentity { id: from, incarnation: Incarnation(hello.birth) })
     }
 
-    /// Whether this is a member, or an unknown peer with a link. Others can choose any id, so nothing is counted
-    /// under theirs.
+    /// Returns whether `id` is a member, or an unknown peer that has a link. Any other caller can choose an arbitrary
+    /// ID, so no metrics are recorded for it.
     pub(super) fn is_known_peer(&self, id: MemberId) -> bool {
         self.members.now().contains(id) || self.peers.has_link(id)
     }
 }
 
 impl Peers {
-    /// Hands the valid messages of a batch to consensus.
+    /// Validates a batch from peer `from`, and passes its valid messages to consensus.
     pub(super) fn deliver(&self, consensus: &Handle, from: MemberId, batch: pb::MessageBatch) {
         let bytes = batch.encoded_len();
         let CheckedBatch { messages, refused, why } = CheckedBatch::of(from, batch);
@@ -214,14 +219,14 @@ impl Peers {
             }
         }
         if !messages.is_empty() {
-            // Small messages need more memory here than bytes on the wire.
+            // Add the struct size, because small messages take more space in memory than on the wire.
             let memory_bytes = bytes + messages.len() * size_of::<Message>();
             consensus.receive(messages, memory_bytes);
         }
     }
 }
 
-/// A membership change, for the log.
+/// Describes a membership change for log output.
 fn describe(change: &MemberChange) -> Option<String> {
     if let Some(size) = size::size_in_change(change.kind.as_ref()?) {
         return Some(format!("set the size to {size}"));
@@ -235,14 +240,14 @@ fn describe(change: &MemberChange) -> Option<String> {
     })
 }
 
-/// Reads the headers of a call: the caller, and the member that it calls.
+/// Parses a call's gRPC metadata, which identifies the caller and the intended recipient.
 fn parse_hello(metadata: &MetadataMap) -> Result<pb::Hello, Status> {
     let id = |key: &str| {
         let text = metadata.get(key).and_then(|value| value.to_str().ok());
         text.and_then(|text| u64::from_str_radix(text, 16).ok())
             .ok_or_else(|| Status::invalid_argument(format!("{key} is missing or is not an ID")))
     };
-    // Older versions send no incarnation and no release.
+    // Older Decklog releases send no incarnation and no release number. Both default to 0.
     let [incarnation, release] =
         [INCARNATION, SENDER_RELEASE].map(|key| if metadata.contains_key(key) { id(key) } else { Ok(0) });
     let release = u32::try_from(release?).unwrap_or(u32::MAX);
@@ -284,8 +289,8 @@ impl Peer for PeerService {
         if self.consensus.progress().standby.has_diverged() {
             return Err(Status::unavailable(STANDBY_IS_BEHIND));
         }
-        // The asking member may have been added a moment ago, and this member may not have applied that yet. Without
-        // a leader, the local list is the best there is.
+        // Catch up first, because the caller may have just been added, and this member may not have applied that yet.
+        // Without a leader, the local member list is the best available.
         if self.consensus.status().leader != MemberId(0) {
             let barrier = tokio::time::timeout(CATCH_UP_TIMEOUT, self.consensus.read_barrier()).await;
             if self.consensus.progress().is_standby() && !matches!(barrier, Ok(Ok(_))) {

@@ -1,6 +1,6 @@
-//! Fetches a snapshot from any member, for a member that has lost its own store. Until it has the snapshot, that
-//! member takes no part in the cluster. The asked member sends the state that it has applied. All of that is
-//! committed, no matter who leads.
+//! Fetches a snapshot from any member, for a member that has lost its store. The fetching member takes no part in the
+//! cluster until it has the snapshot. The source sends the state that it has applied, which is all committed, so it
+//! need not be the leader.
 
 use prost::Message as _;
 use tokio::sync::mpsc;
@@ -17,32 +17,32 @@ use crate::storage::datadir::Incarnation;
 use crate::wire::peer as pb;
 use crate::wire::peer::peer_client::PeerClient;
 
-/// The most pieces between reading and sending, and between receiving and writing.
+/// Maximum number of snapshot chunks buffered between reading and sending, and between receiving and writing.
 const MAX_QUEUED_CHUNKS: usize = 4;
 
-/// A piece for the asking member, or the error that ends the transfer.
+/// A snapshot chunk for the requesting member, or the error that aborts the transfer.
 type ChunkResult = Result<pb::SnapshotPiece, Status>;
 
-/// The snapshot that a member needs after it has lost its store.
+/// A request for the snapshot that a member needs after it has lost its store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotFetch {
     pub cluster: ClusterId,
-    /// The member that asks.
+    /// The requesting member.
     pub member: MemberId,
     pub incarnation: Incarnation,
-    /// The snapshot must include this entry.
+    /// The snapshot must include the raft entry with this index.
     pub at_least: LogIndex,
-    /// The snapshot must include everything that was committed before the request.
+    /// If true, the snapshot must include everything that was committed before the request.
     pub confirmed: bool,
 }
 
 /// Why a snapshot could not be fetched.
 #[derive(Debug, thiserror::Error)]
 pub enum FetchError {
-    /// The asked member reports that this one was removed.
+    /// The source reports that the requesting member was removed.
     #[error("the member has been permanently removed from the cluster")]
     Removed,
-    /// The snapshot cannot be stored here, or is damaged.
+    /// The snapshot cannot be stored locally, or is corrupt.
     #[error(transparent)]
     Store(#[from] crate::state::snapshot::Error),
     #[error("{0}")]
@@ -50,7 +50,7 @@ pub enum FetchError {
 }
 
 impl SnapshotFetch {
-    /// Fetches the snapshot of member `from` at `url`. It is complete and durable when this returns, but not
+    /// Fetches a snapshot from member `from` at `url`. When this returns, the snapshot is complete and durable, but not
     /// installed.
     ///
     /// # Errors
@@ -76,7 +76,7 @@ impl SnapshotFetch {
         Ok(received)
     }
 
-    /// Succeeds if the member begins to send this snapshot, and then hangs up.
+    /// Checks that member `from` would provide this snapshot, by starting the transfer and cancelling it immediately.
     pub(crate) async fn try_source(&self, from: MemberId, url: &str, tls: &Tls) -> Result<(), FetchError> {
         self.open_stream(from, url, tls).await.map(drop)
     }
@@ -129,15 +129,15 @@ async fn receive_chunks(
             return Ok(());
         };
         if queue.send(chunk.data).await.is_err() {
-            // The writing thread returns the error.
+            // The writing thread has failed, and its result holds the error.
             return Ok(());
         }
     }
 }
 
 impl PeerService {
-    /// Sends a snapshot to a member that has lost its store, one at a time. Only known members may ask. A member that
-    /// is not known here yet asks again.
+    /// Streams a snapshot to a member that has lost its store. Serves one snapshot at a time, and only to known
+    /// members. A member that this one does not know yet retries.
     pub(super) async fn provide_snapshot(
         &self,
         to: MemberId,
@@ -181,15 +181,16 @@ impl PeerService {
     }
 }
 
-/// Passes on the pieces. Ends, and ends the reading, when the asking member takes nothing for too long. That member
-/// then notices that its snapshot is incomplete.
+/// Forwards snapshot chunks to the requesting member. If that member accepts none for too long, gives up, which also
+/// stops the reading thread. The member then detects that its snapshot is incomplete.
 async fn forward_until_stalled(chunks: mpsc::Receiver<ChunkResult>, outgoing: mpsc::Sender<ChunkResult>) {
     if let Err(error) = forward_chunks(chunks, outgoing).await {
         tracing::warn!(%error, "aborted a snapshot: the receiver is not reading it");
     }
 }
 
-/// Runs on a thread that may block. Ends when the receiver is gone.
+/// Reads the snapshot into `chunks`, until it is complete or the receiver is dropped. Must run on a thread that may
+/// block.
 fn read_chunks(source: SnapshotSource, chunks: &mpsc::Sender<ChunkResult>, count_bytes: impl Fn(usize)) {
     for chunk in source.pieces() {
         let chunk = chunk.map(|data| pb::SnapshotPiece { message: None, data });

@@ -1,5 +1,5 @@
-//! Snapshots on their way between members. Each has a connection of its own, and threads that may block read and
-//! write it.
+//! Transfers raft snapshots from the leader to a lagging member, as a stream of chunks. Each transfer has its own
+//! connection, and reads and writes the snapshot on threads that may block.
 
 use std::time::Duration;
 
@@ -21,20 +21,21 @@ use crate::state::snapshot::{self, IncomingSnapshot, SnapshotSource};
 use crate::wire::peer as pb;
 use crate::wire::peer::peer_client::PeerClient;
 
-/// The most pieces between reading and sending, and between receiving and writing.
+/// Maximum number of snapshot chunks buffered between reading and sending, and between receiving and writing.
 pub(super) const MAX_QUEUED_CHUNKS: usize = 4;
-/// A member that neither takes nor sends a snapshot piece for this long is gone. The whole transfer has no time limit,
-/// but compactions wait for it only as long as the [`SnapshotSource`] says.
+/// A transfer is aborted if the peer neither accepts nor sends a chunk for this long. The transfer as a whole has no
+/// time limit, but it delays compactions only for as long as the [`SnapshotSource`] allows.
 pub(super) const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a finished snapshot waits for raft to send it. While it exists, it holds up compactions. Raft sends no
-/// snapshot to an unreachable member.
+/// How long an offered snapshot is kept for raft to send. Raft sends no snapshot to an unreachable member, and a kept
+/// snapshot delays compactions.
 pub(super) const OFFER_TIMEOUT: Duration = Duration::from_secs(60);
-/// The time from the last piece to the answer. Meanwhile the receiver gets the pieces under way, makes the snapshot
-/// durable, and recovers from it.
+/// How long the sender waits for the response after the last chunk. During this time, the receiver reads the chunks in
+/// flight, makes the snapshot durable, and loads it.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl Peers {
-    /// Keeps a finished snapshot for a member. It is sent if raft asks for it within `OFFER_TIMEOUT`.
+    /// Offers raft a snapshot for member `to`. The snapshot is sent if raft requests it within `OFFER_TIMEOUT`, and
+    /// dropped otherwise.
     pub fn offer_snapshot(&self, consensus: &Handle, to: MemberId, source: SnapshotSource) {
         let (position, members) = (source.position(), source.members().clone());
         self.0.offered_snapshots.lock().insert(to, source);
@@ -49,14 +50,15 @@ impl Peers {
         });
     }
 
-    /// Takes the snapshot of this position, if it is still there for this member.
+    /// Removes and returns the snapshot offered for member `to`, if it is still there and is at `position`.
     fn take_offered(&self, to: MemberId, position: LogPosition) -> Option<SnapshotSource> {
         let mut offered = self.0.offered_snapshots.lock();
         let is_same = offered.get(&to).is_some_and(|source| source.position() == position);
         if is_same { offered.remove(&to) } else { None }
     }
 
-    /// Sends the finished snapshot to a member, with raft's message for it. Then tells consensus the result.
+    /// Sends the offered snapshot that raft's `MsgSnapshot` refers to, in a background task, and then reports the
+    /// result to consensus.
     pub(super) fn send_snapshot(&self, consensus: &Handle, message: Message) {
         let to = MemberId(message.to);
         let metadata = message.get_snapshot().get_metadata();
@@ -70,15 +72,15 @@ impl Peers {
             let label = format!("{:x}", to.0);
             let metrics = peers.0.metrics.clone();
             tracing::info!(to = label, index = position.index.0, "sending a snapshot to a member");
-            // Holds the gauge itself. Its series may be dropped with the member, and a new lookup would bring it
-            // back.
+            // Keep the gauge instead of looking it up again. Its series may be dropped when the member is removed, and
+            // a new lookup would recreate it.
             let sending = metrics.snapshots_sending.with_label_values(&[&label]);
             sending.inc();
             let timer = metrics.snapshot_send_seconds.with_label_values(&[&label]).start_timer();
             let sent = tokio::select! {
                 sent = peers.stream_snapshot(to, message, source) => sent,
-                // A member receives one snapshot at a time. This one is useless by now, and would block that of the
-                // new leader.
+                // Abort when leadership is lost. The snapshot is then useless, and would block the new leader's,
+                // because a member receives only one at a time.
                 _ = lost_leadership.changed() => Err(Status::cancelled("this member is no longer the leader")),
             };
             timer.observe_duration();
@@ -94,12 +96,13 @@ impl Peers {
         });
     }
 
-    /// Connects to the first of the member's URLs that answers.
+    /// Opens a gRPC channel to the first of the member's peer URLs that accepts a connection.
     async fn connect(&self, to: MemberId) -> Result<Channel, Status> {
         let mut why = "the member is not known".to_owned();
         for url in self.urls(to) {
             let Some((endpoint, dialer)) = endpoint(&url, &self.0.tls) else { continue };
-            // A ping waits behind the pieces that are under way. On a slow link, the usual timeout would end the transfer.
+            // An HTTP/2 ping waits behind the chunks in flight. On a slow network, the usual keepalive timeout would
+            // abort the transfer.
             match endpoint.keep_alive_timeout(CHUNK_TIMEOUT).connect_with_connector(dialer).await {
                 Ok(channel) => return Ok(channel),
                 Err(error) => why = format!("{url}: {}", root_cause(&error)),
@@ -126,17 +129,19 @@ impl Peers {
     }
 }
 
-/// Runs `read` on a thread that may block, and delivers its pieces.
+/// Runs `read` on a thread that may block, and forwards the chunks that it produces to `outgoing`, until the peer's
+/// `response` arrives.
 ///
 /// # Errors
-/// The error of `read` comes first, because the member can only report that pieces are missing. Then those of `deliver`.
+/// An error from `read` takes precedence, because the peer can only report that chunks are missing. Otherwise, the
+/// errors of `deliver`.
 pub(super) async fn read_and_deliver<T: Send + 'static>(
     read: impl FnOnce(&mpsc::Sender<T>) -> Result<(), snapshot::Error> + Send + 'static,
     outgoing: mpsc::Sender<T>,
     response: impl Future<Output = Result<(), Status>>,
 ) -> Result<(), Status> {
     let ((queue, chunks), (report, mut failure)) = (mpsc::channel(MAX_QUEUED_CHUNKS), oneshot::channel());
-    // The error is reported before `queue` is dropped, and thus before the member sees the end of the pieces.
+    // The error is reported before `queue` is dropped, and thus before the peer sees the end of the stream.
     tokio::task::spawn_blocking(move || {
         if let Err(error) = read(&queue)
             && !queue.is_closed()
@@ -148,10 +153,10 @@ pub(super) async fn read_and_deliver<T: Send + 'static>(
     failure.try_recv().map_or(delivered, |error| Err(Status::internal(error.to_string())))
 }
 
-/// Passes on the pieces of a snapshot until the member answers.
+/// Forwards snapshot chunks to `outgoing`, and waits for the peer's `response`.
 ///
 /// # Errors
-/// The member's refusal. `DeadlineExceeded` if it takes no piece, or gives no answer, for too long.
+/// The peer's error, or `DeadlineExceeded` if it takes too long to accept a chunk or to respond.
 async fn deliver<T>(
     chunks: mpsc::Receiver<T>,
     outgoing: mpsc::Sender<T>,
@@ -160,7 +165,7 @@ async fn deliver<T>(
     let timed_out = async {
         match forward_chunks(chunks, outgoing).await {
             Err(SendTimeoutError::Timeout(_)) => Status::deadline_exceeded("the member has stopped reading"),
-            // If the member wants no more pieces, its answer says why.
+            // If the peer closed the stream early, its response gives the reason, so wait for that as well.
             Ok(()) | Err(SendTimeoutError::Closed(_)) => {
                 tokio::time::sleep(RESPONSE_TIMEOUT).await;
                 Status::deadline_exceeded("the member took too long to respond")
@@ -173,10 +178,10 @@ async fn deliver<T>(
     }
 }
 
-/// Passes on pieces as they are taken, until there are no more.
+/// Moves each chunk from `chunks` to `outgoing` as soon as there is capacity, until `chunks` is closed.
 ///
 /// # Errors
-/// When a piece is not taken for too long, or the receiver is gone.
+/// If a chunk is not accepted within `CHUNK_TIMEOUT`, or the receiver is dropped.
 pub(super) async fn forward_chunks<T>(
     mut chunks: mpsc::Receiver<T>,
     outgoing: mpsc::Sender<T>,
@@ -187,7 +192,8 @@ pub(super) async fn forward_chunks<T>(
     Ok(())
 }
 
-/// Runs on a thread that may block. Ends when the receiver is gone.
+/// Reads the snapshot into `chunks`, with the raft message attached to the first chunk. Stops early if the receiver is
+/// dropped. Must run on a thread that may block.
 fn read_chunks(
     message: Message,
     source: SnapshotSource,
@@ -204,7 +210,7 @@ fn read_chunks(
 }
 
 impl PeerService {
-    /// Receives a snapshot. Answers when it is complete, durable, and handed to consensus.
+    /// Receives a snapshot. Responds once it is complete, durable, and passed to consensus.
     pub(super) async fn receive_snapshot(
         &self,
         from: MemberId,
@@ -215,19 +221,20 @@ impl PeerService {
             .map(|()| pb::SnapshotReply {})
     }
 
-    /// Runs the import of a snapshot, and hands the result to consensus.
+    /// Awaits the import of a snapshot from `from`, updates the metrics, and passes the result to consensus.
     pub(super) async fn accept_snapshot(
         &self,
         from: MemberId,
         import: impl Future<Output = Result<LeaderSnapshot, Status>>,
     ) -> Result<(), Status> {
-        // The leader has a link, even if it is not a known member yet.
+        // A real leader passes this check even if it is not a known member yet, because it already has a link as an
+        // unknown peer.
         if !self.is_known_peer(from) {
             return Err(Status::permission_denied("the sender of the snapshot is not a known member"));
         }
         let label = format!("{:x}", from.0);
         let metrics = &self.peers.0.metrics;
-        // This call is dropped if the leader hangs up.
+        // Use a guard for the gauge, because this future is dropped if the leader disconnects.
         let receiving = GaugeGuard::start(metrics.snapshots_receiving.with_label_values(&[&label]));
         let timer = metrics.snapshot_receive_seconds.with_label_values(&[&label]).start_timer();
         let imported = import.await;
@@ -268,13 +275,13 @@ impl PeerService {
         let mut next = Some(first.data);
         while let Some(data) = next.take() {
             if queue.send(data).await.is_err() {
-                // The writing thread returns the error.
+                // The writing thread has failed, and its result holds the error.
                 break;
             }
             next = next_chunk(chunks).await?.map(|chunk| chunk.data);
         }
-        // The writing thread sees the end of the pieces only after the end of the stream. A broken stream gives no
-        // whole snapshot.
+        // Closing the queue makes the writing thread finish the snapshot. If the stream breaks earlier, the thread
+        // finds the snapshot incomplete.
         drop(queue);
         let received = writing.await.map_err(|error| Status::internal(error.to_string()))?;
         let received = received.map_err(|error| Status::unavailable(error.receive_failure_message()))?;
@@ -290,7 +297,7 @@ async fn next_chunk(chunks: &mut Streaming<pb::SnapshotPiece>) -> Result<Option<
     chunk.map_err(|_elapsed| Status::deadline_exceeded("timed out waiting for the next chunk"))?
 }
 
-/// Runs on a thread that may block. Returns when no more pieces come.
+/// Writes chunks to `incoming` until the channel is closed. Must run on a thread that may block.
 pub(super) fn write_chunks(
     incoming: &mut IncomingSnapshot,
     mut chunks: mpsc::Receiver<Bytes>,
@@ -310,7 +317,7 @@ mod tests {
 
     type ChunkReceiver = mpsc::Receiver<pb::SnapshotPiece>;
 
-    /// Delivers `count` pieces to a simulated member. Returns the result and the time that it took.
+    /// Delivers `count` chunks to a simulated member. Returns the result and the elapsed time.
     async fn delivered(
         count: usize,
         member: impl AsyncFnOnce(ChunkReceiver) -> Result<(), Status>,
@@ -367,7 +374,7 @@ mod tests {
         assert_eq!(silent.await, (Err(Code::DeadlineExceeded), RESPONSE_TIMEOUT));
     }
 
-    /// Prevents this bug: every error of the sender was reported as a damaged snapshot.
+    /// Prevents this bug: every error on the sending side was reported as a corrupt snapshot.
     #[tokio::test]
     async fn a_read_error_takes_precedence_over_the_receivers_error() {
         let (outgoing, mut receiver) = mpsc::channel::<()>(1);

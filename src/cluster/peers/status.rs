@@ -1,6 +1,7 @@
-//! Members tell each other their status, for the console's table of members.
+//! Lets members query each other's status, for the console's member table and for `background/stalled_loop`.
 //!
-//! This is a route and not a call of the service `Peer`, whose trait is public. It uses the same connection and headers.
+//! This is a plain HTTP route, and not a method of the `Peer` gRPC service, because that service's trait is public API.
+//! It uses the same connection and metadata as gRPC calls.
 
 use std::future::poll_fn;
 use std::time::Duration;
@@ -18,13 +19,13 @@ use super::{PeerService, Peers};
 use crate::base::ids::MemberId;
 use crate::wire::console::MemberStatus;
 
-/// The response to a GET is an encoded `MemberStatus`.
+/// Peer route for a member's status. The response to a GET is an encoded `MemberStatus`.
 pub(crate) const STATUS_PATH: &str = "/decklog/status";
 const MAX_STATUS_BYTES: usize = 64 << 10;
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Peers {
-    /// Asks another member. The error says why it has told nothing.
+    /// Fetches another member's status. The error text explains why the status is unavailable.
     pub(crate) async fn status_of(&self, member: MemberId) -> Result<MemberStatus, String> {
         if self.runs_etcd(member) {
             return Err("it runs etcd, which reports its status only to clients".to_owned());
@@ -53,7 +54,7 @@ impl Peers {
 }
 
 impl PeerService {
-    /// Only other members get the status.
+    /// Checks that a status request comes from another member of the cluster.
     pub(crate) async fn check_status_request(&self, headers: HeaderMap) -> Result<(), Status> {
         self.check_member(&MetadataMap::from_headers(headers)).await
     }

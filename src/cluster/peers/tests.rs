@@ -1,4 +1,5 @@
-//! A member with peers, but without its threads: its links, the peers that it accepts, and its metrics.
+//! Tests the peer layer of a member whose consensus and apply threads are not running: its links, which peers it
+//! accepts, and its metrics.
 
 mod links;
 mod refusals;
@@ -42,7 +43,7 @@ const CLUSTER: ClusterId = ClusterId(9);
 /// Nothing listens at this address.
 const NOWHERE: &str = "http://127.0.0.1:9";
 
-/// Member 1 of the members 1 and 2.
+/// The peer layer of member 1, in a cluster of members 1 and 2.
 struct Rig {
     service: PeerService,
     outbound: Outbound,
@@ -55,7 +56,7 @@ impl Rig {
         Self::with_removed(&[])
     }
 
-    /// The log of this member has removed `ids`, but its store does not know that yet.
+    /// Creates a rig whose raft log has removed the members `ids`, although its store does not reflect that yet.
     fn with_removed(ids: &[MemberId]) -> Self {
         let dir = tempfile::tempdir().expect("a folder");
         let (metrics, members) = (Metrics::new(false), membership(&[LOCAL, OTHER]));
@@ -99,7 +100,7 @@ impl Rig {
         self.service.peers.0.links.lock().get(&member).map(Link::is_unknown)
     }
 
-    /// Sends these pieces as a snapshot from `from`. Returns the refusal.
+    /// Sends `chunks` to the rig as a snapshot from `from`, and returns the resulting error.
     async fn send_snapshot(&self, from: MemberId, chunks: Vec<pb::SnapshotPiece>) -> Status {
         self.stream_snapshot(from, tokio_stream::iter(chunks)).await
     }
@@ -115,7 +116,7 @@ impl Rig {
         client.snapshot(request).await.expect_err("an incomplete snapshot is refused")
     }
 
-    /// Whether a metric has this id as a label.
+    /// Returns whether any metric has this member ID as a label.
     fn has_metrics(&self, member: MemberId) -> bool {
         self.service.peers.0.metrics.text(|_| ()).contains(&format!("\"{:x}\"", member.0))
     }
@@ -150,7 +151,7 @@ async fn unknown_ids_get_no_metrics() {
     let batch =
         |from| pb::MessageBatch { messages: vec![heartbeat(from), heartbeat(MemberId(77))], sent_at: 0 };
     rig.service.peers.deliver(&rig.service.consensus, UNKNOWN, batch(UNKNOWN));
-    // Raft answers the heartbeat.
+    // Simulate raft's response to the heartbeat.
     rig.outbound.send(Message { to: UNKNOWN.0, ..Message::default() });
     rig.outbound.send_buffered();
     assert!(!rig.has_metrics(UNKNOWN));
@@ -169,7 +170,7 @@ async fn unknown_ids_get_no_metrics() {
 async fn only_members_get_a_snapshot() {
     let rig = Rig::new();
     let wanted = pb::StateRequest { at_least: 1, confirmed: false };
-    // The request of a member goes to the apply stage, which does not run here.
+    // A member's request is passed to the apply stage. That does not run in this test, so the request hangs.
     let request = rig.service.provide_snapshot(OTHER, wanted);
     let waits = tokio::time::timeout(Duration::from_secs(1), request).await;
     assert!(waits.is_err(), "it waits");
@@ -188,13 +189,13 @@ async fn a_snapshot_from_an_unknown_sender_is_refused() {
         (Code::PermissionDenied, "the sender of the snapshot is not a known member")
     );
     assert!(!rig.has_metrics(UNKNOWN));
-    // A leader that is not a known member yet has opened a stream before.
+    // A leader that is not a known member yet has already opened a stream, so it passes the sender check.
     let _guard = rig.link_back(UNKNOWN).expect("there is room");
     let refused = rig.send_snapshot(UNKNOWN, Vec::new()).await;
     assert_eq!((refused.code(), refused.message()), (Code::InvalidArgument, "it has no chunks"));
 }
 
-/// The first piece of a snapshot.
+/// Returns a valid first snapshot chunk, which carries the raft message.
 fn first_chunk(from: MemberId) -> pb::SnapshotPiece {
     let message = pb::RaftMessage { from: from.0, to: LOCAL.0, term: 2, ..Default::default() };
     pb::SnapshotPiece { message: Some(message), ..Default::default() }
@@ -238,8 +239,8 @@ async fn a_snapshot_without_a_first_chunk_times_out() {
     assert_eq!(start.elapsed().as_secs(), CHUNK_TIMEOUT.as_secs());
 }
 
-/// Simulated clusters, seed 15912: a removed leader stopped when a learner reported the removal. The only remaining
-/// voter did not know of it yet, and needed that leader's vote forever.
+/// Prevents this bug (cluster simulation, seed 15912): a removed leader stopped when a learner reported the removal.
+/// The only remaining voter did not know of the removal yet, and waited for that leader's vote forever.
 #[tokio::test]
 async fn a_learner_reports_no_removal() {
     for is_learner in [false, true] {
@@ -264,7 +265,7 @@ async fn members_removed_by_the_log_get_no_contact() {
     assert!(!rig.service.peers.has_link(OTHER));
 }
 
-/// The snapshot of an empty member.
+/// Returns the snapshot of a member without data.
 fn empty_snapshot() -> SnapshotSource {
     let store: Arc<dyn Store> = Arc::new(MemoryStore::new());
     let keyspace = Keyspace::recover(store).expect("recovered").keyspace;
@@ -273,7 +274,7 @@ fn empty_snapshot() -> SnapshotSource {
     applier.capture(std::time::Instant::now())
 }
 
-/// Prevents this bug: the snapshot stayed for as long as this member led, and held up compactions.
+/// Prevents this bug: an unsent snapshot was kept for as long as this member was the leader, and delayed compactions.
 #[tokio::test(start_paused = true)]
 async fn a_snapshot_that_raft_does_not_send_is_dropped() {
     let rig = Rig::new();
@@ -286,11 +287,12 @@ async fn a_snapshot_that_raft_does_not_send_is_dropped() {
     assert!(!has_one());
 }
 
-/// Prevents this bug: the snapshot was sent to its end. The receiver then discarded it, while the new leader had to wait.
+/// Prevents this bug: a deposed leader kept sending its snapshot to the end. The receiver then discarded it, while the
+/// new leader had to wait.
 #[tokio::test]
 async fn losing_leadership_aborts_a_snapshot_transfer() {
     let mut rig = Rig::new();
-    // Accepts connections, and sends nothing.
+    // This listener accepts connections, but never responds.
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let url = format!("http://{}", silent.local_addr().expect("a bound socket has an address"));
     let other = Member { id: OTHER.0, peer_ur_ls: vec![url], ..Member::default() };
@@ -314,7 +316,7 @@ async fn losing_leadership_aborts_a_snapshot_transfer() {
     assert_eq!(sending.with_label_values(&["2"]).get(), 0);
 }
 
-/// A connection that the rig's member serves, and the task that serves it.
+/// Opens a connection to the rig's member. Returns the peer's end of it, and the task that serves it.
 async fn served_connection(rig: &Rig) -> (SharedStream, tokio::task::JoinHandle<std::io::Result<()>>) {
     let (remote, local) = shared().await;
     let service = rig.service.clone();
@@ -332,7 +334,8 @@ fn hello(cluster: ClusterId, from: MemberId, to: MemberId) -> pb::Hello {
     }
 }
 
-/// Such a member would apply what it knows and skip the rest.
+/// A member with a release that is too old would apply the entries that it understands and skip the others, so its
+/// state would diverge.
 #[tokio::test]
 async fn a_member_with_a_too_old_release_is_refused() {
     let rig = Rig::new();
@@ -375,11 +378,12 @@ async fn members_are_accepted_and_others_get_a_reason() {
     assert!(rig.has_metrics(OTHER));
 }
 
-/// A long flush blocks the thread that reads members' messages. The members must not give up on this one for that.
+/// A long fsync blocks the consensus thread, which reads the peers' messages. The peers must not consider this member
+/// unreachable because of that.
 #[tokio::test(start_paused = true)]
 async fn a_stalled_member_sends_keepalives() {
     let mut rig = Rig::new();
-    // No thread runs this runtime.
+    // No thread drives this runtime, which simulates a blocked consensus thread.
     let stalled = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     let stalled = Box::leak(Box::new(stalled));
     rig.service.consensus_runtime = stalled.handle().clone();

@@ -1,5 +1,5 @@
-//! Links to unknown peers, which have connected to this member but are not in its member list. Such a link lasts as
-//! long as the peer's own streams. Every process that knows the cluster's id can connect. So nothing of an unknown
+//! Links to *unknown peers*, which have connected to this member but are not in its member list. Such a link lasts as
+//! long as the peer's inbound streams. Any process that knows the cluster ID can connect, so no state about an unknown
 //! peer outlives its streams, and its refusals are ignored.
 
 use std::sync::atomic::Ordering;
@@ -9,10 +9,11 @@ use super::link::Link;
 use crate::base::ids::MemberId;
 use crate::pipeline::consensus::Handle;
 
-/// The most links to unknown peers.
+/// Maximum number of links to unknown peers.
 const MAX_UNKNOWN_PEERS: usize = 16;
 
-/// A stream of an unknown peer. Dropping the last one removes the link, unless it belongs to a member by then.
+/// Keeps the link to an unknown peer open for one inbound stream. Dropping the last guard removes the link, unless the
+/// peer has become a member by then.
 pub(super) struct LinkGuard {
     peers: Peers,
     consensus: Handle,
@@ -21,9 +22,9 @@ pub(super) struct LinkGuard {
 }
 
 impl Peers {
-    /// Makes sure that a peer that has connected can be answered. It may be a new member whose addition this member
-    /// has not applied yet. It may even be the leader by now. `None` if the peer is a known member, or if no link is
-    /// possible.
+    /// Opens a link back to a peer that has connected, so that raft can respond to it. The peer may be a new member
+    /// whose addition this member has not applied yet, and may even be the leader by now. Returns `None` if the peer is
+    /// a known member, or if no link is possible.
     pub(super) fn link_back(&self, consensus: &Handle, from: MemberId, urls: &[String]) -> Option<LinkGuard> {
         if from == MemberId(0) || from == self.0.member {
             return None;
@@ -55,7 +56,7 @@ impl Drop for LinkGuard {
         drop(links.remove(&self.peer));
         drop(links);
         self.consensus.unreachable(self.peer);
-        // A peer can choose any id, so its metrics are dropped with the link.
+        // An unknown peer can choose any ID, so its metrics are dropped with the link to keep their number bounded.
         self.peers.forget(self.peer);
     }
 }

@@ -1,26 +1,26 @@
-//! Logs which alarms are raised and which are over, with the size of the store and the quota. Each member logs the
-//! alarms of all members.
+//! Logs when alarms are raised or cleared. A raised alarm is logged with the store's size and the quota. Each member
+//! logs the alarms of all members.
 
 use crate::state::alarm::Alarms;
 use crate::state::mvcc::Reader;
 use crate::wire::etcdserverpb::{AlarmMember, AlarmType};
 
-/// The active alarms, and those already logged.
+/// Compares the active alarms with those already logged, and logs the differences.
 pub struct AlarmLog {
     alarms: Alarms,
     reader: Reader,
-    /// `None` for no quota.
+    /// The storage quota, or `None` if there is none.
     quota_bytes: Option<u64>,
     logged: Vec<AlarmMember>,
 }
 
 impl AlarmLog {
-    /// No alarm is logged yet.
+    /// Creates a logger whose first `log_changes` call reports all active alarms.
     pub fn new(alarms: Alarms, reader: Reader, quota_bytes: Option<u64>) -> Self {
         Self { alarms, reader, quota_bytes, logged: Vec::new() }
     }
 
-    /// Logs what has changed since the last call.
+    /// Logs the alarms that were raised or cleared since the last call.
     pub fn log_changes(&mut self) {
         let active = self.alarms.list(AlarmType::None);
         let before = std::mem::replace(&mut self.logged, active.clone());

@@ -1,5 +1,5 @@
-//! Everything that records the work of the apply stage without changing it: the metrics of commands, the log of
-//! alarms, the backup and the audit log.
+//! Records what the apply stage does, without affecting the result. The observer feeds the per-command metrics, the
+//! alarm log messages, the continuous backup and the audit log.
 
 use std::time::Instant;
 
@@ -17,17 +17,18 @@ pub struct StageObserver {
     pub(super) audit: Option<Box<AppliedChanges>>,
     alarm_log: AlarmLog,
     apply_seconds: HistogramVec,
-    /// The end of the previous command, or the beginning of the turn.
+    /// When the current command started: at the end of the previous command, or at the start of the apply batch.
     command_started: Instant,
-    /// The name and the success of the turn's previous command. Most commands are like it, so its histogram is reused.
+    /// The name and success of the batch's previous command, with their histogram. Consecutive commands usually match,
+    /// which saves a label lookup.
     previous: Option<((&'static str, bool), Histogram)>,
     has_alarm_command: bool,
-    /// The time of the turn, for the backup.
+    /// The timestamp of the current apply batch, for the continuous backup.
     stamp: Option<BatchStamp>,
 }
 
 impl StageObserver {
-    /// Without a backup and an audit log.
+    /// Creates an observer that has no backup writer or audit log attached yet.
     pub fn new(alarm_log: AlarmLog, apply_seconds: HistogramVec) -> Self {
         Self {
             backup: None,
@@ -41,7 +42,7 @@ impl StageObserver {
         }
     }
 
-    /// Logs the alarms of the recovered state.
+    /// Logs the alarms that are already active in the state recovered at startup.
     pub(super) fn start(&mut self) {
         self.alarm_log.log_changes();
     }
@@ -56,7 +57,8 @@ impl StageObserver {
         }
     }
 
-    /// The entries of the turn are published by now.
+    /// Passes the batch's effects to the backup and the audit log, and logs alarm changes. The batch must already be
+    /// published.
     pub(super) fn finish_batch(&mut self, applier: &mut Applier) {
         if self.backup.is_some() || self.audit.is_some() {
             let effects = applier.take_effects();
@@ -72,7 +74,7 @@ impl StageObserver {
         }
     }
 
-    /// A snapshot has replaced the state that had the revision `before`.
+    /// Records that a snapshot has replaced the state. `before` is the revision of the replaced state.
     pub(super) fn installed(&mut self, before: Revision, applier: &Applier) {
         if let Some(audit) = &self.audit {
             audit.log.record_snapshot_gap(before, applier.revision());
@@ -83,7 +85,7 @@ impl StageObserver {
         self.alarm_log.log_changes();
     }
 
-    /// Saves the rest of the backup.
+    /// Saves the changes that the backup writer still buffers. Called at shutdown.
     pub(super) fn finish(&self) {
         self.backup.iter().for_each(BackupWriter::finish);
     }

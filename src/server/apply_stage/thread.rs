@@ -1,5 +1,6 @@
-//! The apply thread: waits for committed entries and gathers them into turns. While it sleeps, the consensus thread may
-//! run a turn instead, which saves waking it. A lock gives the stage one owner at a time.
+//! The apply thread. It waits for *deliveries* of committed entries from consensus, and merges them into apply batches.
+//! While it sleeps, the consensus thread may apply a batch itself, which saves a wake-up. A lock ensures that only one
+//! thread uses the stage at a time.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,12 +13,12 @@ use crate::base::inbox::{Receiver, WaitResult};
 use crate::pipeline::consensus::{Committed, CommittedEntry, DirectApply};
 use crate::server::turn::Error;
 
-/// A turn takes further batches while it has fewer entries than this.
+/// An apply batch takes in further queued entries only while it has fewer than this number.
 const MAX_ENTRIES_PER_BATCH: usize = 512;
-/// It takes none that would bring it above this size. The mailbox accepts a turn of any size, so the backlog of a member
-/// that catches up would otherwise be in memory once more for each later stage.
+/// An apply batch takes in no further entries that would bring it above this size. The store's queue accepts a batch of
+/// any size, so each later stage would otherwise hold another copy of the backlog of a member that is catching up.
 const MAX_BYTES_PER_BATCH: usize = 2 << 20;
-/// Pause between turns without entries, while the index is pruned for a compaction.
+/// The pause between the empty batches that keep pruning the index after a compaction.
 const PRUNE_PAUSE: Duration = Duration::from_millis(1);
 
 pub struct ApplyThread {
@@ -27,9 +28,10 @@ pub struct ApplyThread {
 
 struct SharedStage {
     stage: ApplyStage,
-    /// The thread has nothing to do until its queue gets work.
+    /// Whether the apply thread has nothing to do until more entries are queued. Only then may the consensus thread
+    /// apply a batch.
     is_idle: bool,
-    /// The error of a turn on the consensus thread.
+    /// The error of a batch that the consensus thread applied. The apply thread exits with it.
     failure: Option<Error>,
 }
 
@@ -38,7 +40,8 @@ impl ApplyThread {
         Self { committed, shared: Arc::new(Mutex::new(SharedStage { stage, is_idle: false, failure: None })) }
     }
 
-    /// The function by which the consensus thread runs a turn. It does not keep the stage alive.
+    /// Returns the callback with which the consensus thread applies a batch itself. It holds only a weak reference to
+    /// the stage.
     pub fn direct_apply(&self) -> DirectApply {
         let shared = Arc::downgrade(&self.shared);
         Box::new(move |entries| match shared.upgrade().as_deref().and_then(Mutex::try_lock) {
@@ -47,7 +50,7 @@ impl ApplyThread {
         })
     }
 
-    /// Runs until consensus has ended and every committed entry is applied.
+    /// Runs until consensus has stopped and every committed entry is applied.
     ///
     /// # Errors
     /// See `Error`.
@@ -96,7 +99,10 @@ impl ApplyThread {
 }
 
 impl SharedStage {
-    /// See `DirectApply`. Earlier entries may still be in the thread's queue, and a full mailbox would be a wait.
+    /// Applies `entries` on the consensus thread if possible. Returns them unapplied if the apply thread is busy, if
+    /// earlier entries are still in its queue, or if the store's queue is full and would block.
+    ///
+    /// After applying them, returns `None`, or an empty list to wake the apply thread for pruning or a failure.
     fn try_apply_batch(&mut self, entries: Vec<CommittedEntry>) -> Option<Vec<CommittedEntry>> {
         let next = self.stage.applier.position().index.0 + 1;
         let is_next = entries.first().is_some_and(|entry| entry.position.index.0 == next);
@@ -109,7 +115,7 @@ impl SharedStage {
     }
 }
 
-/// Adds the entries of the following batches until the turn is full.
+/// Moves the entries of the following deliveries into `entries`, until the apply batch is full.
 fn fill_batch(mut entries: Vec<CommittedEntry>, deliveries: &mut VecDeque<Committed>) -> Vec<CommittedEntry> {
     let bytes_of = |entries: &[CommittedEntry]| entries.iter().map(|entry| entry.data.len()).sum::<usize>();
     let mut bytes = bytes_of(&entries);

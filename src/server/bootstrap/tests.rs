@@ -19,7 +19,7 @@ use crate::net::testing::no_tls;
 use crate::wire::peer as wire;
 use crate::wire::peer::peer_server::{Peer, PeerServer};
 
-/// No server listens here.
+/// The peer URL of the rejoining member. No server listens on it.
 const LOCAL_URL: &str = "http://127.0.0.1:1";
 const LOCAL_ID: u64 = 1;
 const LEADER: u64 = 2;
@@ -31,7 +31,7 @@ struct Cluster {
     changes: Vec<Change>,
 }
 
-/// A fake member. The leader makes every change, but its answers are lost.
+/// A fake member. The fake leader applies every membership change, but returns an error as if its response were lost.
 #[derive(Clone)]
 struct FakePeer {
     id: u64,
@@ -109,7 +109,7 @@ impl Peer for FakePeer {
     }
 }
 
-/// Serves as member `id` until the test ends. Returns its URL.
+/// Runs a fake member with this ID until the test ends, and returns its peer URL.
 async fn serve(id: u64, cluster: &Arc<Mutex<Cluster>>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
     let url = format!("http://{}", listener.local_addr().expect("a bound socket has an address"));
@@ -147,7 +147,8 @@ fn config(data_dir: &std::path::Path, initial: &str) -> Config {
     }
 }
 
-/// The leader is not in `--initial-cluster`, and its answers are lost. Each change is still made exactly once.
+/// The leader is not in `--initial-cluster`, and its responses are lost. Each membership change must still be applied
+/// exactly once.
 #[tokio::test]
 async fn a_member_rejoins_despite_lost_responses() {
     let cluster = Arc::new(Mutex::new(Cluster::default()));

@@ -1,6 +1,6 @@
-//! From Decklog to etcd. The committed entries are applied in memory, and the result becomes the database. Later
-//! entries become the log, so etcd must be able to read them. If Decklog cannot apply an entry of etcd, the database ends
-//! before it.
+//! Exports a Decklog data directory to etcd's format. The committed entries are applied in memory, and the result
+//! becomes etcd's database. Later entries become etcd's WAL, so they must be in a format that etcd can read. If Decklog
+//! cannot apply an entry that etcd wrote, the database ends before that entry.
 
 use std::time::{Duration, Instant};
 
@@ -18,15 +18,16 @@ use crate::storage::datadir::{self, Exchange, ServerKind};
 use crate::storage::wal::{HardState, Owner, WalEntry};
 use crate::wire::etcdserverpb::RangeRequest;
 
-/// etcd keeps a second segment ready.
+/// The disk space of an empty etcd WAL: its first segment, and a second one that etcd preallocates.
 const EMPTY_WAL_BYTES: u64 = 128 * MEBIBYTE;
-/// Decklog's v2 API keeps its data in this range of keys.
+/// The start and end of the key range in which Decklog's v2 API stores its data.
 const V2_KEYS: [&str; 2] = ["/v2/", "/v20"];
-/// No compaction runs during an export, so the time for reading the state is not limited.
+/// The deadline for reading the captured state. It is effectively unlimited, because no compaction runs during an
+/// export.
 const READING_TIME: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// Converts a directory of Decklog, or finishes an interrupted conversion. `version` is the cluster version to store
-/// for a lone member. Without one, etcd chooses its own.
+/// Converts a Decklog data directory to etcd's format, or finishes an interrupted export. `version` is the cluster
+/// version to store for a single-member cluster. Without a stored version, etcd chooses its own.
 ///
 /// # Errors
 /// See `Error`.
@@ -34,7 +35,8 @@ pub(crate) fn export(conversion: &Conversion<'_>, version: Option<&str>) -> Resu
     if let Some(version) = version {
         check_earlier_export(conversion.config, version)?;
     }
-    // Holds the lock of the server until the old files have their final place.
+    // Declared outside the closure, so that the data directory stays locked against servers until the old files have
+    // been moved to their final location.
     let mut opened = None;
     conversion.run(ServerKind::Decklog, |exchange| {
         (conversion.report)("opening the WAL and the store");
@@ -42,7 +44,8 @@ pub(crate) fn export(conversion: &Conversion<'_>, version: Option<&str>) -> Resu
     })
 }
 
-/// A repeated export only finishes the first one, so it cannot change the version.
+/// Rejects a `version` that is older than the one in an already exported directory. A repeated export only finishes the
+/// first one, so it cannot change the version.
 fn check_earlier_export(config: &Config, version: &str) -> Result<(), Error> {
     if ServerKind::of(&config.data_dir)? != Some(ServerKind::Etcd) {
         return Ok(());
@@ -111,7 +114,8 @@ fn convert(
     ));
     report_v2_keys(conversion, &reader)?;
     let tail_bytes: usize = tail.iter().map(|entry| entry.data.len()).sum();
-    // Each pair also has its revision and its place in a page. That can double the size of small pairs.
+    // In etcd's database, each key-value pair also needs its revision and a slot in a page, which can double the size
+    // of small pairs.
     exchange.check(2 * bytes + MEBIBYTE, tail_bytes as u64 + EMPTY_WAL_BYTES)?;
     let state = applier.capture(Instant::now() + READING_TIME);
     if conversion.is_dry_run {
@@ -128,7 +132,7 @@ fn convert(
     })
 }
 
-/// Returns `false` if it ends before an entry of etcd that Decklog cannot apply.
+/// Applies `entries` in memory. Returns `false` if it stopped early, at an etcd entry that Decklog cannot apply.
 fn apply(conversion: &Conversion<'_>, applier: &mut Applier, entries: &[WalEntry]) -> Result<bool, Error> {
     for entry in entries {
         let position = LogPosition { index: LogIndex(entry.index), term: Term(entry.term) };
@@ -167,7 +171,8 @@ fn report_v2_keys(conversion: &Conversion<'_>, reader: &Reader) -> Result<(), Er
     Ok(())
 }
 
-/// etcd counts its file, and splits the full pages of an export when it changes them.
+/// Reports the database size, and recommends a quota of twice that. etcd's quota applies to the file size, and the file
+/// grows because etcd splits the export's full pages when it modifies them.
 fn report_size(conversion: &Conversion<'_>, bytes: u64) {
     (conversion.report)(&format!(
         "the etcd database is {bytes} bytes; etcd rejects writes unless its --quota-backend-bytes is above \
@@ -176,7 +181,8 @@ fn report_size(conversion: &Conversion<'_>, bytes: u64) {
     ));
 }
 
-/// All members of a cluster must store the same version.
+/// Returns the cluster version to store for a member of a mixed cluster. Rejects a different `wanted` version, because
+/// all members must store the same one.
 fn cluster_version<'a>(members: &'a Membership, wanted: Option<&str>) -> Result<&'a str, Error> {
     let cluster = members.mixed().ok_or(Error::Native)?;
     if wanted.is_some_and(|wanted| minor_version(wanted) != minor_version(cluster)) {

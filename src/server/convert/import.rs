@@ -1,6 +1,6 @@
-//! From etcd to Decklog. The database becomes the store, and the committed entries after it are applied. Later entries
-//! are only copied, because the next election decides about them. An entry in doubt refuses the import, because only
-//! etcd knows its effect.
+//! Imports an etcd data directory into Decklog's format. etcd's database becomes the store, and the committed entries
+//! after it are applied. Uncommitted entries are only checked and copied to the WAL, because the next election decides
+//! whether they commit. The import fails at an ambiguous entry, whose effect only etcd knows.
 
 use std::sync::Arc;
 
@@ -22,25 +22,28 @@ use crate::storage::disk::RealDisk;
 use crate::storage::wal::{HardState, Wal, WalOptions};
 use crate::wire::log::member_change::Kind as Change;
 
-/// The most entries and bytes that are kept before the state, so that a lagging member needs no snapshot.
+/// Limits on the already applied entries that are copied to the new WAL, so that a lagging member can catch up without
+/// a snapshot.
 const CATCH_UP_ENTRIES: u64 = 5000;
 const CATCH_UP_BYTES: u64 = 32 * MEBIBYTE;
-/// Bytes of entries in one write to the store or the log.
+/// The bytes of entries after which a batch is written to the store or the WAL.
 const BATCH_BYTES: usize = 1 << 20;
-/// The space of an empty store with its ballast, and of an empty log with its spare segments.
+/// The disk space of an empty store, including its ballast (space reserved for a full disk).
 const EMPTY_STORE_BYTES: u64 = 72 * MEBIBYTE;
+/// The disk space of an empty WAL, including its spare segments.
 const EMPTY_WAL_BYTES: u64 = 48 * MEBIBYTE;
-/// The version of a cluster of etcd before its members have agreed on one.
+/// The version of an etcd cluster before its members have agreed on one.
 const INITIAL_CLUSTER_VERSION: &str = "3.0.0";
-/// The files do not tell the patch version of etcd, so every member with authentication gets this line.
+/// The notice about differences in authentication. etcd's files do not record its patch version, so every import with
+/// authentication enabled shows it.
 const AUTH_NOTICE: &str = "authentication is enabled, so clients must log in again. Unlike in etcd before \
      3.4.42, 3.5.28 and 3.6.9, member list, alarm list, status and all lease requests \
      require authentication, and compactions, alarm changes, leadership transfers and \
      downgrades require the root role. For Patroni before 4.1.1, see \
      docs/replacing-etcd.md";
 
-/// Converts a directory of etcd, or finishes an interrupted conversion. `version` is the release of etcd that wrote the
-/// log. It can also be named for a directory that is converted already.
+/// Converts an etcd data directory to Decklog's format, or finishes an interrupted import. `version` is the etcd
+/// release that wrote the WAL. It is recorded even if the directory has already been converted.
 ///
 /// # Errors
 /// See `Error`.
@@ -98,14 +101,14 @@ fn check_version(version: &str, etcd: &StoppedEtcd) -> Result<(), Error> {
     }
 }
 
-/// The decisions about a member.
+/// The plan for importing one member: its cluster mode, and where its new store ends and its new WAL starts.
 struct Import<'a> {
     conversion: &'a Conversion<'a>,
     /// etcd's cluster version, if other members may still run etcd.
     mixed: Option<String>,
     /// The last entry in the new store.
     state: LogPosition,
-    /// The new log continues this entry.
+    /// The new WAL starts after this entry, unless `wal_start_position` has to choose a later one.
     wal_after: LogPosition,
 }
 
@@ -154,7 +157,8 @@ impl<'a> Import<'a> {
     fn write(&self, etcd: StoppedEtcd, incarnation: Incarnation, paths: &DataDirPaths) -> Result<(), Error> {
         let StoppedEtcd { wal: log, database, database_path, applied, members, committed, .. } = etcd;
         paths.keep_etcd_out()?;
-        // The entries of a lone member also follow the rules of its version.
+        // Even in a single-member cluster, the entries must be applied by the rules of the etcd version that wrote
+        // them.
         let version = self.mixed.as_deref().or(members.mixed()).unwrap_or(INITIAL_CLUSTER_VERSION).to_owned();
         let (incoming, members) = (importer_at(&paths.store())?.begin()?, members.with_mixed(Some(version)));
         let mut copied = self.conversion.report_copy(database.pair_bytes());
@@ -176,14 +180,15 @@ impl<'a> Import<'a> {
             has_log: true,
             incarnation,
         };
-        // This is only a check. The store does not get these entries.
+        // Apply the uncommitted entries in memory, only to check that Decklog can apply them. Their effects are not
+        // written to the store.
         (committed.index.0 + 1..=log.last())
             .try_for_each(|index| apply(&mut applier, &log, index).map(drop))?;
         Ok(datadir::complete_for(&paths.member_dir, &identity, release)?)
     }
 
-    /// The entry after which the new log begins. A lagging member could not apply an entry in doubt, so it gets a
-    /// snapshot instead.
+    /// Returns the entry after which the new WAL starts. The WAL excludes committed entries whose effect may be
+    /// ambiguous, because a lagging member could not apply them. Such a member gets a snapshot instead.
     fn wal_start_position(&self, applier: &Applier, log: &EtcdWal) -> Result<LogPosition, Error> {
         for index in (self.wal_after.index.0 + 1..=self.state.index.0).rev() {
             let entry = log.wrapped_entry(index)?;
@@ -194,7 +199,8 @@ impl<'a> Import<'a> {
         Ok(self.wal_after)
     }
 
-    /// Brings the store up to date, and makes it durable. The next start finishes a compaction among the entries.
+    /// Applies the committed entries that etcd's database lacks, and makes the store durable. If the entries include a
+    /// compaction, the next startup finishes it.
     fn apply_committed(
         &self,
         received: ReceivedSnapshot,
@@ -233,7 +239,8 @@ impl<'a> Import<'a> {
     fn write_wal(&self, log: &EtcdWal, after: LogPosition, paths: &DataDirPaths) -> Result<(), Error> {
         let (mut wal, _) =
             Wal::open(Arc::new(RealDisk::new(&paths.wal_dir)?), log.owner, WalOptions::default())?;
-        // A crash may have cut off the record with the term of the last entries. The member has not voted in that term.
+        // A crash may have torn off the hard state with the term of the last entries. In that case, the member has not
+        // voted in that term.
         let last_term = log.position(log.last()).map_or(0, |last| last.term.0);
         let HardState { term, vote, .. } = log.hard_state;
         let (term, vote) = if last_term > term { (last_term, 0) } else { (term, vote) };
@@ -252,7 +259,7 @@ impl<'a> Import<'a> {
     }
 }
 
-/// Applies an entry of the log, and returns its size.
+/// Applies the entry at `index` of etcd's WAL, and returns its size in bytes.
 fn apply(applier: &mut Applier, log: &EtcdWal, index: u64) -> Result<usize, Error> {
     let entry = log.wrapped_entry(index)?;
     let position = LogPosition { index: LogIndex(index), term: Term(entry.term) };

@@ -1,4 +1,5 @@
-//! Turns this member into a cluster of one that keeps its data. Without a log, the data is what the store holds.
+//! Forced recovery: turns this member into a single-member cluster that keeps its data. If the WAL is lost, the data is
+//! whatever the store holds.
 
 use super::{OpenedLog, OpenedStore};
 use crate::base::ids::{FullRevision, LogIndex, LogPosition, MemberId, Revision, Term};
@@ -17,8 +18,8 @@ use crate::storage::{DiskStore, DiskStoreOptions, Store, StoreBatch, Table, Tabl
 use crate::wire::etcdserverpb::Member;
 use crate::wire::log::member_change::Kind as Change;
 
-/// Checks that the store holds data before a new log replaces a lost one. Otherwise the result would be an empty
-/// cluster.
+/// Checks that the store holds data before a new WAL replaces a lost one. With an empty store, the recovery would
+/// produce an empty cluster.
 ///
 /// # Errors
 /// `DataDir` when the store is empty; `Store`.
@@ -32,7 +33,8 @@ pub fn check_store_has_data(data_dir: &DataDir) -> Result<(), Error> {
 }
 
 impl OpenedLog {
-    /// Drops all other members from the cluster. This is durable in the log when the function returns.
+    /// Implements `--force-new-cluster`: removes all other members from the cluster. The change is durable in the WAL
+    /// when this function returns.
     ///
     /// # Errors
     /// `DataDir`, `Log`, `Consensus`.
@@ -44,9 +46,12 @@ impl OpenedLog {
         Ok(consensus::force_new_cluster(&mut self.wal, &mut self.content, applied, members, local_id)?)
     }
 
-    /// The same with `auto`, where the member also gets these peer URLs, and continues at this revision. All earlier ones
-    /// count as compacted, so clients must list again. That is written into the store, and the log begins after it. So
-    /// other members get it by a snapshot, which every release reads. It may be repeated after a crash.
+    /// Implements `--continue-alone` in auto mode: removes all other members, sets this member's peer URLs to `urls`,
+    /// and bumps the revision to `start_revision`. All earlier revisions count as compacted, so clients must list their
+    /// keys again.
+    ///
+    /// The result is written directly to the store, and the WAL restarts after it. Members that join later thus receive
+    /// it in a snapshot, which every release can read. The function is safe to repeat after a crash.
     pub fn continue_alone(
         &mut self,
         config: &Config,
@@ -74,8 +79,9 @@ impl OpenedLog {
         let applied = applier.position();
         if applier.revision() < start_revision {
             let mut tables = [meta_rows(start_revision, Some(start_revision), None), members.rows()].concat();
-            // Only a former standby has a name and no client URL. The wanted size was for the names of the lost voters.
-            // It could remove this member, and keep the new ones of its site out.
+            // Clear the desired cluster size if this member was a standby, which is the only kind with a name but no
+            // client URL. That size refers to the names of the lost voters. It could get this member removed, and keep
+            // new members at its site from joining.
             if members.get(local).is_some_and(|local| !local.name.is_empty() && local.client_ur_ls.is_empty())
             {
                 tables.retain(|row| row.table != Table::Member || row.key != SIZE_KEY);
@@ -97,10 +103,12 @@ impl OpenedLog {
         opened: &OpenedStore,
     ) -> Result<(MemberId, LogPosition, Membership), Error> {
         let local_id = self.data_dir.member();
-        // From now on, the data of the other members may differ. So no later start may ask them for a snapshot.
+        // Forget the other members. Their data may diverge from here on, so no later startup may fetch a snapshot from
+        // them.
         let remembered = self.data_dir.remembered().into_iter().filter(|member| member.id == local_id);
         self.data_dir.known().set_members(remembered.collect())?;
-        // A vote that the log has lost was for the election of a cluster that ends here.
+        // Reset the vote file, so that startup accepts a WAL that lacks the recorded vote. That vote only mattered for
+        // an election in the old cluster.
         let votes = self.data_dir.vote_file();
         if votes.read().is_some() {
             votes.write(0)?;
@@ -112,7 +120,8 @@ impl OpenedLog {
         Ok((local_id, applied, Membership::clone(&opened.state.tables.members.now())))
     }
 
-    /// The member's votes were lost with the log. A new incarnation number tells the others not to rely on them.
+    /// Starts a new WAL after the store's last applied entry. The member's votes were lost with the old WAL, so the
+    /// data directory gets a new incarnation (random ID), which shows peers that they cannot rely on those votes.
     fn start_wal_after_store(&mut self, opened: &OpenedStore) -> Result<(), Error> {
         let applied = opened.store.applied();
         self.data_dir.set_incarnation(new_incarnation())?;

@@ -1,4 +1,4 @@
-//! Starts the checks by which members compare their data, and waits for the one at the start.
+//! Starts the corruption checks, in which members compare hashes of their data, and waits for the initial check.
 
 use std::sync::Arc;
 
@@ -13,7 +13,8 @@ use crate::config::Config;
 use crate::storage::datadir::DivergedMark;
 
 impl Stages {
-    /// Returns when this member may serve clients. The receiver gets the error if a later check stops it.
+    /// Starts the corruption checks, and returns once this member may serve clients. If a later check requires the
+    /// member to stop, the returned receiver gets the error.
     pub(super) async fn start_corruption_checks(
         &mut self,
         config: &Config,
@@ -36,7 +37,7 @@ impl Stages {
         let (passed, marker) = (may_serve.clone(), DivergedMark::of(self.data_dir.root()));
         jobs.spawn(async move {
             let reason = run_until_stop(&checks, marker, &may_serve).await;
-            // The receiver is gone when the process ends.
+            // Ignore a failed send, which only means that the server is already shutting down.
             drop(sender.try_send(Error::Stage { stage: "this member", reason }));
         });
         tokio::select! {
@@ -48,8 +49,9 @@ impl Stages {
     }
 }
 
-/// Returns why this member must stop. A standby with wrong data keeps running, so that its metrics report that. If it
-/// is promoted later, it stops like any such voter.
+/// Runs the corruption checks until this member must stop, and returns the reason. A standby whose data has diverged
+/// keeps running, so that its metrics can report the divergence. If it is promoted later, it stops like any voter with
+/// wrong data.
 async fn run_until_stop(checks: &CorruptionChecks, marker: DivergedMark, may_serve: &Notify) -> String {
     let progress = checks.consensus.progress();
     let reason = match marker.reason() {

@@ -1,4 +1,4 @@
-//! Logs which members cannot be reached while there is no leader. The pause between two lines grows.
+//! Logs which members are unreachable while there is no leader, at increasing intervals.
 
 use std::time::{Duration, Instant};
 
@@ -11,16 +11,17 @@ use crate::pipeline::consensus::Handle;
 use crate::state::members::Members;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The pause before the first line. It doubles after each line.
+/// How long the cluster must be leaderless before the first warning. The pause doubles after each warning.
 const FIRST_PAUSE: Duration = Duration::from_secs(5);
 const MAX_PAUSE: Duration = Duration::from_secs(60);
 
-/// The members to check, and the connections to them.
+/// The background job that logs unreachable members while there is no leader.
 pub struct MissingMembers {
     local_id: MemberId,
     consensus: Handle,
     members: Members,
-    /// The members that the data directory lists. It has names that they have not announced yet.
+    /// The member list saved in the data directory. It also has the names of members that have not published theirs
+    /// yet.
     remembered: Vec<InitialMember>,
 }
 
@@ -34,7 +35,7 @@ impl MissingMembers {
         }
     }
 
-    /// Runs until it is dropped.
+    /// Checks for a leader every second, until the future is dropped.
     pub async fn run(self) {
         let mut ticks = ticks::every(CHECK_INTERVAL);
         let (mut since, mut pause) = (Instant::now(), FIRST_PAUSE);
@@ -54,11 +55,11 @@ impl MissingMembers {
         }
     }
 
-    /// Name, id and peer URLs of each member that cannot be reached.
+    /// Formats the name, ID and peer URLs of each unreachable member.
     fn list(&self) -> String {
         let connections = &self.consensus.progress().connections;
         let members = match self.members.list() {
-            // A member that joins only knows those that it found.
+            // A joining member has no replicated membership yet, so use the list that it fetched when it joined.
             none if none.is_empty() => membership_of(&self.remembered).list(),
             members => members,
         };

@@ -1,5 +1,5 @@
-//! Waits until a member can serve clients. Before that, the log is applied, there is a leader, and all members know
-//! this one's name and client URLs. With a file for root's password, authentication is on.
+//! Waits until a member can serve clients. That requires a leader, an applied raft log, and that the member has
+//! published its name and client URLs. With `--initial-root-password-file`, authentication is also enabled first.
 
 use super::super::Error;
 use super::super::bootstrap::already_bootstrapped;
@@ -14,7 +14,7 @@ use crate::state::members::Members;
 use crate::wire::etcdserverpb as pb;
 use crate::wire::membershippb::{Attributes, ClusterMemberAttrSetRequest};
 
-/// The handles that the wait needs.
+/// Waits for this member to catch up with the leader, and publishes its name and client URLs.
 pub(super) struct ReadinessCheck {
     local_id: MemberId,
     consensus: Handle,
@@ -40,14 +40,15 @@ impl Stages {
             biased;
             exit = self.exits.recv() => return Err(StageExit::error_for(exit)),
             Ok(_) = lost_data.wait_for(|is_lost| *is_lost) => return Err(Error::FirstStart(already_bootstrapped(local_id.0))),
-            // A member that was removed while it was down finds no leader. Only the others know the reason.
+            // A member that was removed while it was down never finds a leader. Only its peers can report the removal.
             Ok(_) = removed.wait_for(|removed| *removed) => return Err(Error::Removed(local_id)),
-            // This standby will never catch up. It must serve, so that probes and tools see its divergence.
+            // A standby whose log conflicts with the leader's will never catch up. It must serve anyway, so that probes
+            // and tools can see its divergence.
             _ = self.consensus.progress().standby.conflict() => Ok(()),
             ready = prepare => ready,
         };
         match ready {
-            // The stage that stopped reports its reason a moment later.
+            // Consensus stopped because a stage failed. That stage reports the actual cause shortly afterwards.
             Err(Error::NotReady(ConsensusError::Stopped)) => {
                 Err(StageExit::error_for(self.exits.recv().await))
             }
@@ -60,7 +61,7 @@ impl ReadinessCheck {
     pub fn of(stages: &Stages, config: &Config) -> Self {
         let mut client_urls: Vec<String> =
             config.member.advertise_client_urls.iter().map(ToString::to_string).collect();
-        // etcd lists them in this order.
+        // etcd lists client URLs in sorted order.
         client_urls.sort_unstable();
         Self {
             local_id: stages.data_dir.member(),
@@ -70,8 +71,8 @@ impl ReadinessCheck {
         }
     }
 
-    /// Waits for a read barrier. It ends when there is a leader, and this member has applied everything acknowledged so
-    /// far.
+    /// Waits for a read barrier, which completes once there is a leader and this member has applied every acknowledged
+    /// write. Then publishes the member's name and client URLs.
     pub async fn until_ready(&self) -> Result<(), ConsensusError> {
         while let Err(error) = self.consensus.read_barrier().await {
             if !error.is_timeout() {
@@ -81,12 +82,14 @@ impl ReadinessCheck {
         self.publish_attributes().await
     }
 
-    /// Proposes the name and the client URLs, so that every member knows them. Does nothing when they have not changed.
+    /// Proposes this member's name and client URLs, so that every member knows them. Does nothing if they are
+    /// unchanged.
     async fn publish_attributes(&self) -> Result<(), ConsensusError> {
         loop {
             let mut attributes = self.attributes.clone();
             if self.consensus.progress().is_standby() {
-                // Clients such as Patroni use every listed URL, and a learner refuses their requests.
+                // A standby publishes no client URLs. Clients such as Patroni use every listed URL, and a learner would
+                // reject their requests.
                 attributes.client_urls.clear();
             }
             let known = self.members.get(self.local_id);
@@ -100,7 +103,7 @@ impl ReadinessCheck {
             let request = ClusterMemberAttrSetRequest { member_id: self.local_id.0, member_attributes };
             match self.consensus.propose(Kind::MemberAttributes(request).into()).await {
                 Ok(_) => return Ok(()),
-                // A repeated proposal does no harm.
+                // Retry. The proposal is idempotent, so it does no harm if the first attempt commits as well.
                 Err(ConsensusError::LeaderChanged | ConsensusError::TooManyRequests) => {}
                 Err(error) if error.is_timeout() => {}
                 Err(error) => return Err(error),

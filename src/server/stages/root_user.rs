@@ -1,8 +1,9 @@
-//! `--initial-root-password-file`: creates the user root and turns authentication on, before clients are served.
+//! Implements `--initial-root-password-file`, which creates the root user and enables authentication before clients are
+//! served.
 //!
-//! These are four ordinary commands, and several members may propose them at once. Each member takes the next step that
-//! the state lacks, so it also completes the work of one that has crashed. After any other change of users or roles,
-//! the file has no effect.
+//! The setup consists of four ordinary commands, which several members may propose concurrently. Each member proposes
+//! the next step that the replicated state lacks, so it also completes the work of a member that crashed. After any
+//! other change to users or roles, the file has no effect.
 
 use std::time::Duration;
 
@@ -22,7 +23,8 @@ use crate::storage::datadir::DataDirPaths;
 use crate::wire::etcdserverpb as pb;
 use crate::wire::log::auth_change::Kind as Change;
 
-/// How long the other members get to tell their releases. An absent one must not keep the cluster from serving.
+/// How long to wait for the other members to report their releases. An unreachable member must not keep the cluster
+/// from serving.
 const RELEASES_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -34,8 +36,8 @@ pub(super) struct RootSetup {
     passwords: Passwords,
 }
 
-/// Refuses a bad file before the first start touches anything. Later the file is read only if it is needed, so it may be
-/// deleted after its use.
+/// Rejects an unusable password file before the first startup changes anything. Later startups read the file only if it
+/// is still needed, so the operator may delete it after the setup.
 pub(in crate::server) fn check_root_password_file(config: &Config) -> Result<(), Error> {
     let is_first_start =
         || !DataDirPaths::of(&config.data_dir, config.wal_dir.as_deref()).identity().exists();
@@ -46,7 +48,7 @@ pub(in crate::server) fn check_root_password_file(config: &Config) -> Result<(),
 }
 
 impl RootSetup {
-    /// `None` without the flag.
+    /// Returns `None` if `--initial-root-password-file` is not set.
     pub(super) fn of(stages: &Stages, config: &Config) -> Option<Self> {
         Some(Self {
             file: config.member.features.root_password_file.clone()?,
@@ -57,7 +59,8 @@ impl RootSetup {
         })
     }
 
-    /// Returns when clients may be served. The caller has passed a read barrier.
+    /// Sets up the root user if necessary, and returns when clients may be served. The caller must have passed a read
+    /// barrier, so that the local user table is up to date.
     pub(super) async fn run(&self) -> Result<(), Error> {
         if next_step(&self.tables.auth.now(), "").is_some() {
             if self.consensus.progress().is_standby() {
@@ -87,7 +90,8 @@ impl RootSetup {
             match self.consensus.propose(Kind::Auth(AuthChange { kind: Some(step) }).into()).await {
                 Ok(_) => {}
                 Err(ConsensusError::Stopped) => return Err(Error::NotReady(ConsensusError::Stopped)),
-                // Another member was faster, or the leader has changed. The state tells what is left.
+                // Another member proposed this step first, or the leader has changed. The next iteration determines
+                // from the state which step remains.
                 Err(error) => {
                     tracing::debug!(%error, "a root user setup step failed");
                     sleep(RETRY_INTERVAL).await;
@@ -109,7 +113,8 @@ impl RootSetup {
         Ok(())
     }
 
-    /// Checks that the other members can store users. An old one that connects later is refused until its upgrade.
+    /// Checks that the other members run a release that can store users. A member with an older release that connects
+    /// later is rejected until it is upgraded.
     async fn check_members(&self) -> Result<(), Error> {
         if self.tables.members.now().mixed().is_some() {
             let cause = "authentication cannot be enabled while members may be running etcd; start without \
@@ -129,8 +134,9 @@ impl RootSetup {
     }
 }
 
-/// `None` if authentication is on, or if anything but these steps has happened. Each change raises the revision by one,
-/// and so does the end of authentication.
+/// Returns the next setup command, or `None` if authentication is enabled or anything other than these steps has
+/// happened. Other changes are detected through the auth revision, which each change increments by one, as does
+/// disabling authentication.
 fn next_step(users: &UserDirectory, hash: &str) -> Option<Change> {
     let done = [users.user(ROOT).is_some(), users.role(ROOT).is_some(), users.has_role(ROOT, ROOT)];
     let changes = users.revision() - UserDirectory::default().revision();

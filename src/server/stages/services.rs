@@ -1,4 +1,4 @@
-//! Builds the services of a thread from the running stages.
+//! Builds the gRPC and HTTP services for one serving thread, and connects them to the running stages.
 
 use std::sync::Arc;
 

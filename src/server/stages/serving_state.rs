@@ -1,4 +1,5 @@
-//! Makes the member look dead to clients while it is sick, and from its removal on.
+//! Stops serving clients while the member is unhealthy, and permanently once it is removed. To clients, the member then
+//! appears to be down.
 
 use std::sync::Arc;
 
@@ -7,7 +8,8 @@ use crate::api::front::http::HttpEndpoints;
 use crate::api::front::not_serving::NotServing;
 use crate::cluster::peers::Peers;
 
-/// Runs until the member is removed or stops. It is no job, because a removal stops the jobs at the same moment.
+/// Keeps the serving state up to date until the member is removed or shuts down. This must not run in the set of
+/// background jobs: a removal aborts those jobs, possibly before this task has recorded the removal.
 pub(super) async fn run(signals: StreamSignals, endpoints: HttpEndpoints, peers: Peers) {
     let StreamSignals { serving_state, mut stopping, .. } = signals;
     let (mut unhealthy, endpoints) = (endpoints.consensus.watch_unhealthy(), Arc::new(endpoints));

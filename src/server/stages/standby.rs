@@ -1,4 +1,4 @@
-//! Measures the lag of a member with `--standby`, and reports when the flag has no effect.
+//! Measures the replication lag of a member with `--standby`, and logs an error if the flag has no effect.
 
 use std::time::{Duration, Instant};
 
@@ -9,11 +9,13 @@ use crate::telemetry::metrics::Metrics;
 
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs until this member is a voter. It may be one from the start, or an etcd leader may promote it.
+/// Measures the lag with a read barrier every second, until this member is a voter. It may be a voter from the start,
+/// or an etcd leader may promote it. A voter then publishes its client URLs.
 pub(super) async fn run(consensus: Handle, metrics: Metrics, readiness: ReadinessCheck) {
     let (progress, mut ticks) = (consensus.progress(), ticks::every(CHECK_INTERVAL));
     while progress.is_standby() {
-        // While this member waits for a leader at startup, a scrape of its client URL samples no gauge.
+        // Update the gauges here, because a scrape of the client URL does not sample them while the member waits for a
+        // leader at startup.
         metrics.sample_standby(progress);
         let started = Instant::now();
         progress.standby.barrier_started(started);
@@ -23,7 +25,7 @@ pub(super) async fn run(consensus: Handle, metrics: Metrics, readiness: Readines
         ticks.tick().await;
     }
     metrics.sample_standby(progress);
-    // Stopping here could cost the quorum.
+    // Keep running as a voter, because stopping could cost the cluster its quorum.
     tracing::error!(
         "ignoring --standby, because this member is a voter; remove the flag, or remove the member and add it again \
          with --learner"

@@ -1,5 +1,5 @@
-//! A standby of an etcd cluster exists to write the backup. This job finds out why it cannot, and publishes that for
-//! `/readyz` and the log.
+//! Detects why a standby of an etcd cluster cannot write the backup, which is its purpose, and reports the reasons
+//! through `/readyz` and the log output.
 
 use std::time::{Duration, Instant};
 
@@ -12,11 +12,12 @@ use crate::pipeline::consensus::Handle;
 use crate::storage::datadir::V2DataMark;
 use crate::telemetry::metrics::Metrics;
 
-/// The limit of `decklog doctor`.
+/// How long writes may be missing from the backup before that counts as a fault. `decklog doctor` uses the same limit.
 const MAX_UNSAVED_SECONDS: i64 = 60;
-/// A working backup saves at least once a minute. Failures meanwhile are transient, or only affect pruning.
+/// A working backup saves at least once a minute. Failures within this time after a save are ignored, because they are
+/// transient or only affect pruning.
 const MAX_SECONDS_SINCE_SAVE: u64 = 70;
-/// Longer than the pause between two attempts of the backup writer.
+/// How long a backup failure counts as current. This is longer than the backup writer's pause between attempts.
 const RECENT_FAILURE_WINDOW: Duration = Duration::from_secs(10);
 
 pub(super) struct StandbyFaults {
@@ -25,7 +26,7 @@ pub(super) struct StandbyFaults {
     metrics: Metrics,
     status: StartStatus,
     v2_data: V2DataMark,
-    /// The number of backup failures, and when it last rose.
+    /// The last seen count of backup failures, and when that count last increased.
     failures: (u64, Option<Instant>),
 }
 
@@ -41,7 +42,7 @@ impl StandbyFaults {
         }
     }
 
-    /// Runs until this member is a voter.
+    /// Updates the standby's list of faults every second, until this member is a voter.
     pub async fn run(mut self) {
         let mut ticks = ticks::every(CHECK_INTERVAL);
         while self.consensus.progress().is_standby() {
@@ -57,7 +58,7 @@ impl StandbyFaults {
 
     async fn find(&mut self) -> Vec<StandbyFault> {
         let progress = self.consensus.progress();
-        // Divergence stops the backup, too, but has its own check and remedy.
+        // A diverged standby also stops its backup, but divergence has its own readiness check and remedy.
         if progress.standby.has_diverged() {
             return Vec::new();
         }

@@ -1,4 +1,4 @@
-//! The threads of the stages, and the errors with which they end.
+//! Spawns the threads of the pipeline stages, and converts their errors to server errors.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::thread::{Builder, JoinHandle};
@@ -12,13 +12,15 @@ use crate::state::mvcc;
 
 pub(super) struct StageThreads {
     pub exits: mpsc::Sender<StageExit>,
-    /// Damage keeps its type then, because the next start heals it. Other errors are text, with the name of their stage.
+    /// Whether the member runs in auto mode. Corruption errors then keep their type, so that the next startup can
+    /// repair the data. All other errors become text, labelled with the stage's name.
     pub is_auto: bool,
 }
 
-/// The error of a stage.
+/// An error with which the thread of a pipeline stage can exit.
 pub(super) trait StageError: std::error::Error {
-    /// The error of the server, if this one is about the member's data.
+    /// Converts the error to a typed server error if it shows that the member's data is corrupt or lost. Returns `None`
+    /// otherwise.
     fn into_corruption(self) -> Option<Error>;
 
     fn remedy(&self) -> &'static str {
@@ -27,8 +29,9 @@ pub(super) trait StageError: std::error::Error {
 }
 
 impl StageThreads {
-    /// Starts the thread of a stage, which reports its result at the end. The stage itself is dropped after the report.
-    /// Stages that then fail on its closed channels report later, so the first report names the cause.
+    /// Starts the thread of a stage, which reports its result when it exits. The stage is dropped only after that
+    /// report. Other stages that fail because its channels have closed therefore report later, and the first report
+    /// gives the root cause.
     pub fn start<S: Send + 'static, E: StageError>(
         &self,
         name: &'static str,
@@ -41,12 +44,13 @@ impl StageThreads {
                 let as_text = Error::Stage { stage: name, reason: format!("{error}{}", error.remedy()) };
                 error.into_corruption().filter(|_| is_auto).unwrap_or(as_text)
             };
-            // The program ends at a panic, but the host of an embedded member continues.
+            // The `decklog` binary aborts on a panic, but an application with an embedded member keeps running and
+            // needs the error.
             let result = match catch_unwind(AssertUnwindSafe(|| run(&mut stage))) {
                 Ok(result) => result.map_err(convert),
                 Err(_printed) => Err(Error::Stage { stage: name, reason: "it panicked".to_owned() }),
             };
-            // The receiver is gone when the process ends.
+            // Ignore a failed send, which only means that the server is already gone.
             drop(exits.try_send(StageExit { stage: name, result }));
         };
         Ok(Builder::new().name(name.to_owned()).spawn(body)?)

@@ -1,4 +1,4 @@
-//! The memory that this process may use.
+//! Detects how much memory this process may use.
 
 use std::fs;
 use std::path::Path;
@@ -6,9 +6,10 @@ use std::path::Path;
 /// Mount point of the control groups (cgroups).
 const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 
-/// Bytes of memory that this process may use. This is the machine's memory, or a lower limit of the process's cgroups.
+/// Returns the bytes of memory that this process may use: the machine's memory, or the cgroup limit if that is lower.
 pub fn memory() -> u64 {
-    // In an LXC container, only this file shows the limit: `sysinfo` reports the host, and the cgroup may be hidden.
+    // In an LXC container, only `/proc/meminfo` shows the limit: `sysinfo` reports the host's memory, and the cgroup
+    // may be hidden.
     let total_kib = read_field(Path::new("/proc/meminfo"), "MemTotal:").filter(|kib| *kib > 0);
     let bytes = total_kib.map_or_else(host_memory, |kib| kib.saturating_mul(1024));
     let proc_cgroup = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
@@ -17,23 +18,25 @@ pub fn memory() -> u64 {
 
 fn host_memory() -> u64 {
     let machine = rustix::system::sysinfo();
-    // The types of the fields depend on the architecture.
+    // The integer types of the `sysinfo` fields depend on the architecture.
     machine.totalram as u64 * u64::from(machine.mem_unit)
 }
 
-/// The number after `name` in a file with one field on each line.
+/// Returns the number after `name` in a file that has one field per line.
 fn read_field(file: &Path, name: &str) -> Option<u64> {
     let text = fs::read_to_string(file).ok()?;
     text.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok())
 }
 
-/// The lowest memory limit of a process's cgroups and of those above them. `own` is the text of `/proc/self/cgroup`.
+/// Returns the lowest memory limit among a process's cgroups and their ancestors. `proc_cgroup` is the content of
+/// `/proc/self/cgroup`.
 fn cgroup_limit(groups: &Path, proc_cgroup: &str) -> Option<u64> {
     let limits = proc_cgroup.lines().flat_map(|line| {
         let mut parts = line.splitn(3, ':').skip(1);
         let (controllers, path) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
         let root = match controllers {
-            // Version 2 has one tree for all controllers, version 1 has one tree for each.
+            // cgroup v2 has one hierarchy for all controllers, and lists none here. cgroup v1 has one hierarchy per
+            // controller.
             "" => Some(groups.to_owned()),
             _ => {
                 controllers.split(',').any(|controller| controller == "memory").then(|| groups.join("memory"))
@@ -45,13 +48,13 @@ fn cgroup_limit(groups: &Path, proc_cgroup: &str) -> Option<u64> {
 }
 
 fn lowest_limit(root: &Path, path: &str) -> Option<u64> {
-    // Without a limit, the file has "max" or a huge number. With version 1, a container sees only its
-    // own group, at the top.
+    // Without a limit, these files contain "max" or a huge number. With cgroup v1, a container sees only its own
+    // cgroup, mounted at the root.
     const FILES: [&str; 3] = ["memory.max", "memory.high", "memory.limit_in_bytes"];
     let group = root.join(path);
     let groups = group.ancestors().take_while(|group| group.starts_with(root));
     let files = groups.flat_map(|group| FILES.map(|file| group.join(file)));
-    // Version 1 also reports the limits of groups above the visible ones.
+    // cgroup v1 also reports the limit that is inherited from ancestors which this process cannot see.
     let inherited = read_field(&root.join("memory.stat"), "hierarchical_memory_limit");
     files.filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok()).chain(inherited).min()
 }

@@ -1,4 +1,4 @@
-//! A timer that wakes its thread once. Tokio's timer wheel needs two wake-ups for a delay above 64 ms.
+//! A `timerfd` timer, which wakes its thread only once. Tokio's timer wheel needs two wake-ups for a delay above 64 ms.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -10,13 +10,13 @@ use rustix::time::{
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-/// The resolution of tokio's timers. A delay of zero would disarm the timer.
+/// The shortest delay, equal to the resolution of tokio's timers. A delay of zero would disarm the timer.
 const MIN_DELAY: Duration = Duration::from_millis(1);
 
 pub struct SystemTimer(AsyncFd<OwnedFd>);
 
 impl SystemTimer {
-    /// Returns `None` if the system provides none, for example because of a seccomp filter.
+    /// Creates a timer. Returns `None` if the system refuses, for example because of a seccomp filter.
     #[expect(
         deprecated,
         reason = "its unsafe replacement requires a stable descriptor, which `OwnedFd` guarantees"
@@ -37,9 +37,9 @@ impl SystemTimer {
         Ok(())
     }
 
-    /// May also return for an expiry before the last `set`.
+    /// Waits until the timer expires. May also return early, because of an expiry from before the last `set`.
     pub async fn expired(&self) -> io::Result<()> {
-        // `set` resets the expiry count, so it need not be read.
+        // `set` resets the timerfd's expiry count, so there is no need to read the descriptor.
         self.0.readable().await?.clear_ready();
         Ok(())
     }

@@ -1,18 +1,19 @@
-//! What the kernel reports about this process.
+//! Reads this process's resource usage from `/proc`.
 
 use std::fs;
 
 use crate::base::system::ProcessUsage;
 
-/// The kernel counts CPU time in hundredths of a second on every Linux we run on.
+/// The unit of CPU times in `/proc` (`USER_HZ`), which is a hundredth of a second on every supported Linux platform.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// `None` on a system that reports nothing.
+/// Returns the resource usage of this process. Only the portable implementation returns `None`.
 pub fn process_usage() -> Option<ProcessUsage> {
     let open_files = fs::read_dir("/proc/self/fd").map_or(0, |files| files.count() as u64);
     let limits = fs::read_to_string("/proc/self/limits").unwrap_or_default();
     let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    // The name in brackets may hold anything; the numbers begin behind it, with field 3.
+    // The command name in parentheses may contain any character. The fields after it start with number 3, as counted in
+    // proc(5).
     let fields: Vec<&str> = stat.rsplit_once(')').map_or("", |(_, rest)| rest).split_whitespace().collect();
     let field = |number: usize| fields.get(number - 3).and_then(|text| text.parse::<u64>().ok()).unwrap_or(0);
     Some(ProcessUsage {
@@ -26,7 +27,8 @@ pub fn process_usage() -> Option<ProcessUsage> {
     })
 }
 
-/// The resident memory. `/proc/self/stat` has it in pages, whose size differs between machines.
+/// Parses the resident memory from `/proc/self/status`. `/proc/self/stat` reports it in pages, whose size differs
+/// between machines.
 fn resident_bytes(status: &str) -> u64 {
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
     let kib = line.and_then(|line| line.trim().strip_suffix(" kB")?.parse::<u64>().ok());
@@ -40,7 +42,7 @@ fn soft_limit(limits: &str, name: &str) -> u64 {
     }
 }
 
-/// Unix time at which the machine started, in seconds.
+/// Returns when the machine booted, in seconds since the Unix epoch.
 fn boot_time() -> f64 {
     let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
     let line = stat.lines().find_map(|line| line.strip_prefix("btime "));

@@ -1,5 +1,6 @@
-//! All clusters of up to seven voters and two learners, with each number of unstarted and unreachable voters. The tests
-//! count the quorum of the changed cluster themselves, and compare.
+//! Tests `--strict-reconfig-check` on all clusters of up to seven voters and two learners, with every number of
+//! unstarted and unreachable voters. Each test computes the quorum of the changed cluster independently, and compares
+//! the results.
 
 use Connection::{Down, Local, Recent, Stable};
 
@@ -15,7 +16,8 @@ fn change(kind: Change) -> MemberChange {
     MemberChange { kind: Some(kind), ..MemberChange::default() }
 }
 
-/// A cluster with leader 1. The last voters have not started, and those before them are down.
+/// A cluster whose leader is member 1. The voters with the highest IDs have not started, and those just below them are
+/// down.
 #[derive(Clone, Copy, Debug)]
 struct Cluster {
     voters: u64,
@@ -59,7 +61,7 @@ impl Cluster {
     }
 }
 
-/// Whether `count` members are a majority of `total`.
+/// Returns whether `count` members are a majority of `total`.
 fn is_majority(count: u64, total: u64) -> bool {
     2 * count > total
 }
@@ -139,8 +141,8 @@ fn the_last_voter_cannot_be_removed() {
     assert_eq!(alone.check(Change::Remove(1)), Err(ClientError::MemberNotEnoughStarted));
 }
 
-/// A fresh connection may break again at any moment. The member does not count for the quorum, but its removal is
-/// checked like that of a connected one.
+/// A recent connection may break again at any time. Its member does not count towards quorum, but removing that member
+/// is checked as if it were connected.
 #[test]
 fn a_recent_connection_does_not_count_for_quorum() {
     let members: Vec<_> = (1..=3).map(|id| member(id, "named", false)).collect();

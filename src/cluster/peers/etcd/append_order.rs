@@ -10,15 +10,18 @@ use std::time::Duration;
 use super::super::outbound::STANDBY_RESPONSE_INTERVAL;
 use crate::wire::etcd_raft::{EtcdEntry, EtcdMessage};
 
-/// After this much silence, a predecessor counts as lost, and raft must reject the held appends to get it again.
+/// If nothing arrives for this long, the missing predecessor of the held appends counts as lost. They are then
+/// released, so that raft rejects them and the leader resends the missing entries.
 pub(super) const MAX_SILENCE: Duration = Duration::from_millis(500);
-// Each heartbeat response may cause another empty append, which would end the silence.
+// Each heartbeat response may trigger another empty append, which restarts the `MAX_SILENCE` timer. The timer must
+// therefore expire between two responses.
 const _: () = assert!(MAX_SILENCE.as_millis() < STANDBY_RESPONSE_INTERVAL.as_millis());
-/// Consensus writes each delivered batch as part of one WAL record, which must fit into a segment.
+/// Size at which a batch of messages for consensus is complete. Consensus writes each batch as part of one WAL record,
+/// which must fit into a segment.
 const BATCH_BYTES: usize = 1 << 20;
 
 pub(super) struct AppendOrder {
-    /// The last index of the last released append.
+    /// Index of the last entry in the last append that was released to raft.
     released_through: u64,
     /// Contiguous appends in ascending order, whose predecessor has not arrived.
     held: VecDeque<EtcdMessage>,
@@ -35,10 +38,11 @@ impl AppendOrder {
         !self.held.is_empty()
     }
 
-    /// Takes the next append of the stream, and adds those that raft should get now to `ready`. `committed` is this
-    /// member's commit index.
+    /// Accepts the next append from the stream, and adds to `ready` all appends that raft should receive now.
+    /// `committed` is this member's commit index.
     pub fn push(&mut self, append: EtcdMessage, committed: u64, ready: &mut Vec<EtcdMessage>) {
-        // An update of the commit index may arrive after the entries that follow it.
+        // An empty append only updates the commit index, and may arrive after the entries that follow it. It need not
+        // wait.
         if append.entries.is_empty() && append.index <= self.released_through && !self.is_holding() {
             return ready.push(append);
         }
@@ -48,7 +52,7 @@ impl AppendOrder {
         let has_predecessor = append.index == self.released_through || append.index <= committed;
         self.held_bytes += bytes_of(&append);
         self.held.push_front(append);
-        // The leader resends the newest entries later.
+        // Over the limit, drop the appends with the highest indexes. The leader resends them later.
         while self.held_bytes > self.max_bytes && self.held.len() > 1 {
             self.held_bytes -= self.held.pop_back().as_ref().map_or(0, bytes_of);
         }
@@ -64,7 +68,7 @@ impl AppendOrder {
     }
 }
 
-/// Removes messages from the front of `ready` until they reach `BATCH_BYTES`.
+/// Removes and returns messages from the front of `ready`, until their total size reaches `BATCH_BYTES`.
 pub(super) fn take_batch(ready: &mut Vec<EtcdMessage>) -> Vec<EtcdMessage> {
     let mut bytes = 0;
     let last = ready.iter().position(|message| {
@@ -89,7 +93,8 @@ fn bytes_of(append: &EtcdMessage) -> usize {
 mod tests {
     use super::*;
 
-    /// Each append is given by the index before its entries and its last index. An entry has 10 KB, and entry 1 is committed.
+    /// Pushes `appends` into `order`, and returns those that it releases. Each append is given as the index before its
+    /// entries and its last index. Each entry has 10 KB, and the commit index is 1.
     fn released(order: &mut AppendOrder, appends: &[(u64, u64)]) -> Vec<(u64, u64)> {
         let mut ready = Vec::new();
         for &(index, last) in appends {

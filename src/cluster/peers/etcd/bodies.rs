@@ -1,4 +1,5 @@
-//! Reads the bodies of etcd's requests and streams. All unfinished requests share the room of one largest message.
+//! Reads the bodies of requests and streams from etcd members. All incomplete requests share one memory budget, which
+//! is as large as the largest message.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use http_body_util::BodyExt;
@@ -11,13 +12,15 @@ use tonic::Status;
 use super::super::MAX_MESSAGE_BYTES;
 use super::client::SILENCE_LIMIT;
 
-/// A request of this size needs no room. So votes, heartbeats and renewals pass while large requests have all of it.
+/// The first bytes of each request, up to this size, do not count against the memory budget. Votes, heartbeats and
+/// lease renewals therefore get through while large requests exhaust it.
 const EXEMPT_BYTES: usize = 64 << 10;
 
-/// The memory for requests that have not arrived completely. A request that finds none is refused, and raft repeats it.
+/// The memory budget for requests that have not arrived completely. A request that exceeds it is rejected, and raft
+/// resends the message.
 pub(super) struct RequestBudget(Semaphore);
 
-/// The part of the room that one request has. Dropping it frees that part.
+/// The part of the `RequestBudget` that one request holds. Dropping it returns that part.
 pub(super) struct Reservation<'a> {
     budget: &'a Semaphore,
     permit: Option<SemaphorePermit<'a>>,
@@ -32,7 +35,7 @@ impl RequestBudget {
         Reservation { budget: &self.0, permit: None }
     }
 
-    /// Reads a body that is one message.
+    /// Reads a whole body, and decodes it as one protobuf message.
     pub async fn decode<T: Message + Default>(&self, mut body: Incoming) -> Result<T, Status> {
         let (mut received, mut reservation) = (BytesMut::new(), self.reservation());
         while reservation.read(&mut body, &mut received).await? {}
@@ -41,7 +44,8 @@ impl RequestBudget {
 }
 
 impl Reservation<'_> {
-    /// Appends the next bytes of a body. `false` at its end. Only bytes that have arrived count, not an announced length.
+    /// Appends the next bytes of `body` to `received`, and reserves memory for them. Returns `false` at the end of the
+    /// body. Only bytes that have arrived count against the budget, not a declared length.
     pub async fn read(&mut self, body: &mut Incoming, received: &mut BytesMut) -> Result<bool, Status> {
         let Some(bytes) = next_bytes(body).await? else { return Ok(false) };
         let covered = EXEMPT_BYTES + self.permit.as_ref().map_or(0, SemaphorePermit::num_permits);
@@ -58,7 +62,7 @@ impl Reservation<'_> {
     }
 }
 
-/// The next bytes of a body. `None` at its end.
+/// Returns the next bytes of `body`, or `None` at its end. Fails if nothing arrives within `SILENCE_LIMIT`.
 pub(super) async fn next_bytes(body: &mut Incoming) -> Result<Option<Bytes>, Status> {
     let frame = timeout(SILENCE_LIMIT, body.frame())
         .await

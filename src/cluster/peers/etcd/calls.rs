@@ -1,4 +1,4 @@
-//! Requests to members that run etcd, apart from raft's messages.
+//! Requests to members that run etcd, apart from raft messages.
 
 use std::time::Duration;
 
@@ -18,13 +18,13 @@ use crate::net::{Target, Tls};
 use crate::state::command::etcd::EtcdMember;
 use crate::wire::etcdserverpb as pb;
 
-/// etcd renews one lease per call. These many calls of one client run at once.
+/// Maximum number of concurrent renewal calls per client. etcd renews only one lease per call.
 const MAX_RENEWALS: usize = 16;
 /// How long a starting member waits for the member list.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Peers {
-    /// Has etcd's leader renew leases. Returns their seconds, 0 for one that does not exist.
+    /// Forwards lease renewals to an etcd leader. Returns each TTL in seconds, or 0 for a lease that does not exist.
     pub(in crate::cluster::peers) async fn renew_at_etcd(
         &self,
         leader: MemberId,
@@ -47,7 +47,8 @@ impl Peers {
         Ok(response.map_or(unknown, |Envelope { content }| content))
     }
 
-    /// Only etcd's leader knows whether a learner is in sync. Any member may propose the other changes.
+    /// Forwards a learner's promotion to an etcd leader, because only the leader knows whether the learner is in sync.
+    /// Any member can propose the other membership changes itself.
     pub(in crate::cluster::peers) async fn promote_at_etcd(
         &self,
         leader: MemberId,
@@ -66,7 +67,7 @@ impl Peers {
         })
     }
 
-    /// `None` for a lease that does not exist.
+    /// Posts a lease request to an etcd leader, and decodes the response. Returns `None` if the lease does not exist.
     async fn lease_request<T: Message + Default>(
         &self,
         leader: MemberId,
@@ -76,7 +77,8 @@ impl Peers {
         let response = self.post(leader, path, request.encode_to_vec().into()).await?;
         match response.status() {
             StatusCode::OK => T::decode(response.into_body()).map(Some).map_err(|error| broken(error.into())),
-            // Only etcd's own text counts. Decklog may have taken the member's place since.
+            // A 404 means a missing lease only if it has etcd's text. Decklog may have replaced etcd at this URL, and
+            // also returns 404 for other reasons.
             StatusCode::NOT_FOUND if response.body().starts_with(b"lease not found") => Ok(None),
             _ => Err(Status::unavailable(describe(&response))),
         }
@@ -87,7 +89,8 @@ impl Peers {
     }
 }
 
-/// The cluster as etcd at this URL knows it. `None` unless etcd answers.
+/// Fetches the cluster ID and the member list from the etcd member at `url`. Returns `None` if the request fails or the
+/// server is not etcd.
 pub(in crate::cluster::peers) async fn fetch_members(url: &str, tls: &Tls) -> Option<KnownCluster> {
     let attempt = async {
         let target = Target::of(url)?;

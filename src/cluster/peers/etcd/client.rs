@@ -1,4 +1,4 @@
-//! HTTP requests to a peer URL of etcd. Short calls share their connections.
+//! An HTTP client for the peer URL of an etcd member. Short calls reuse pooled connections.
 
 use std::io;
 use std::time::Duration;
@@ -14,11 +14,11 @@ use super::super::MAX_MESSAGE_BYTES;
 use super::DECKLOG_HEADER;
 use crate::net::{HttpConnection, Target, Tls};
 
-/// As in etcd, a connection that is silent for this long is lost.
+/// As in etcd, a connection counts as broken after this long without data.
 pub(super) const SILENCE_LIMIT: Duration = Duration::from_secs(5);
 const MAX_IDLE_CONNECTIONS: usize = 32;
 
-/// The versions that a member of etcd reports.
+/// The server version and cluster version that an etcd member reports.
 pub(in crate::cluster::peers) struct ReportedVersions {
     pub server: String,
     pub cluster: Option<String>,
@@ -27,9 +27,9 @@ pub(in crate::cluster::peers) struct ReportedVersions {
 pub(super) struct PeerUrlClient {
     target: Target,
     tls: Tls,
-    /// For every request.
+    /// Headers that are added to every request.
     headers: HeaderMap,
-    /// A lock, because calls come from all front-end threads.
+    /// The connection pool. Behind a mutex, because calls come from all front-end threads.
     idle: Mutex<Vec<HttpConnection>>,
 }
 
@@ -38,12 +38,12 @@ impl PeerUrlClient {
         Self { target: target.clone(), tls: tls.clone(), headers, idle: Mutex::default() }
     }
 
-    /// A request on a connection of its own, without a time limit.
+    /// Sends a request on a new connection, without a timeout. The response body is streamed.
     pub async fn open(&self, method: Method, path: &str, body: Body) -> io::Result<Response<Incoming>> {
         HttpConnection::open(&self.target, &self.tls).await?.send(self.request(method, path, body)?).await
     }
 
-    /// A request with its whole answer.
+    /// Sends a request on a pooled connection, and reads the whole response within `SILENCE_LIMIT`.
     pub async fn call(&self, method: Method, path: &str, body: Bytes) -> io::Result<Response<Bytes>> {
         let call = async {
             let mut connection = self.connection().await?;
@@ -57,7 +57,7 @@ impl PeerUrlClient {
         timeout(SILENCE_LIMIT, call).await?
     }
 
-    /// An idle connection, or else a new one.
+    /// Returns an idle connection from the pool, or opens a new one.
     async fn connection(&self) -> io::Result<HttpConnection> {
         let take_idle = || self.idle.lock().pop();
         while let Some(mut connection) = take_idle() {
@@ -75,10 +75,11 @@ impl PeerUrlClient {
     }
 }
 
-/// The versions of the etcd at a peer URL. `None` for Decklog and other programs.
+/// Queries the versions of the etcd member at a peer URL. Returns `None` if the server is Decklog or anything else but
+/// etcd.
 ///
 /// # Errors
-/// Why there was no answer.
+/// Connection errors and timeouts.
 pub(in crate::cluster::peers) async fn version_at(
     target: &Target,
     tls: &Tls,
@@ -88,14 +89,14 @@ pub(in crate::cluster::peers) async fn version_at(
     let versions: serde_json::Value = serde_json::from_slice(response.body()).unwrap_or_default();
     let version =
         versions["etcdserver"].as_str().filter(|_| !response.headers().contains_key(DECKLOG_HEADER));
-    // Earlier releases of Decklog lack the header, but also this route.
+    // Older Decklog releases do not send `DECKLOG_HEADER`. They are recognized by not serving `/raft/probing`.
     let is_etcd = version.is_some()
         && client.call(Method::GET, "/raft/probing", Bytes::new()).await?.status().is_success();
     let cluster = versions["etcdcluster"].as_str().map(str::to_owned);
     Ok(version.filter(|_| is_etcd).map(|server| ReportedVersions { server: server.to_owned(), cluster }))
 }
 
-/// The status and the text of an answer that was not expected.
+/// Formats the status and the start of the body of an unexpected response, for an error message.
 pub(super) fn describe(response: &Response<Bytes>) -> String {
     let text = String::from_utf8_lossy(&response.body()[..response.body().len().min(200)]);
     format!("etcd responded with {}: {}", response.status(), text.trim_end())

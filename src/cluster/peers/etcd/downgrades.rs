@@ -1,6 +1,9 @@
-//! A downgrade that a member of etcd has accepted. From 3.6 on, etcd's leader then lowers the cluster version, although
-//! all members keep their program. After a cancel, it raises that version only to the lowest that a member reports, and
-//! Decklog reports the cluster version. So Decklog raises the version itself, also as a follower.
+//! Restores the cluster version of a mixed cluster after a cancelled downgrade.
+//!
+//! etcd members accept a downgrade. From 3.6 on, an etcd leader then lowers the cluster version, although all members
+//! keep their binary. After the downgrade is cancelled, etcd raises the cluster version only to the lowest version that
+//! any member reports, and Decklog members report the cluster version itself. Decklog therefore has to raise it, even
+//! as a follower.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -18,8 +21,10 @@ use crate::wire::membershippb::ClusterVersionSetRequest;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Peers {
-    /// The versions of a member as they were before a downgrade. An upgraded etcd is ahead of its cluster, too. But
-    /// this member has not worked with that minor version yet, which it remembers across restarts.
+    /// Returns an etcd member's versions with the cluster version as it was before a downgrade. A downgrade is assumed
+    /// if the server is one minor version ahead of the cluster, and this member has worked with that minor version
+    /// before, which it remembers across restarts. A newly upgraded etcd is also ahead of its cluster, but has a
+    /// version that this member has not seen.
     pub(super) fn before_downgrade(
         &self,
         versions: ReportedVersions,
@@ -34,7 +39,8 @@ impl Peers {
         Ok(versions)
     }
 
-    /// Runs as long as the session with `member`. Only the first session acts.
+    /// Checks every second whether the cluster version must be restored, for as long as the session with `member`
+    /// lasts. Only the session with the lowest member ID acts.
     pub(super) async fn restore_cluster_version(&self, consensus: &Handle, member: MemberId) -> Infallible {
         let warnings = RecentWarnings::new();
         loop {
@@ -51,7 +57,7 @@ impl Peers {
     }
 
     async fn propose_restored_version(&self, consensus: &Handle) -> Result<(), ConsensusError> {
-        // This member may be replaying the time before a downgrade or an upgrade.
+        // Catch up first, because this member may still be replaying entries from before a downgrade or an upgrade.
         consensus.read_barrier().await?;
         if let Some(ver) = self.version_to_restore(consensus) {
             tracing::info!(version = ver, "restoring the cluster version after a cancelled downgrade");
@@ -60,8 +66,9 @@ impl Peers {
         Ok(())
     }
 
-    /// As in etcd, all members must be connected. An absent one may be downgraded already, and would crash on a higher
-    /// cluster version.
+    /// Returns the version to which the cluster version should be raised, if any. As in etcd, all members except
+    /// standbys must be connected. A disconnected member may already be downgraded, and would crash on a higher cluster
+    /// version.
     fn version_to_restore(&self, consensus: &Handle) -> Option<String> {
         let members = self.0.tables.members.now();
         let current = members.mixed().and_then(etcd_cluster_version)?;

@@ -1,7 +1,11 @@
-//! The bytes on etcd's two streams. Numbers are big-endian `u64`. Pure.
+//! Encodes and decodes the frames of etcd's two raft streams, `message` and `msgapp`. All numbers are big-endian `u64`.
+//! Does no I/O.
 //!
-//! On `message`, each message follows its length. On `msgapp`, a frame begins with a byte. Kind 0 is a sign of life, and 2 a
-//! message with its length. Kind 1 continues the last append: a count, each entry with its length, and the commit index.
+//! On `message`, each frame is a length followed by a message. On `msgapp`, each frame starts with a type byte:
+//!
+//! - 0 is a keepalive (etcd's link heartbeat).
+//! - 1 continues the previous append: an entry count, each entry preceded by its length, and the commit index.
+//! - 2 is a length followed by a whole message.
 
 use std::io;
 
@@ -16,7 +20,8 @@ use crate::wire::etcd_raft::{EtcdEntry, EtcdMessage};
 const KEEPALIVE: u8 = 0;
 const CONTINUED: u8 = 1;
 const WHOLE: u8 = 2;
-/// An append of etcd has about a mebibyte, and an entry more than four bytes.
+/// Maximum number of entries in a frame. An append from etcd has about 1 MiB, and each entry takes more than four
+/// bytes.
 const MAX_ENTRIES: u64 = 1 << 18;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,7 +33,7 @@ pub(super) enum EtcdStream {
 impl EtcdStream {
     pub const BOTH: [Self; 2] = [Self::Messages, Self::Appends];
 
-    /// The id of the member that dials follows.
+    /// Returns the URL path of this stream, to which the dialling member appends its ID.
     pub fn path(self) -> &'static str {
         match self {
             Self::Messages => "/raft/stream/message/",
@@ -36,7 +41,7 @@ impl EtcdStream {
         }
     }
 
-    /// Appends an encoded message.
+    /// Appends an encoded message to `out`, framed for this stream.
     pub fn put(self, message: &[u8], out: &mut BytesMut) {
         if self == Self::Appends {
             out.put_u8(WHOLE);
@@ -53,24 +58,26 @@ impl EtcdStream {
     }
 }
 
-/// A heartbeat without addresses.
+/// Returns etcd's link heartbeat: a `MsgHeartbeat` without a sender or a recipient.
 fn keepalive_message() -> EtcdMessage {
     EtcdMessage { kind: MessageType::MsgHeartbeat as u32, ..EtcdMessage::default() }
 }
 
-/// Collects the bytes of a stream, and splits them into messages.
+/// Buffers the bytes of a stream, and splits them into messages.
 pub(super) struct StreamDecoder {
     stream: EtcdStream,
     pub received: BytesMut,
-    /// The append without entries that would follow the last one.
+    /// An append without entries that would directly follow the last message. A `CONTINUED` frame takes its omitted
+    /// fields from it.
     next_append: EtcdMessage,
-    /// The first frame, once its head has arrived. It is kept, so that each length is read only once.
+    /// Progress through the first buffered frame, once its header has arrived. It is kept between calls, so that each
+    /// length is read only once.
     scan: Option<FrameScan>,
 }
 
-/// How far the lengths in a frame are known.
+/// Progress in finding the end of a frame. A frame consists of a header, length-prefixed parts, and a trailer.
 struct FrameScan {
-    /// The end of the last part whose length was read.
+    /// Offset just past the last part whose length has been read.
     end: usize,
     missing_parts: u64,
     trailer_bytes: usize,
@@ -81,7 +88,7 @@ impl StreamDecoder {
         Self { stream, received: BytesMut::new(), next_append: EtcdMessage::default(), scan: None }
     }
 
-    /// The next message that is no sign of life. `None` until more bytes have arrived.
+    /// Returns the next message, skipping keepalives. Returns `None` if more bytes are needed.
     ///
     /// # Errors
     /// `InvalidData`.
@@ -95,7 +102,7 @@ impl StreamDecoder {
         Ok(None)
     }
 
-    /// The length of the first frame, if it is complete.
+    /// Returns the length of the first buffered frame, or `None` if it is incomplete.
     fn frame_length(&mut self) -> io::Result<Option<usize>> {
         if self.scan.is_none() {
             self.scan = self.read_header()?;
@@ -113,7 +120,7 @@ impl StreamDecoder {
         Ok(self.scan.take_if(|_| length <= self.received.len()).map(|_| length))
     }
 
-    /// `None` until the head of the first frame has arrived.
+    /// Parses the header of the first buffered frame. Returns `None` if the header is incomplete.
     fn read_header(&self) -> io::Result<Option<FrameScan>> {
         let (end, missing_parts, trailer_bytes) = match (self.stream, self.received.first()) {
             (_, None) => return Ok(None),
@@ -161,7 +168,8 @@ fn invalid(why: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why)
 }
 
-/// Reads bytes as both streams, down to the commands of their entries. Returns whether a valid message was found.
+/// Decodes `input` as each of etcd's two streams, including the commands in the entries. Returns whether it found a
+/// valid message.
 pub(in crate::cluster::peers) fn fuzz(input: &[u8]) -> bool {
     let mut found = false;
     for mut decoder in EtcdStream::BOTH.map(StreamDecoder::new) {
@@ -210,14 +218,14 @@ mod tests {
         assert_eq!(received, [first, second]);
     }
 
-    /// A decoder that began anew for each piece would read 34 billion lengths.
+    /// A decoder that rescanned the frame whenever more bytes arrived would read 34 billion lengths in this test.
     #[test]
     fn the_longest_append_arrives_entry_by_entry() {
         let mut decoder = StreamDecoder::new(EtcdStream::Appends);
         decoder.next_append.from = 2;
         decoder.received.put_u8(CONTINUED);
         decoder.received.put_u64(MAX_ENTRIES);
-        // The lengths of the entries, and the commit index.
+        // Feed the length (0) of each entry, and finally the commit index.
         for _ in 0..=MAX_ENTRIES {
             assert_eq!(decoder.next().expect("the frame is valid"), None);
             decoder.received.put_u64(0);

@@ -1,4 +1,4 @@
-//! Translates raft's messages to etcd's and back, field by field. Pure.
+//! Translates raft messages between Decklog's wire format and etcd's, field by field. Does no I/O.
 
 use crate::pipeline::consensus::MessageType;
 use crate::state::command::etcd::{EtcdEntryKind, unwrap, wrap};
@@ -8,17 +8,19 @@ use crate::wire::peer as pb;
 const PROPOSE: u32 = MessageType::MsgPropose as u32;
 const READ: u32 = MessageType::MsgReadIndex as u32;
 const READ_RESPONSE: u32 = MessageType::MsgReadIndexResp as u32;
-/// Decklog's kind of an entry with a membership change.
+/// The entry kind of a membership change in Decklog's wire format.
 const CHANGE: u32 = 2;
-/// etcd names a read by 8 bytes, and Decklog by 24. Those of Decklog begin with a member's id, which is never 0.
+/// Prefix that pads etcd's 8-byte ReadIndex request ID to Decklog's 24 bytes. Decklog's own request IDs start with a
+/// member ID, which is never 0, so they cannot be mistaken for padded ones.
 const READ_PADDING: [u8; 16] = [0; 16];
 
-/// No tested version of etcd writes such an entry. A member that needs it cannot catch up.
+/// etcd sent an entry of an unsupported type, which no tested etcd version writes. A member that needs this entry
+/// cannot catch up.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("an entry has the unsupported type {0}; export this member, and run it as etcd")]
 pub(super) struct UnknownEntryKind(u32);
 
-/// `None` if an entry has a form that only Decklog can read.
+/// Converts a message to etcd's format. Returns `None` if it contains an entry that only Decklog can read.
 pub(super) fn to_etcd(message: pb::RaftMessage) -> Option<EtcdMessage> {
     let pb::RaftMessage {
         kind,
@@ -61,7 +63,7 @@ pub(super) fn to_etcd(message: pb::RaftMessage) -> Option<EtcdMessage> {
     })
 }
 
-/// The result is unchecked, like a message of Decklog.
+/// Converts a message from etcd's format. The result still has to be validated, like a message from a Decklog member.
 pub(super) fn from_etcd(message: EtcdMessage) -> Result<pb::RaftMessage, UnknownEntryKind> {
     let EtcdMessage {
         kind,
@@ -84,7 +86,7 @@ pub(super) fn from_etcd(message: EtcdMessage) -> Result<pb::RaftMessage, Unknown
             READ | READ_RESPONSE => entry.data,
             _ => wrap(entry_kind, entry.data),
         };
-        // The leader recognizes a proposed change by its wrapper.
+        // A proposed membership change keeps kind 0, because the leader recognizes it by the wrapper around its data.
         let kind = if entry_kind == EtcdEntryKind::ConfChange && kind != PROPOSE { CHANGE } else { 0 };
         Ok(pb::RaftEntry { kind, term: entry.term, index: entry.index, data })
     };

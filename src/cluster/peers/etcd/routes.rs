@@ -1,4 +1,5 @@
-//! Answers the requests of members that run etcd, with etcd's statuses. A cluster that is not mixed refuses them all.
+//! Serves the peer HTTP routes that etcd members call, with the status codes that etcd uses. A cluster that is not
+//! mixed rejects all these requests.
 
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
@@ -27,7 +28,8 @@ use crate::state::command::etcd::EtcdMember;
 use crate::wire::log::member_change::Kind as Change;
 use crate::wire::{etcd_raft, etcdserverpb as pb};
 
-/// In the answers to `/version` and to etcd's routes. It tells Decklog from etcd.
+/// Header that distinguishes Decklog from etcd. Decklog adds it to the responses of `/version` and of etcd's peer
+/// routes.
 pub(crate) const DECKLOG_HEADER: HeaderName = HeaderName::from_static("x-decklog-version");
 pub(super) const CLUSTER: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
 pub(super) const FROM: HeaderName = HeaderName::from_static("x-server-from");
@@ -37,17 +39,17 @@ pub(super) const PEER_URLS: HeaderName = HeaderName::from_static("x-peerurls");
 
 pub(super) const LEASES: &str = "/leases";
 pub(super) const LEASE_TTL: &str = "/leases/internal";
-/// The id of the learner follows, in decimal.
+/// Path prefix for promoting a learner. The learner's ID follows, in decimal.
 pub(super) const PROMOTE: &str = "/members/promote/";
 pub(super) const SNAPSHOT: &str = "/raft/snapshot";
 const DOWNGRADE: &str = "/downgrade/enabled";
 
-/// How long the link to a sender lasts that is not a known member yet.
+/// How long a request from an etcd peer that is not a known member yet keeps the link to that peer open.
 const UNKNOWN_PEER_LIFETIME: Duration = Duration::from_secs(60);
-/// etcd repeats a refused request many times a second.
+/// Minimum time between log lines about rejected etcd members. etcd retries a rejected request many times per second.
 const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A request or an answer of `LEASE_TIMES`.
+/// The protobuf wrapper around a request or response of `/leases/internal`.
 #[derive(Debug, Message)]
 #[prost(skip_debug)]
 pub(super) struct Envelope<T: Message + Default> {
@@ -55,7 +57,7 @@ pub(super) struct Envelope<T: Message + Default> {
     pub content: T,
 }
 
-/// A status and its text.
+/// An HTTP error status and the text for the response body.
 struct Refusal(StatusCode, String);
 
 impl From<Status> for Refusal {
@@ -74,7 +76,7 @@ impl From<Status> for Refusal {
     }
 }
 
-/// Whether `PeerService::answer_etcd` has this path.
+/// Returns whether `path` is one of etcd's peer routes, which `PeerService::handle_etcd_request` serves.
 pub(crate) fn is_etcd_route(path: &str) -> bool {
     ["/raft", LEASES, LEASE_TTL, DOWNGRADE].contains(&path)
         || path.starts_with("/raft/")
@@ -103,12 +105,14 @@ impl PeerService {
             response.unwrap_or_else(|Refusal(status, text)| full_response(status, text + "\n"));
         response.headers_mut().insert(CLUSTER, id_value(self.peers.0.cluster.0));
         response.headers_mut().insert(DECKLOG_HEADER, HeaderValue::from_static(DECKLOG_VERSION));
-        // A version that etcd cannot parse makes it panic. Its own is safe.
+        // Return the caller's own version, because etcd panics on a version that it cannot parse.
         response.headers_mut().extend(HeaderValue::from_str(&version).map(|value| (VERSION, value)));
         response
     }
 
-    /// After a finish, links no longer ask for the program. Only these requests show that a member runs etcd.
+    /// Logs a rejected request from an etcd member, at most once per `REFUSAL_LOG_INTERVAL`. Once the migration is
+    /// finalized, links do not check which server a peer runs, so only these requests reveal that a member still runs
+    /// etcd.
     fn log_refusal(&self, headers: &HeaderMap, why: &str) {
         let from =
             parse_id_header(headers, &FROM).filter(|from| self.members.now().contains(MemberId(*from)));
@@ -152,7 +156,8 @@ impl PeerService {
                 }
                 Ok(no_content())
             }
-            // The other calls are for a leader.
+            // The remaining routes are served by the leader, which this member must not be while authentication is
+            // enabled.
             (Method::POST, ..) if self.peers.only_follows_etcd() => {
                 Err(Refusal(StatusCode::PRECONDITION_FAILED, format!("decklog: {AUTHENTICATION_IS_ON}")))
             }
@@ -173,7 +178,8 @@ impl PeerService {
         }
     }
 
-    /// Checks the sender of raft's messages, and makes sure that it can be answered. A removed member gets `removed`.
+    /// Validates the sender of a raft request, and ensures that there is a link for responding to it. Returns the
+    /// sender's ID. A removed member is rejected with `removed_status`.
     fn check_sender(&self, headers: &HeaderMap, removed_status: StatusCode) -> Result<MemberId, Refusal> {
         if parse_id_header(headers, &CLUSTER) != Some(self.peers.0.cluster.0) {
             return Err(Refusal(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch".to_owned()));
@@ -217,7 +223,7 @@ impl PeerService {
     }
 
     async fn promote(&self, id: &str) -> Result<Response<Body>, Refusal> {
-        // No member has the id 0.
+        // An invalid ID becomes 0, which no member has, so the promotion fails with "member not found".
         let id = id.parse().unwrap_or(0);
         tracing::info!(rpc = "MemberPromote", member = %format!("{id:x}"), "administrative request");
         let change = MemberChange { kind: Some(Change::Promote(id)), ..MemberChange::default() };
@@ -230,7 +236,7 @@ impl PeerService {
     }
 }
 
-/// etcd retries after a moment.
+/// Returns etcd's error for an unknown sender. An etcd member that receives it retries shortly afterwards.
 fn unknown_sender() -> Refusal {
     Refusal(StatusCode::NOT_FOUND, "error sender not found".to_owned())
 }

@@ -1,4 +1,4 @@
-//! The exchange of raft's messages with one member that runs etcd.
+//! A session exchanges raft messages with one member that runs etcd.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -32,49 +32,52 @@ use crate::pipeline::consensus::{Handle, MessageType};
 use crate::wire::etcd_raft::EtcdMessage;
 use crate::wire::peer as pb;
 
-/// The limits of each of the two queues. A larger message needs an empty queue. Further messages are dropped.
+/// Maximum number of messages in each stream's send queue. Further messages are dropped.
 const MAX_QUEUED_MESSAGES: usize = 16 << 10;
+/// Maximum total size of each stream's send queue. A single larger message is accepted only if the queue is empty.
 const MAX_QUEUED_BYTES: u32 = 64 << 20;
-/// The most bytes of messages that are written together.
+/// No further messages are added to a write once it has reached this size.
 const MAX_WRITE_BYTES: usize = 1 << 20;
-/// The most bytes of appends that wait for their predecessor.
+/// Maximum total size of the out-of-order appends that a standby holds until their predecessor arrives.
 const MAX_HELD_BYTES: usize = 32 << 20;
-/// The longest silence on a stream.
+/// A keepalive is sent on a stream after this long without a message.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
-/// The pause before a member that does not know this one is dialled again.
+/// Delay before redialling an etcd member that does not know this member yet.
 const DIAL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// An encoded message, and its share of the queue.
+/// An encoded message, and the permit for its bytes in the send queue.
 type Queued = (Bytes, OwnedSemaphorePermit);
 
 pub(super) struct Session {
     member: MemberId,
     pub versions: ReportedVersions,
     pub client: PeerUrlClient,
-    /// In the order of `EtcdStream::BOTH`.
+    /// The send queue of each stream, in the order of `EtcdStream::BOTH`.
     queues: [StreamQueue; 2],
 }
 
-/// The way of messages into one stream.
+/// The send queue for one of etcd's two streams.
 struct StreamQueue {
     queue: mpsc::Sender<Queued>,
     byte_budget: Arc<Semaphore>,
-    /// The body of the stream, once the member has dialled. A lock, because any thread may serve that request.
+    /// Sender for the stream's response body, once the etcd member has dialled. Behind a mutex, because any thread may
+    /// serve the dial request.
     stream: Mutex<Option<mpsc::Sender<Bytes>>>,
 }
 
-/// Keeps a session in the list.
+/// Removes a session from the map of active sessions when dropped.
 struct SessionGuard<'a>(&'a Peers, Arc<Session>);
 
 impl Drop for SessionGuard<'_> {
     fn drop(&mut self) {
-        // A new link to the same member may have its session by now.
+        // Compare by pointer, because a new link to the same member may have registered its own session by now.
         self.0.0.etcd.sessions.lock().retain(|_, session| !Arc::ptr_eq(session, &self.1));
     }
 }
 
 impl Peers {
-    /// Exchanges messages with etcd of this version until that fails. Calls `connected` when messages can be sent.
+    /// Exchanges messages with an etcd member until the connection fails. Calls `on_connected` once messages can be
+    /// sent.
     pub(in crate::cluster::peers) async fn run_etcd_session(
         &self,
         consensus: &Handle,
@@ -85,7 +88,7 @@ impl Peers {
             self.before_downgrade(versions).map_err(|error| Status::internal(error.to_string()))?;
         self.record_version_check(member, &versions);
         self.check_mixing(&versions).map_err(Status::failed_precondition)?;
-        // `apply` needs the version for some of the entries that this session brings.
+        // Record etcd's version first, because the effect of some entries that `apply` will receive depends on it.
         self.0.etcd.versions.add(&versions.server).map_err(|error| Status::internal(error.to_string()))?;
         let client = PeerUrlClient::new(target, &self.0.tls, self.headers_for(member, &versions.server));
         let ((first, messages), (second, appends)) = (StreamQueue::new(), StreamQueue::new());
@@ -103,7 +106,7 @@ impl Peers {
         }
     }
 
-    /// This member claims the version of the other one.
+    /// Returns the headers for requests to an etcd member. They report that member's own `version` as this member's.
     fn headers_for(&self, member: MemberId, version: &str) -> HeaderMap {
         let ids = [(CLUSTER, self.0.cluster.0), (FROM, self.0.member.0), (TO, member.0)];
         let mut headers: HeaderMap = ids.into_iter().map(|(name, id)| (name, id_value(id))).collect();
@@ -113,7 +116,8 @@ impl Peers {
         headers
     }
 
-    /// Hands messages of etcd to consensus. To raft, one that cannot be translated is lost.
+    /// Translates messages from etcd, and delivers them to consensus. A message that cannot be translated is dropped,
+    /// which raft treats as message loss.
     pub(super) fn deliver_from_etcd(
         &self,
         consensus: &Handle,
@@ -124,7 +128,7 @@ impl Peers {
             messages.retain(|message| TO_FOLLOWER.contains(&message.kind));
         }
         let report = |why: &UnknownEntryKind| {
-            // etcd resends the entry after every heartbeat.
+            // Rate-limit the log line, because etcd resends the entry after every heartbeat.
             static SENDERS: RecentWarnings<MemberId> = RecentWarnings::new();
             if SENDERS.admit(from) {
                 tracing::error!(from = %format!("{:x}", from.0), %why, "dropped a message from etcd");
@@ -157,7 +161,8 @@ impl StreamQueue {
 }
 
 impl Session {
-    /// Queues messages. Of the lost ones, an error has the proposals.
+    /// Queues messages for the etcd member. If any are dropped, returns an error with the proposals among the dropped
+    /// messages.
     pub fn push(&self, messages: Vec<pb::RaftMessage>) -> PushResult {
         let mut unsent: Option<Vec<_>> = None;
         for message in messages {
@@ -168,7 +173,7 @@ impl Session {
             };
             let proposal = (message.kind == MessageType::MsgPropose as u32).then(|| message.clone());
             let message = to_etcd(message).map(|message| message.encode_to_vec().into());
-            // Raft resends the entry after every heartbeat.
+            // Rate-limit the log line, because raft resends the entry after every heartbeat.
             static RECEIVERS: RecentWarnings<MemberId> = RecentWarnings::new();
             if message.is_none() && RECEIVERS.admit(self.member) {
                 tracing::error!(
@@ -183,14 +188,15 @@ impl Session {
         unsent.map_or(Ok(()), Err)
     }
 
-    /// The bytes for a stream that the member has dialled. It replaces an earlier one.
+    /// Registers a stream that the etcd member has dialled, replacing any earlier one. Returns the bytes to send as its
+    /// response body.
     pub fn attach(&self, stream: EtcdStream) -> mpsc::Receiver<Bytes> {
         let (sender, receiver) = mpsc::channel(1);
         *self.queues[stream as usize].stream.lock() = Some(sender);
         receiver
     }
 
-    /// Logs when this member begins and ceases to be a mere follower.
+    /// Logs whenever authentication starts or stops restricting this member to following. Never returns.
     async fn log_restrictions(&self, peers: &Peers) -> Result<Infallible, Status> {
         let (peer, mut was_restricted) = (format!("{:x}", self.member.0), false);
         loop {
@@ -245,7 +251,8 @@ impl Session {
     async fn post(&self, message: Bytes) -> Result<(), Status> {
         let response = self.client.call(Method::POST, "/raft", message).await.map_err(broken)?;
         check_still_etcd(response.headers())?;
-        // Only the answer to a dial counts as news of a removal. Here, etcd gives the same status for a wrong address.
+        // Only the response to a dial can report this member's removal. For a POST, etcd returns the same status for a
+        // removal and for a wrong address.
         if response.status() == StatusCode::NO_CONTENT {
             Ok(())
         } else {
@@ -267,7 +274,7 @@ impl Session {
             match response.status() {
                 StatusCode::OK => return self.read((peers, consensus), stream, response.into_body()).await,
                 StatusCode::GONE => return Err(Status::permission_denied(REMOVED)),
-                // The member is new, or has not applied the addition of this one yet.
+                // The etcd member is new, or has not applied this member's addition yet.
                 StatusCode::NOT_FOUND if response.headers().contains_key(VERSION) => {
                     sleep(DIAL_INTERVAL).await
                 }
@@ -290,7 +297,7 @@ impl Session {
         let (mut decoder, mut messages) = (StreamDecoder::new(stream), Vec::new());
         let mut order = AppendOrder::new(memory::part(16, MAX_HELD_BYTES));
         loop {
-            // No commit waits for a standby, so it can afford to wait for a missing append.
+            // Only a standby reorders appends. No commit waits for it, so it can afford to wait for a missing append.
             let reorders = matches!(stream, EtcdStream::Appends) && consensus.progress().is_standby();
             while messages.len() < MAX_BATCH_MESSAGES
                 && let Some(message) = decoder.next().map_err(broken)?

@@ -1,5 +1,6 @@
-//! Limits the snapshots that a faulty standby draws from etcd. After a failed transfer, etcd's leader sends its whole
-//! database again as soon as the member answers a heartbeat. So the standby answers nothing for a growing time.
+//! Limits how often a faulty standby makes etcd send a snapshot. After a failed transfer, an etcd leader resends its
+//! whole database as soon as the member responds to a heartbeat. The standby therefore sends no raft messages for an
+//! exponentially growing time.
 
 use std::time::Duration;
 
@@ -9,11 +10,13 @@ use tokio::time::Instant;
 const FIRST_PAUSE: Duration = Duration::from_secs(5);
 const MAX_PAUSE: Duration = Duration::from_secs(600);
 
-/// The start and the length of the last pause. A lock, because a request sets it and consensus reads it.
+/// The start time and duration of the last pause after a failed snapshot. Behind a mutex, because a request handler
+/// sets it and the consensus thread reads it.
 #[derive(Default)]
 pub(super) struct SnapshotPause(Mutex<Option<(Instant, Duration)>>);
 
-/// A transfer. It counts as failed unless it ends with `succeed`, because a broken connection drops its request.
+/// A snapshot transfer in progress. Dropping it without calling `succeed` counts as a failure, because a broken
+/// connection simply drops the request's future.
 pub(super) struct SnapshotAttempt<'a> {
     pause: &'a SnapshotPause,
     has_succeeded: bool,

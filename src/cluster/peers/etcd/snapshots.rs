@@ -1,4 +1,5 @@
-//! Snapshots to and from etcd. Each is one request: raft's message with its length, then etcd's database file.
+//! Sends snapshots to etcd members and receives them from etcd. A snapshot is one HTTP request, whose body is the
+//! length-prefixed raft message followed by etcd's database file.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -34,7 +35,7 @@ use crate::wire::etcd_raft::{self, ConfState, EtcdSnapshot};
 const CHUNK_BYTES: usize = 1 << 20;
 /// From this version on, etcd keeps the members in its database up to date.
 const MEMBERS_IN_DATABASE: (u32, u32) = (3, 6);
-/// How often a snapshot that is still arriving from etcd is reported.
+/// How often a warning is logged while a snapshot from etcd is still arriving.
 const SLOW_TRANSFER_INTERVAL: Duration = Duration::from_secs(30);
 
 type ConversionError = Box<dyn std::error::Error + Send + Sync>;
@@ -61,7 +62,8 @@ impl Peers {
         let read = move |chunks: &mpsc::Sender<Bytes>| {
             read_chunks(&message, state, chunks).map(|()| report_complete.send(()).unwrap_or_default())
         };
-        // etcd takes any body that ends properly for a whole file. So a failed reading breaks the request.
+        // etcd treats any body that ends normally as a complete file, so a read failure must abort the request with an
+        // error.
         let failure = futures_util::stream::once(complete).filter_map(|complete| {
             complete.is_err().then(|| Err(Status::internal("cannot read the snapshot")))
         });
@@ -78,7 +80,8 @@ impl Peers {
     }
 }
 
-/// Runs on a thread that may block.
+/// Encodes the raft message and the state as etcd's database file, and sends them to `chunks`. Must run on a thread
+/// that may block.
 fn read_chunks(
     message: &Message,
     state: SnapshotSource,
@@ -103,7 +106,7 @@ fn read_chunks(
 }
 
 impl PeerService {
-    /// Saves the database of etcd's leader, and converts it into a second store.
+    /// Saves the database that an etcd leader sends, and converts it into a second store.
     pub(super) async fn import_from_etcd(
         &self,
         from: MemberId,
@@ -132,7 +135,7 @@ impl PeerService {
         let v2_data = self.consensus.progress().is_standby().then(|| self.peers.0.etcd.v2_data.clone());
         let (path, (queue, chunks)) =
             (self.peers.0.etcd.snapshot_file.clone(), mpsc::channel(MAX_QUEUED_CHUNKS));
-        // The importer allows one snapshot at a time, which also reserves the file.
+        // The importer allows only one snapshot at a time, so no other transfer can be using the file at `path`.
         let converting = tokio::task::spawn_blocking(move || {
             if let Some(mark) = v2_data.filter(|_| etcd_files::has_v2_keys(&snapshot.data)) {
                 mark.set();
@@ -141,7 +144,7 @@ impl PeerService {
         });
         let receiving = async {
             let mut next = Some(decoder.received.freeze());
-            // The converting thread returns the error if it takes no more.
+            // If the converting thread stops accepting chunks, it has failed, and its result holds the error.
             while self.wait_for_disk(CHUNK_TIMEOUT, queue.send(next.clone())).await?.is_ok() && next.is_some()
             {
                 next = next_bytes(&mut body).await?;
@@ -161,8 +164,8 @@ impl PeerService {
         Ok(LeaderSnapshot { message: for_raft, position, members, snapshot: Box::new(received) })
     }
 
-    /// etcd's leader has no timeout for a transfer, and cannot compact its log meanwhile. So a standby with a hanging
-    /// disk gives up after `limit`. Other members keep waiting.
+    /// Awaits disk `work` during a snapshot from etcd. A standby gives up after `limit`, because the etcd leader has no
+    /// transfer timeout and cannot compact its raft log meanwhile. Other members wait indefinitely.
     async fn wait_for_disk<T>(&self, limit: Duration, work: impl Future<Output = T>) -> Result<T, Status> {
         if !self.consensus.progress().is_standby() {
             return Ok(work.await);
@@ -174,8 +177,8 @@ impl PeerService {
     }
 }
 
-/// etcd cannot reuse free pages while it sends its database. A total time limit would keep a large store from ever
-/// arriving, so a slow transfer is only reported.
+/// Logs a periodic warning while a snapshot arrives, because etcd cannot reuse free pages while it sends its database.
+/// The transfer is not aborted, because an overall time limit would keep a large store from ever arriving.
 async fn warn_while_receiving(from: MemberId) -> Infallible {
     let start = Instant::now();
     loop {
@@ -189,7 +192,8 @@ async fn warn_while_receiving(from: MemberId) -> Infallible {
     }
 }
 
-/// Runs on a thread that may block. `None` is the end of the file.
+/// Writes etcd's database from `chunks` to `path`, and converts it into a Decklog store. A `None` chunk marks the end
+/// of the file. Must run on a thread that may block.
 fn convert(
     path: &Path,
     mut chunks: mpsc::Receiver<Option<Bytes>>,
@@ -206,7 +210,8 @@ fn convert(
     let cluster = database.cluster()?;
     let metadata = &snapshot.metadata;
     let declared = LogPosition { index: LogIndex(metadata.index), term: Term(metadata.term) };
-    // After a restart, etcd's database may be ahead of the entries that it has applied again.
+    // After etcd restarts, its database may be ahead of the entries that it has reapplied, and so of the index in the
+    // raft message.
     let is_ahead = cluster.position.index > declared.index;
     if cluster.members.mixed().and_then(minor_version) >= Some(MEMBERS_IN_DATABASE) {
         let position = if is_ahead { cluster.position } else { declared };
@@ -221,8 +226,8 @@ fn convert(
     Ok(database.fill(incoming, declared, &members.with_mixed(version).with_downgrade(downgrade))?)
 }
 
-/// The members as etcd 3.5 knows them. Its database misses promotions and new URLs before 3.5.20, and may keep removed
-/// members before 3.5.26.
+/// Returns the membership from the v2 store in the snapshot message, which is where etcd 3.5 keeps it reliably. Its
+/// database misses promotions and URL updates before 3.5.20, and may keep removed members before 3.5.26.
 fn members_in_message(snapshot: &EtcdSnapshot) -> Result<Membership, ConversionError> {
     let stored = etcd_files::members_in_v2_store(&snapshot.data).ok_or("its members are invalid")?;
     let ConfState { voters, learners, .. } = &snapshot.metadata.conf_state;
@@ -231,7 +236,8 @@ fn members_in_message(snapshot: &EtcdSnapshot) -> Result<Membership, ConversionE
     if !members.iter().map(|member| &member.id).eq(in_raft) {
         return Err("the leader's member list differs from its raft configuration; replace the leader".into());
     }
-    // Raft decides who votes. Before 3.5.31, the update of a learner makes it a voter only in the list.
+    // The raft configuration decides who votes. Before etcd 3.5.31, updating a learner marks it as a voter in the
+    // member list only.
     members.iter_mut().for_each(|member| member.is_learner = learners.contains(&member.id));
     let version = stored.mixed().map(str::to_owned);
     Ok(Membership::new(members).with_removed(stored.removed().collect()).with_mixed(version))

@@ -1,16 +1,16 @@
-//! How links connect, and when they give up.
+//! Tests how links connect, and when they time out.
 
 use tokio::io::AsyncReadExt;
 
 use super::*;
 use crate::net::Socket;
 
-/// Prevents this bug: for up to a second, a member that had just returned was not connected to. A leader that failed then
-/// was not replaced until the others' election timeout was over.
+/// Prevents this bug: links took up to a second to reconnect to a member that had just returned. A leader that failed
+/// during that time was not replaced until the other members' election timeout expired.
 #[tokio::test(start_paused = true)]
 async fn a_returning_member_is_reconnected_at_once() {
     let mut rig = Rig::new();
-    // While a blocking task runs, the paused clock does not advance. So no back-off ends by itself.
+    // The paused clock does not advance while a blocking task runs, so no back-off expires by itself.
     let (end, blocked) = tokio::sync::oneshot::channel::<()>();
     let blocking = tokio::task::spawn_blocking(|| blocked.blocking_recv());
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
@@ -33,7 +33,8 @@ async fn a_returning_member_is_reconnected_at_once() {
     assert!(blocking.await.expect("no panic").is_err());
 }
 
-/// A connection whose other end has vanished accepts data for a long time.
+/// Writes to a connection whose peer has vanished succeed for a long time, so the link must detect the failure from
+/// missing echoes.
 #[tokio::test(start_paused = true)]
 async fn a_silent_member_is_disconnected() {
     let mut rig = Rig::new();
@@ -57,7 +58,7 @@ async fn a_silent_member_is_disconnected() {
     assert!((5..8).contains(&pings), "asked {pings} times");
 }
 
-/// Prevents this bug: a handshake without an answer was given up only after five seconds, however short the network fault
+/// Prevents this bug: a handshake without a response timed out only after five seconds, however short the network fault
 /// was.
 #[tokio::test(start_paused = true)]
 async fn a_timed_out_handshake_is_retried_soon() {

@@ -1,4 +1,4 @@
-//! Refusals by other members, and when they end this one.
+//! Tests when a refusal from another member, such as "removed", stops this member.
 
 use super::super::removal::REMOVAL_CONFIRM_TIMEOUT;
 use super::*;

@@ -1,4 +1,4 @@
-//! Peers that connect and are not known as members.
+//! Tests the links to peers that connect but are not known members.
 
 use super::*;
 
@@ -14,7 +14,7 @@ async fn an_unknown_peers_link_ends_with_its_stream() {
         drop(streams);
         assert_eq!(rig.is_unknown(UNKNOWN), None);
     }
-    // More peers than there is room for, one after the other.
+    // Connect more peers than the limit, one after another. Each dropped link frees its slot.
     for number in 0..100 {
         assert!(rig.link_back(MemberId(0x1000 + number)).is_some());
     }
@@ -38,7 +38,7 @@ async fn an_unknown_peer_gets_a_new_link_as_member() {
     assert_eq!(rig.is_unknown(UNKNOWN), None);
 }
 
-/// Prevents this bug: a queue that had been looked up was still used after its link had ended.
+/// Prevents this bug: the cached send queue of an unknown peer was still used after its link had been removed.
 #[tokio::test]
 async fn a_returning_unknown_peer_uses_its_new_link() {
     let mut rig = Rig::new();
@@ -51,7 +51,8 @@ async fn a_returning_unknown_peer_uses_its_new_link() {
     assert!(!rig.has_metrics(UNKNOWN), "nothing was lost");
 }
 
-/// The link of an unknown peer lasts as long as its stream. A peer whose machine is gone does not close the stream.
+/// The link to an unknown peer lasts as long as the peer's stream. A peer whose machine has failed never closes the
+/// stream, so it must time out.
 #[tokio::test(start_paused = true)]
 async fn a_silent_peer_is_disconnected() {
     let rig = Rig::new();
