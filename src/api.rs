@@ -1,4 +1,4 @@
-//! The services for clients. `front` brings a request from its socket to a service of `rpc`.
+//! The client-facing APIs. `front` reads requests from client sockets and routes them to the services in `rpc`.
 
 pub mod front;
 pub mod rpc;

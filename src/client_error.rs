@@ -1,13 +1,14 @@
-//! The table of errors that clients get, with etcd's gRPC codes and texts. etcd's clients compare the texts exactly.
+//! The table of errors that are returned to clients, with etcd's gRPC codes and messages. etcd's clients compare the
+//! messages exactly.
 //!
 //! # Add an error
 //!
-//! 1. `src/client_error.rs`: name, code and text, letter by letter as in etcd's table,
+//! 1. `src/client_error.rs`: the name, code and message, exactly as in etcd's table,
 //!    `tests/system/contract/tables/errors.json`.
-//! 2. `src/state/command.rs`: a `Rejection`, if `apply` refuses the command. `client_error.rs` maps it.
-//! 3. `tests/system/compat/bad_requests`: a request that causes it, for both servers.
+//! 2. `src/state/command.rs`: a `Rejection`, if `apply` rejects the command. `client_error.rs` maps it to the error.
+//! 3. `tests/system/compat/bad_requests`: a request that causes the error on both etcd and Decklog.
 //!
-//! An error that etcd does not have is a `Status` whose text begins with `decklog: `.
+//! An error that etcd does not have is a `Status` whose message starts with `decklog: `.
 //!
 //! Check: `cargo test --test system contract::errors`.
 
@@ -17,12 +18,12 @@ use crate::pipeline::consensus::ConsensusError;
 use crate::state::command::{AuthError, Rejection};
 use crate::state::mvcc;
 
-/// The text for an unknown action. etcd has no error code for it.
+/// etcd's message for an unknown action. etcd's error table assigns it no gRPC code.
 pub const UNKNOWN_METHOD: &str = "etcdserver: unknown method";
 
 macro_rules! client_errors {
     ($($name:ident = $code:ident $text:literal;)*) => {
-        /// An error as etcd's clients know it, named as in etcd's own table.
+        /// An error that etcd's clients recognize. The variants are named as in etcd's error table.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum ClientError { $($name),* }
 
@@ -116,7 +117,8 @@ client_errors! {
 impl From<ClientError> for Status {
     fn from(error: ClientError) -> Self {
         let text = match error {
-            // etcd's table has another text for this error, but clients of etcd get the text of gRPC.
+            // etcd's error table has a different message for this error, but etcd's clients actually receive gRPC's
+            // standard message.
             ClientError::DeadlineExceeded => "context deadline exceeded",
             _ => error.text(),
         };
@@ -127,7 +129,7 @@ impl From<ClientError> for Status {
 impl From<Rejection> for ClientError {
     fn from(rejection: Rejection) -> Self {
         match rejection {
-            // As in etcd, an empty operation or command gets this text.
+            // As in etcd, an empty operation or command is reported as "key not found".
             Rejection::KeyNotFound | Rejection::UnknownCommand => Self::KeyNotFound,
             Rejection::Compacted => Self::Compacted,
             Rejection::FutureRevision => Self::FutureRev,
@@ -141,7 +143,8 @@ impl From<Rejection> for ClientError {
             Rejection::PeerUrlsExist => Self::PeerURLExist,
             Rejection::MemberNotLearner => Self::MemberNotLearner,
             Rejection::TooManyLearners => Self::TooManyLearners,
-            // The check before the log returns the same error, but it may miss the latest change.
+            // The check before proposing returns the same error for removing the last voter, but it may miss a
+            // concurrent membership change.
             Rejection::LastVoter => Self::MemberNotEnoughStarted,
             Rejection::OtherTerm => Self::LeaderChanged,
             Rejection::Auth(error) => error.into(),
@@ -193,19 +196,19 @@ impl From<ConsensusError> for ClientError {
     }
 }
 
-/// The refusal of a standby to give a joining member a list that may be stale.
+/// The error with which a lagging standby refuses to give a joining member its member list, which may be stale.
 pub(crate) const STANDBY_IS_BEHIND: &str =
     "decklog: this standby is not in sync; ask a voter for the member list";
 
-/// The refusal of a standby to serve data that differs from the voters'.
+/// Returns the error with which a standby refuses to serve data that differs from the voters' data.
 pub(crate) fn standby_diverged() -> Status {
     Status::data_loss(
         "decklog: the data of this standby differs from the voters'; see docs/standby.md#if-its-data-diverges",
     )
 }
 
-/// Three errors had the code Unavailable before etcd 3.6. A Go client skips a learner only if the error has the code
-/// of its own version.
+/// Maps three errors back to the code Unavailable, which they had before etcd 3.6. A Go client skips a learner only if
+/// the error has the code that the client's own version expects.
 pub(crate) fn with_code_of_etcd_3_5(status: Status) -> Status {
     let changed = [
         ClientError::NotSupportedForLearner,
@@ -216,12 +219,13 @@ pub(crate) fn with_code_of_etcd_3_5(status: Status) -> Status {
     if has_changed { Status::unavailable(status.message()) } else { status }
 }
 
-/// Whether a status has one of etcd's texts. Then it comes from a member, and is not a connection error.
+/// Returns whether a status has one of etcd's error messages, which shows that it came from a member and is not a
+/// connection error.
 pub fn has_etcd_text(status: &Status) -> bool {
     status.message().starts_with("etcdserver: ")
 }
 
-/// The status of a failed read. As in etcd, an unexpected error is sent with its cause.
+/// Converts a read error into a status. As in etcd, an unexpected error is sent to the client with its cause.
 pub fn read_error_status(error: mvcc::Error) -> Status {
     match error {
         mvcc::Error::Compacted => ClientError::Compacted.into(),
@@ -234,7 +238,8 @@ pub fn read_error_status(error: mvcc::Error) -> Status {
     }
 }
 
-/// The status for an outcome of another type. This is a bug in the server, not an error of the client.
+/// Returns the status for a proposal whose outcome does not match its command. That indicates a bug in the server, not
+/// a client error.
 pub fn wrong_outcome(method: &str) -> Status {
     Status::internal(format!("decklog: {method} received the result of another command"))
 }

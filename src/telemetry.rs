@@ -1,4 +1,4 @@
-//! The records of a running server: metrics, log lines, traces and the audit log.
+//! The observability of a running server: metrics, log output, traces and the audit log.
 
 pub(crate) mod audit;
 pub(crate) mod load;

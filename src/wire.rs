@@ -1,5 +1,6 @@
-//! The messages and services made from `proto/`, and the two message types that stay encoded. Owns the format
-//! of everything on the wire. Makes no decisions about the content.
+//! The protobuf messages and gRPC services generated from `proto/`, and the two message types that stay encoded in
+//! memory: `EncodedKeyValue` and `EncodedEvent`. This module defines all wire formats, but makes no decisions about
+//! their content.
 
 mod codec;
 pub(crate) mod etcd_raft;
@@ -20,14 +21,14 @@ pub use pair_fields::{PairFields, field_len};
 pub use raw_codec::RawCodec;
 pub use reply::Reply;
 pub use watch_piece::WatchPiece;
-// The names of 0.1.0.
+// Aliases that keep the library names from release 0.1.0 working.
 #[doc(hidden)]
 pub use {OutgoingMessage as LongAnswer, field_len as framed_pair_len};
 
-/// The length of gRPC's prefix for a message: one byte for the compression, and four for the length.
+/// The length of a gRPC message prefix: one byte for the compression flag, and four for the length.
 pub const PREFIX_BYTES: usize = 5;
 
-/// Writes the prefix of a message that is not compressed.
+/// Writes the gRPC prefix for an uncompressed message.
 pub fn put_prefix(message_bytes: u32, out: &mut impl BufMut) {
     out.put_u8(0);
     out.put_u32(message_bytes);
@@ -50,8 +51,8 @@ pub struct KeyValue {
     pub lease: i64,
 }
 
-/// A `KeyValue` with buffers that are reused, for decoding many pairs one after another. The pairs may lack
-/// their values.
+/// A `KeyValue` with reusable buffers, for decoding many key-value pairs in sequence. The encoded pairs may omit their
+/// values.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct PairBuffer {
     #[prost(bytes = "vec", tag = "1")]
@@ -68,8 +69,8 @@ pub struct PairBuffer {
     pub lease: i64,
 }
 
-/// The parts of an encoded `KeyValue` before and after its value. Joined, they are the same pair without a
-/// value. If the pair has no value or is invalid, the first part is the whole input.
+/// Returns the parts of an encoded `KeyValue` before and after its value field. Concatenated, they encode the same pair
+/// without a value. If the pair has no value or is invalid, the first part is the whole input.
 pub fn without_value(pair: &[u8]) -> [&[u8]; 2] {
     const VALUE: (u32, WireType) = (5, WireType::LengthDelimited);
     let parts = || {
@@ -123,7 +124,7 @@ macro_rules! encoded {
             }
 
             /// # Errors
-            /// When the bytes are not such a message. They may come from the network, or from a damaged disk.
+            /// If the bytes are not a valid message. They may come from the network or from a damaged disk.
             pub fn decode(&self) -> Result<$decoded, DecodeError> {
                 prost::Message::decode(self.0.clone())
             }
@@ -176,12 +177,12 @@ encoded!(
     KeyValue
 );
 encoded!(
-    /// An encoded `Event`. It is made once and shared by all watchers.
+    /// An encoded `Event`. It is encoded once and shared by all watchers.
     EncodedEvent,
     Event
 );
 
-/// Appends a received field to those before it, as it was on the wire.
+/// Appends a received protobuf field to `bytes`, in its wire encoding.
 fn append_field(
     bytes: &mut Bytes,
     tag: u32,
@@ -203,7 +204,8 @@ fn append_field(
             encoding::fixed64::merge(wire_type, &mut value, buf, context)?;
             out.put_u64_le(value);
         }
-        // No field is a group, so its content is dropped. Its number stays, so that decoding refuses a known one.
+        // No known field is a protobuf group, so drop the group's content. Keep its field number, so that decoding
+        // still fails if the number belongs to a known field.
         WireType::StartGroup | WireType::EndGroup => {
             encoding::skip_field(wire_type, tag, buf, context)?;
             encoding::encode_key(tag, WireType::EndGroup, &mut out);
@@ -225,7 +227,7 @@ mod tests;
 /// Descriptors of everything in `proto/`, as one encoded `FileDescriptorSet`.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
-/// Every RPC for clients: service, method, whether the client streams, whether the server streams.
+/// Every RPC for clients, as (service, method, whether the client streams, whether the server streams).
 pub const RPCS: &[(&str, &str, bool, bool)] = include!(concat!(env!("OUT_DIR"), "/rpcs.rs"));
 
 pub use generated::{
@@ -235,7 +237,7 @@ pub(crate) use generated::{console, size};
 
 #[expect(clippy::allow_attributes, clippy::too_many_lines, reason = "generated from proto/")]
 mod generated {
-    /// The services and their messages.
+    /// etcd's main gRPC services and their messages.
     pub mod etcdserverpb {
         tonic::include_proto!("etcdserverpb");
     }
@@ -251,17 +253,17 @@ mod generated {
     pub mod usage {
         tonic::include_proto!("decklogusage");
     }
-    /// The messages of the console name this package as `proto/` does.
+    /// An alias for `moving`, because the generated console messages refer to it by its protobuf package name.
     use moving as decklogmove;
     /// The services behind the web console.
     pub mod console {
         tonic::include_proto!("decklogconsole");
     }
-    /// Users, roles, permissions.
+    /// etcd's messages for users, roles and permissions.
     pub mod authpb {
         tonic::include_proto!("authpb");
     }
-    /// Members as the log holds them.
+    /// etcd's membership messages, as they are stored in the raft log.
     pub mod membershippb {
         tonic::include_proto!("membershippb");
     }

@@ -1,5 +1,6 @@
-//! The way of a request from a socket to its service: accepting, protocols, limits, dispatch, and the HTTP endpoints.
-//! `server` opens the sockets and starts the threads.
+//! The front end, which takes a request from its socket to its service. It accepts connections, detects protocols,
+//! enforces limits, dispatches calls and serves the HTTP endpoints.
+//! The `server` module opens the sockets and starts the threads.
 
 mod admission;
 pub(crate) mod blocked_thread;

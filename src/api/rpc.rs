@@ -1,5 +1,5 @@
-//! The gRPC services. A service validates the request, proposes a command or reads, and replies.
-//! The services own no state. `client_error` has etcd's error texts.
+//! The gRPC services. A service validates the request, proposes a command or reads the store, and responds. The
+//! services own no state. etcd's error messages are in `client_error`.
 //!
 //! # Add an RPC
 //!
@@ -7,11 +7,11 @@
 //!
 //! 1. `proto/NAME.proto`: the service and its messages. Add the file to `PROTO_FILES` in `build.rs`, and its package to
 //!    `src/wire.rs`.
-//! 2. `src/api/rpc/SERVICE.rs`: the method of tonic's trait. `barrier` comes before a linearizable read; `propose`
-//!    writes. Headers come from `self.headers`, errors from `ClientError`.
-//! 3. `src/api/front/handlers.rs`: the service in `Services`, and a row in `CALLS`. The row has all that the front
-//!    decides about the call: its access rule, its effect, its handler, and the marks that `handlers/row.rs` explains.
-//!    `contract::rpcs` finds a call without a row.
+//! 2. `src/api/rpc/SERVICE.rs`: the method of tonic's trait. Call `barrier` before a linearizable read, and `propose`
+//!    to write. Headers come from `self.headers`, errors from `ClientError`.
+//! 3. `src/api/front/handlers.rs`: the service in `Services`, and a row in `CALLS`. The row tells the front end how to
+//!    treat the call: its access rule, its effect, its handler, and the flags that `handlers/row.rs` explains. The test
+//!    `contract::rpcs` detects a call without a row.
 //! 4. `tests/system/contract/wire.rs`: the package in `OTHER_PACKAGES`. `tests/system/cluster/users/calls.rs`: the call,
 //!    for each kind of user.
 //!
@@ -66,7 +66,8 @@ use tonic::Code;
 
 use crate::telemetry::metrics::Metrics;
 
-/// Counts a client stream that ended with an unreadable message. A plain disconnect is not counted.
+/// Increments the stream failure metric if `status` means that a client's message could not be read or decoded. An
+/// ordinary disconnect is not counted.
 fn count_stream_failure(metrics: &Metrics, api: &str, status: &tonic::Status) {
     if matches!(status.code(), Code::Internal | Code::ResourceExhausted | Code::Unimplemented) {
         metrics.stream_failures.with_label_values(&["receive", api]).inc();

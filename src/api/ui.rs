@@ -1,7 +1,8 @@
-//! The web console at `/ui`. Its files are part of the program, and hold no data. The page calls the JSON gateway with
-//! the rights of its user. `decklog ui` serves the same files.
+//! The web console at `/ui`. Its static files are embedded in the binary and contain no data. The page calls the JSON
+//! gateway with the permissions of its user. `decklog ui` serves the same files.
 //!
-//! Markup in keys and values stays text. There are no cookies, so a page of another site cannot use a login.
+//! Markup in keys and values is displayed as plain text. The console uses no cookies, so a page on another site cannot
+//! make use of a login.
 
 pub(crate) mod search;
 
@@ -13,18 +14,19 @@ use http::header::{
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::Full;
 
-/// Tells the page the endpoints and the user of `decklog ui`. A member has neither.
+/// The path from which the page gets the endpoints and the user name of `decklog ui`. A member responds with an empty
+/// object.
 pub(crate) const SESSION: &str = "/ui/session.json";
 pub(crate) const JSON: &str = "application/json";
 pub(crate) const TEXT: &str = "text/plain; charset=utf-8";
 
-/// The page loads only its own files, calls only its own server, and cannot be framed. Trusted types make the browser
-/// refuse to parse a string as HTML.
+/// The Content-Security-Policy: the page loads only its own files, calls only its own server, and cannot be framed.
+/// Requiring trusted types makes the browser refuse to parse a string as HTML.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
                       connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
                       require-trusted-types-for 'script'; trusted-types 'none'";
 
-/// The name, media type and content of each file.
+/// Builds a table with the name, media type and content of each of the console's files.
 macro_rules! files {
     ($($kind:literal: $($name:literal)+;)+) => {
         &[$($(($name, $kind, include_str!(concat!("ui/", $name)))),+),+]
@@ -42,7 +44,7 @@ const FILES: &[(&str, &str, &str)] = files! {
         "search.js" "space.js" "transfer.js" "tree.js" "treemap.js" "users.js" "value.js";
 };
 
-/// The answer of a member with the console. `None` if the request is for another handler.
+/// Serves a console request on a member. Returns `None` if the request is for another handler.
 pub(crate) fn respond<B>(request: &Request<B>) -> Option<Response<Full<Bytes>>> {
     if request.uri().path() == SESSION {
         return Some(response(StatusCode::OK, JSON, "{}"));
@@ -50,7 +52,7 @@ pub(crate) fn respond<B>(request: &Request<B>) -> Option<Response<Full<Bytes>>> 
     file(request)
 }
 
-/// A file of the page. `None` if the path names none.
+/// Serves one of the console's static files. Returns `None` if the path matches no such file.
 pub(crate) fn file<B>(request: &Request<B>) -> Option<Response<Full<Bytes>>> {
     let name = match request.uri().path() {
         "/ui" => return Some(redirect()),
@@ -68,12 +70,13 @@ pub(crate) fn file<B>(request: &Request<B>) -> Option<Response<Full<Bytes>>> {
     })
 }
 
-/// Leads from `/` or `/ui` to the page. A relative location also works behind a proxy that adds a prefix.
+/// Returns a redirect from `/` or `/ui` to the console. The location is relative, so that it also works behind a proxy
+/// that adds a path prefix.
 pub(crate) fn redirect() -> Response<Full<Bytes>> {
     with_header(response(StatusCode::FOUND, TEXT, ""), LOCATION, "ui/")
 }
 
-/// A response with the headers that protect the page.
+/// Builds a response with the console's security headers.
 pub(crate) fn response(
     status: StatusCode,
     kind: &'static str,
@@ -86,7 +89,7 @@ pub(crate) fn response(
         (CONTENT_SECURITY_POLICY, POLICY),
         (X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (REFERRER_POLICY, "same-origin"),
-        // After an upgrade, old and new files must not mix.
+        // Disable caching, so that a browser does not mix old and new files after an upgrade.
         (CACHE_CONTROL, "no-store"),
     ];
     headers.into_iter().fold(response, |response, (name, value)| with_header(response, name, value))

@@ -1,5 +1,6 @@
-//! The v2 HTTP API of etcd, as a client of the v3 services. It owns no data, and has no command in the log.
-//! `front` checks hosts and origins, and ends the waits of clients that have gone. docs/v2.md describes the API.
+//! etcd's v2 HTTP API, implemented as a client of the v3 services. It owns no data, and has no commands of its own in
+//! the raft log. The front end checks hosts and origins, and cancels the waits of disconnected clients. docs/v2.md
+//! describes the API.
 
 mod access;
 mod error;
@@ -34,29 +35,30 @@ use request::KeyRequest;
 
 pub use request::is_valid as is_valid_v2_request;
 
-/// A form may escape each byte as three.
+/// Percent-encoding in a form can turn each byte into three.
 const FORM_BYTES_PER_BYTE: usize = 3;
 
-/// There is one for each front-end thread.
+/// The handler for v2 requests. Each front-end thread has its own instance.
 pub(crate) struct V2Api {
     pub kv: KvService,
     pub lease: LeaseService,
     pub cluster: ClusterService,
     pub auth: AuthService,
     pub hub: HubHandle,
-    /// Writers that have lost a race try again one by one. Otherwise all but one would lose each round.
+    /// Serializes the retries of writers whose transaction lost a race. If they retried concurrently, all but one would
+    /// lose again each time.
     pub retries: Mutex<()>,
 }
 
-/// The body of an answer.
+/// The body of a v2 response.
 pub(crate) enum V2Body {
     Whole(Bytes),
-    /// The lines of a wait, which may never end.
+    /// The JSON lines of a `wait=true` request. The stream may never end.
     Events(BoxStream<'static, Bytes>),
 }
 
 impl V2Api {
-    /// Answers a request. `path` is decoded, and has no dots as segments.
+    /// Handles a v2 request. `path` must already be percent-decoded, and must not contain `.` or `..` segments.
     pub async fn respond(
         self: Arc<Self>,
         path: &str,
@@ -105,7 +107,7 @@ impl V2Api {
         body: &[u8],
         caller: &Caller,
     ) -> Result<Response<V2Body>, V2Error> {
-        // In `key`, such bytes have become U+FFFD, so different keys would be one.
+        // Reject invalid UTF-8. In the decoded `key`, such bytes have become U+FFFD, so distinct keys would collide.
         if percent_decode_str(head.uri.path()).decode_utf8().is_err() {
             return Err(V2Fault::InvalidField.of("a key must be UTF-8"));
         }
@@ -122,7 +124,7 @@ impl V2Api {
                 KeyRequest::Change(change) => self.change(&user, &path, change).await,
             };
             match event {
-                // Users or roles have changed since the login, and the request had no effect.
+                // Users or roles have changed since the login, so the request had no effect. Log in again and retry.
                 Err(error) if error.is(ClientError::AuthOldRevision) => {}
                 event => return self.event_response(event?, head, &request).await,
             }
@@ -143,7 +145,7 @@ impl V2Api {
         }
         let index = event.index;
         let line = if event.node.as_ref().is_some_and(|node| !node.nodes.is_empty()) {
-            // A listing may be long.
+            // A directory listing may be large, so encode it on a blocking thread.
             tokio::task::spawn_blocking(move || event.line())
                 .await
                 .map_err(|error| V2Fault::Internal.of(error))?
@@ -183,7 +185,7 @@ fn wrong_method(allowed: &'static str) -> Response<V2Body> {
     response
 }
 
-/// A line of JSON.
+/// Encodes a value as one line of JSON.
 fn line(value: &impl serde::Serialize) -> Bytes {
     let mut text = serde_json::to_vec(value).expect("answers have only text as keys");
     text.push(b'\n');

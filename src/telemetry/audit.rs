@@ -1,7 +1,9 @@
-//! The audit log: a JSON line for each write, login and refusal. docs/internals/audit-format.md describes the lines.
+//! The audit log, which has a JSON line for each write, login and denied request. docs/internals/audit-format.md
+//! describes the lines.
 //!
-//! A call gets its line on the member that received it. The apply thread adds each change that no such line reports,
-//! so every revision is in the file. No caller waits for the file, and a `gap` line reports all that is missing.
+//! The member that receives a call writes a `call` line for it. The apply thread writes an `applied` line for each
+//! change that no local `call` line reports, so every revision appears in the file. Callers never wait for the file. If
+//! anything is missing, a `gap` line reports it.
 
 mod applied;
 mod call;
@@ -32,39 +34,40 @@ pub(crate) use applied::AppliedChanges;
 pub(crate) use call::{AuditLevel, AuditedCall, AuditedWrite, CallOrigin};
 pub(crate) use ending::CallEnding;
 
-/// How long a server that stops waits for the file.
+/// How long shutdown waits for the last audit log lines to be written.
 const LAST_LINES_TIMEOUT: Duration = Duration::from_secs(5);
 const NORMAL: Origin = Origin { level: Level::INFO, module: module_path!(), line: 0 };
-/// Lines of this level have extra room in a full queue.
+/// The origin for `start`, `stop` and `gap` lines. At level ERROR, they can use the reserve of a full queue.
 const IMPORTANT: Origin = Origin { level: Level::ERROR, ..NORMAL };
 
-/// The queue of the audit log that this process has opened last, for the metrics.
+/// The queue of the audit log that this process opened most recently. Used for the metrics.
 static QUEUE: Mutex<Weak<LineQueue>> = Mutex::new(Weak::new());
 
-/// Whether there is an audit log that cannot be written.
+/// Returns whether an audit log is open and its output is failing or stuck.
 pub(crate) fn is_failing() -> bool {
     QUEUE.lock().upgrade().is_some_and(|queue| queue.is_failing())
 }
 
-/// Cheap to clone.
+/// A handle to the audit log. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct AuditLog(Arc<Inner>);
 
 struct Inner {
     queue: Arc<LineQueue>,
     logs_reads: bool,
-    /// The last line of the previous run.
+    /// The last line that the previous run wrote to the file, if it could be read.
     previous: Option<String>,
-    /// The member had data before this run.
+    /// Whether the member already had data before this run.
     has_history: bool,
-    /// Behind a lock, because the apply thread and the callers of writes meet here.
+    /// The `applied` lines that a `call` line may still replace. Locked, because both the apply thread and the tasks
+    /// that serve writes use it.
     unclaimed: Mutex<Unclaimed>,
-    /// Behind a lock, because calls end on several threads.
+    /// The rate limit for the lines of unauthenticated calls. Locked, because calls finish on several threads.
     refusals: Mutex<RefusalLimit>,
 }
 
 impl AuditLog {
-    /// Opens the output. Nothing is written before `begin`.
+    /// Opens the audit log's output. Nothing is written until `begin` is called.
     pub fn open(
         config: &AuditConfig,
         rotation: Option<RotationConfig>,
@@ -90,7 +93,8 @@ impl AuditLog {
         })))
     }
 
-    /// Writes the first line of a run. It follows a gap, unless the previous run has stopped at this revision.
+    /// Writes the `start` line of a run. A `gap` line precedes it if the member has run before and the file does not
+    /// show a clean stop at `revision`.
     pub fn begin(&self, member: MemberId, revision: Revision) {
         let previous = self.0.previous.as_ref().map(|line| serde_json::from_str(line).unwrap_or(Value::Null));
         let gap = match previous {
@@ -108,7 +112,7 @@ impl AuditLog {
         self.write_event("start", &start);
     }
 
-    /// Records that a snapshot has replaced the changes between two revisions.
+    /// Writes a `gap` line for the revisions that this member skipped by installing a snapshot.
     pub fn record_snapshot_gap(&self, from: Revision, to: Revision) {
         let reason = "this member has received a snapshot instead of the changes";
         self.write_event(
@@ -117,7 +121,8 @@ impl AuditLog {
         );
     }
 
-    /// Writes the last line of a run that has stopped in order. It blocks until then, but not if the output fails.
+    /// Writes the `stop` line of a clean shutdown. Blocks until it is written, the output fails or `LAST_LINES_TIMEOUT`
+    /// passes.
     pub fn finish(&self, revision: Revision) {
         self.0.unclaimed.lock().release_all(|line| self.write(line));
         self.report_skipped(self.0.refusals.lock().take());
@@ -140,12 +145,14 @@ impl AuditLog {
         self.0.queue.push_record(NORMAL, record);
     }
 
-    /// Writes the line of a call without an effect, unless it would take the room of other lines.
+    /// Writes the line of a call that had no effect, unless the remaining queue capacity is needed for more important
+    /// lines.
     fn write_optional(&self, line: &str, address: &str) {
         if self.0.queue.has_spare_capacity() { self.write(line) } else { self.count_skipped(address) }
     }
 
-    /// The same for a caller without a login, whose lines are also limited over time.
+    /// Writes the line of an unauthenticated call that had no effect, if both the rate limit and the queue capacity
+    /// allow it.
     fn write_limited(&self, line: &str, address: &str) {
         let is_admitted = self.0.refusals.lock().admit(line.len(), Instant::now());
         if is_admitted { self.write_optional(line, address) } else { self.count_skipped(address) }
@@ -177,7 +184,8 @@ impl LossReport for AuditLoss {
     }
 }
 
-/// The lines of one call or change. If its keys need several lines, each has all other fields and the number of its part.
+/// Formats the lines for one call or change. If its keys need several lines, each line repeats all other fields and has
+/// a `part` number.
 fn record(event: &'static str, head: &impl Serialize, subject: CallSubject, tail: &impl Serialize) -> String {
     #[derive(Serialize)]
     struct Part<'a, H, T> {
@@ -196,7 +204,7 @@ fn record(event: &'static str, head: &impl Serialize, subject: CallSubject, tail
     (1..).zip(parts).map(|numbered| line(event, &part(numbered))).collect()
 }
 
-/// A line with the present time.
+/// Formats one audit log line, with the current time.
 fn line(event: &'static str, fields: &impl Serialize) -> String {
     #[derive(Serialize)]
     struct Line<'a, T> {
@@ -210,7 +218,8 @@ fn line(event: &'static str, fields: &impl Serialize) -> String {
     if json.is_ascii() { json + "\n" } else { escape_rare_controls(&json) + "\n" }
 }
 
-/// JSON allows these characters in texts. Some programs end a line at them, and terminals obey them.
+/// Escapes the control characters and Unicode line separators that JSON allows in strings. Some tools treat them as
+/// line breaks, and terminals interpret them.
 fn escape_rare_controls(json: &str) -> String {
     let mut escaped = String::with_capacity(json.len());
     for character in json.chars() {

@@ -1,7 +1,8 @@
-//! Counts the traffic of the last minute, by key prefix and by client.
+//! Counts the client traffic of the last minute, by key prefix and by client.
 //!
-//! Each thread counts on its own, so cores share nothing. A tally has a bounded number of rows. As it fills, new
-//! prefixes get shorter, and new connections count for their host.
+//! Each thread counts into its own `Tally`, so cores share no counters. The tallies are periodically merged into a
+//! sliding window of five-second *slices*. A tally has a bounded number of rows: as it fills, new keys are counted
+//! under shorter prefixes, and new connections under their host.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -15,19 +16,21 @@ use parking_lot::Mutex;
 use crate::base::prefix;
 use crate::wire::usage::{ClientLoad, PrefixLoad, Traffic};
 
-/// How often `LoadCounter::end_slice` must be called.
+/// The duration of one slice of the sliding window. `LoadCounter::end_slice` must be called at this interval.
 pub(crate) const SLICE: Duration = Duration::from_secs(5);
 const SLICES: usize = 12;
-/// The parts of a key that are counted, as in `/registry/pods/default/`, and those that are shown by default.
+/// The number of leading key segments by which traffic is counted, as in `/registry/pods/default/`.
 const COUNTED_PARTS: usize = 3;
+/// The number of leading key segments that a report shows by default.
 const SHOWN_PARTS: usize = 2;
 const MAX_PREFIX_BYTES: usize = 128;
-/// Each time a tally gains this number of rows, new ones get coarser.
+/// Each time a tally grows by this many rows, its new rows become coarser: shorter prefixes and, later, hosts instead
+/// of connections.
 const ROWS_PER_STEP: usize = 128;
-/// A connection with fewer calls in the minute is shown as part of its host.
+/// A connection with fewer calls than this in the last minute is reported as part of its host.
 const MIN_CALLS: i64 = 10;
 
-/// The counter of one thread. Cheap to clone.
+/// One thread's handle for counting traffic. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct LoadCounter {
     local: Arc<Mutex<Tally>>,
@@ -36,14 +39,15 @@ pub(crate) struct LoadCounter {
 
 struct Window {
     threads: Vec<Arc<Mutex<Tally>>>,
-    /// With their beginnings. The last one is still open.
+    /// The time slices with their start times, oldest first. The last slice is still being filled.
     slices: VecDeque<(Instant, Tally)>,
 }
 
 #[derive(Default)]
 struct Tally {
     prefixes: BTreeMap<Box<[u8]>, Traffic>,
-    /// Port 0 is the sum of a host's connections. `None` is the sum of all without an address.
+    /// The user and traffic of each client. An address with port 0 aggregates a host's connections. `None` aggregates
+    /// clients that have no address or did not get a row.
     clients: BTreeMap<Option<SocketAddr>, (String, Traffic)>,
 }
 
@@ -68,7 +72,8 @@ impl LoadCounter {
         Self { local, window: self.window.clone() }
     }
 
-    /// Returns whether the client is new in this slice. It then needs `name_user`.
+    /// Counts one call. Returns whether the client got a new row, in which case the caller should supply its user name
+    /// with `set_user`.
     pub fn count(&self, key: &[u8], client: Option<SocketAddr>, traffic: &Traffic) -> bool {
         let mut local = self.local.lock();
         local.add_prefix(&key[..key.len().min(MAX_PREFIX_BYTES)], traffic, ROWS_PER_STEP);
@@ -124,7 +129,7 @@ impl Tally {
         add(self.prefixes.entry(prefix::first_parts(key, parts).into()).or_default(), traffic);
     }
 
-    /// Returns whether the client got a new row of its own.
+    /// Adds a client's traffic. Returns whether the client got a new row of its own.
     fn add_client(
         &mut self,
         client: Option<SocketAddr>,
@@ -150,7 +155,8 @@ impl Tally {
 }
 
 impl RecentLoad {
-    /// The children of `parent`, the busiest first. Without a parent, the first parts of all keys.
+    /// Returns the traffic of each child prefix of `parent`, busiest first. If `parent` is empty, keys are grouped by
+    /// their first `SHOWN_PARTS` segments.
     pub fn prefixes(&self, parent: &[u8], is_visible: impl Fn(&[u8]) -> bool) -> Vec<PrefixLoad> {
         let mut totals = BTreeMap::new();
         for (counted, traffic) in &self.tally.prefixes {
@@ -167,7 +173,7 @@ impl RecentLoad {
         busiest_first(totals).map(row).collect()
     }
 
-    /// The busiest first.
+    /// Returns the traffic of each client, busiest first.
     pub fn clients(&self) -> Vec<ClientLoad> {
         let mut totals = BTreeMap::new();
         for (client, (user, traffic)) in &self.tally.clients {
@@ -189,7 +195,8 @@ impl RecentLoad {
     }
 }
 
-/// For the order, a call weighs as much as 4 KiB. So one large list comes before many small calls.
+/// Sorts rows by descending load. A call weighs as much as 4 KiB of data, so one large list request ranks above many
+/// small calls.
 fn busiest_first<K>(totals: BTreeMap<K, Traffic>) -> impl Iterator<Item = (K, Traffic)> {
     let mut rows: Vec<_> = totals.into_iter().collect();
     rows.sort_by_key(|(_, load)| {

@@ -1,5 +1,5 @@
-//! Log lines in the form that etcd's users know, as JSON or for a console. A thread that logs never waits for an
-//! output, and a failed output never stops the server.
+//! The server's log output, in etcd's JSON format or in a console format. A thread that logs never waits for an output,
+//! and a failed output never stops the server.
 
 mod journal;
 mod line;
@@ -27,15 +27,16 @@ pub(crate) use output::{FileAccess, LogFile, LogOutput};
 pub use queue::dropped_lines;
 pub(crate) use queue::{LineQueue, LossReport};
 
-/// How long a process that ends waits for an output to take its last lines.
+/// How long an exiting process waits for an output to write its last lines.
 const LAST_LINES_TIMEOUT: Duration = Duration::from_secs(2);
 const STDERR: &str = "stderr";
 
-/// The queues, by their names in `--log-outputs`. All servers in one process share the outputs of the first.
+/// The queue of each output, by its name in `--log-outputs`. All servers in one process share the outputs of the first
+/// server.
 static OUTPUTS: OnceLock<BTreeMap<String, Arc<LineQueue>>> = OnceLock::new();
 
-/// The thread that ends the process, once there is one. Held while a line is queued, so that all outputs have the same
-/// order.
+/// The thread that is terminating the process, if any. Only that thread may still log. This lock is also held while a
+/// line is queued, so that all outputs get the lines in the same order.
 static EXITING_THREAD: Mutex<Option<ThreadId>> = Mutex::new(None);
 
 /// Why logging cannot start.
@@ -52,7 +53,7 @@ pub enum Error {
     Thread(io::Error),
 }
 
-/// Starts logging, without rotation. A second call in the same process changes nothing.
+/// Starts logging, without log rotation. A second call in the same process has no effect.
 ///
 /// # Errors
 /// When an output cannot be opened.
@@ -60,7 +61,7 @@ pub fn begin(config: &LogConfig) -> Result<(), Error> {
     start(config, None)
 }
 
-/// The same for a server, whose configuration may ask for rotation.
+/// Starts logging for a server, with log rotation if it is configured. A second call in the same process has no effect.
 ///
 /// # Errors
 /// When an output cannot be opened.
@@ -73,7 +74,7 @@ fn start(config: &LogConfig, rotation: Option<RotationConfig>) -> Result<(), Err
         return Ok(());
     }
     let format = if config.json { LineFormat::Json } else { LineFormat::Console };
-    // An output that is named twice gets each line once. The default is stderr, also under systemd.
+    // An output that is listed twice gets each line only once. `default` means stderr, even under systemd.
     let names = config.outputs.iter().map(|name| if name == "default" { STDERR } else { name });
     let mut names: BTreeSet<&str> = names.collect();
     if names.is_empty() {
@@ -89,7 +90,8 @@ fn start(config: &LogConfig, rotation: Option<RotationConfig>) -> Result<(), Err
         "error" | "dpanic" | "panic" | "fatal" => LevelFilter::ERROR,
         _ => LevelFilter::INFO,
     };
-    // The S3 library logs every retry. The backup reports the same failures at a limited rate.
+    // Silence the S3 library except at debug level. It logs every retry, and the backup already reports those failures
+    // at a limited rate.
     let s3_level = if level == LevelFilter::DEBUG { level } else { LevelFilter::OFF };
     let filter = Targets::new().with_default(level).with_target("object_store", s3_level);
     let logger = Logger { format, outputs: OUTPUTS.get_or_init(|| outputs) };
@@ -100,7 +102,7 @@ fn start(config: &LogConfig, rotation: Option<RotationConfig>) -> Result<(), Err
     Ok(())
 }
 
-/// Waits until all lines are written, but not for an output that fails or is too slow. Called before the process ends.
+/// Waits until all queued lines are written, unless an output fails or is too slow. Call this before the process exits.
 pub fn finish() {
     let deadline = Instant::now() + LAST_LINES_TIMEOUT;
     for output in OUTPUTS.get().into_iter().flat_map(BTreeMap::values) {
@@ -108,13 +110,13 @@ pub fn finish() {
     }
 }
 
-/// Drops all further lines of other threads. These run until the process ends, and would bury its cause under the
-/// consequences.
+/// Drops all further log lines from other threads. Those threads keep running until the process exits, and their
+/// follow-up errors would bury the cause of the exit.
 pub(crate) fn silence_other_threads() {
     *EXITING_THREAD.lock() = Some(thread::current().id());
 }
 
-/// Prints on stderr why the process ends, as the last line. Also works when logging has not started.
+/// Prints the reason why the process exits as the last line on stderr. Works even if logging has not started.
 pub fn print_exit_reason(text: &str) {
     silence_other_threads();
     let line = line::escape(text) + "\n";
@@ -129,7 +131,7 @@ pub fn print_exit_reason(text: &str) {
             finish();
             stderr.finish(Instant::now() + LAST_LINES_TIMEOUT);
         }
-        // There is no other place to report an error.
+        // The output thread could not start, so write directly. A write error cannot be reported anywhere.
         Err(_no_thread) => io::stderr().write_all(line.as_bytes()).unwrap_or_default(),
     }
 }
@@ -147,7 +149,7 @@ fn open(name: &str, rotation: Option<RotationConfig>) -> Result<LogOutput, Error
     }
 }
 
-/// Gives each line to all outputs.
+/// A tracing layer that formats each event and queues the line for every output.
 struct Logger {
     format: LineFormat,
     outputs: &'static BTreeMap<String, Arc<LineQueue>>,

@@ -1,5 +1,5 @@
-//! Metrics under etcd's names, for its dashboards and alerts. Counters are updated where things happen. Gauges are set
-//! from the state of the stages when the metrics are read.
+//! Prometheus metrics under etcd's names, so that its dashboards and alerts keep working. Counters are updated where
+//! the events occur. Gauges are sampled from the server's state at each scrape.
 //!
 //! # Add a metric
 //!
@@ -37,12 +37,13 @@ use table::InternalMetrics;
 pub use table::MetricTable;
 pub use text::CONTENT_TYPE;
 
-/// How many client versions a thread counts separately, and how long their names may be. Clients must not add labels
-/// without a limit.
+/// The number of client versions that each thread counts separately. Together with `MAX_VERSION_BYTES`, this limit
+/// prevents clients from creating unbounded label values.
 const MAX_CLIENT_VERSIONS: usize = 32;
 const MAX_VERSION_BYTES: usize = 64;
 
-/// All metrics. Cheap to clone, and all clones share their counts. `text` includes the counts of `for_one_thread`.
+/// All metrics of a server. Cheap to clone, and all clones share their counts. The output of `text` includes the
+/// per-thread copies that `for_one_thread` creates.
 #[derive(Clone)]
 pub struct Metrics(Arc<Inner>);
 
@@ -51,20 +52,20 @@ struct Inner {
     table: MetricTable,
     internal: InternalMetrics,
     rpcs: RpcMetrics,
-    /// Looked up once, because every range needs them.
+    /// The histograms for successful ranges. They are looked up once, because every range request needs them.
     range_success: Histogram,
     range_request_success: Histogram,
     extensive: bool,
-    /// The counters of unary calls and of streams, by the client's version.
+    /// The request counters for each client version: one for unary calls and one for streams.
     client_versions: RwLock<BTreeMap<String, [IntCounter; 2]>>,
-    /// The separate metrics of single threads.
+    /// The per-thread copies that `for_one_thread` has created.
     per_thread: Mutex<Vec<Metrics>>,
     budget: OnceLock<Arc<Budget>>,
     load: LoadCounter,
 }
 
 impl Metrics {
-    /// `extensive`: also measure how long each RPC and each answer to a watcher takes.
+    /// Creates the metrics. With `extensive`, the duration of each RPC and each watch response is also measured.
     pub fn new(extensive: bool) -> Self {
         let metrics = Self::new_empty(extensive, LoadCounter::default());
         metrics.0.rpcs.show_all();
@@ -93,20 +94,21 @@ impl Metrics {
         }))
     }
 
-    /// The same metrics, counted separately for one busy thread. A counter that two cores change in turn costs each of
-    /// them as much as a hundred other operations. Only for counters: gauges are set in the original metrics.
+    /// Creates a separate copy of the metrics for one busy thread, whose counts are added to the total at each scrape.
+    /// This avoids contention: a counter that two cores update alternately costs each of them as much as a hundred
+    /// other operations. Use the copy only for counters, and set gauges in the original.
     pub fn for_one_thread(&self) -> Self {
         let local = Self::new_empty(self.0.extensive, self.0.load.for_one_thread());
         self.0.per_thread.lock().push(local.clone());
         local
     }
 
-    /// Makes a budget the source of the gauges for memory.
+    /// Sets the memory budget from which the memory gauges are sampled.
     pub(crate) fn set_budget(&self, budget: &Arc<Budget>) {
         self.0.budget.get_or_init(|| budget.clone());
     }
 
-    /// Whether the more expensive measurements are on.
+    /// Returns whether the more expensive measurements of `--metrics=extensive` are enabled.
     pub fn are_extensive(&self) -> bool {
         self.0.extensive
     }
@@ -123,8 +125,8 @@ impl Metrics {
         &self.0.rpcs
     }
 
-    /// Records a range that was read. `took` is the time since its arrival, and `reading` the time since its read
-    /// barrier.
+    /// Records the latency of a range request. `took` is the time since the request arrived, and `reading` is the time
+    /// since it passed the read barrier.
     pub fn range_ended(&self, success: bool, took: Duration, reading: Duration) {
         if success {
             self.0.range_success.observe(reading.as_secs_f64());
@@ -135,14 +137,14 @@ impl Metrics {
         }
     }
 
-    /// The histograms of the raft log.
+    /// Returns the histograms for WAL write and fsync latency.
     pub fn log_timers(&self) -> LogTimers {
         LogTimers { write: self.log_write_seconds.clone(), flush: self.log_flush_seconds.clone() }
     }
 
-    /// Drops every series of a peer, as one member sees another.
+    /// Removes the time series of a peer. `local` and `remote` are the label values for this member and the peer.
     pub fn forget_peer(&self, local: &str, remote: &str) {
-        // It does no harm when a series does not exist.
+        // Ignore the errors for series that do not exist.
         drop(self.active_peers.remove_label_values(&[local, remote]));
         drop(self.disconnected_peers.remove_label_values(&[local, remote]));
         let counters = [
@@ -171,7 +173,8 @@ impl Metrics {
         self.txns.inc_by(operations.txns);
     }
 
-    /// Counts a call by the version that its client states. Versions above the limits share one label.
+    /// Counts a call under the API version that its client reports. Versions that exceed the limits on number or length
+    /// share the label `other`.
     pub fn count_client(&self, kind: RpcKind, version: &str) {
         let index = usize::from(kind != RpcKind::Unary);
         if let Some(counters) = self.0.client_versions.read().get(version) {
@@ -188,8 +191,8 @@ impl Metrics {
         }
     }
 
-    /// All metrics in Prometheus' text format. `sample` sets the gauges first. One call at a time: two samples at once
-    /// could add the same number to a counter twice.
+    /// Renders all metrics in Prometheus' text format, after calling `sample` to set the gauges. Calls are serialized,
+    /// because two concurrent samples could add the same increment to a counter twice.
     pub fn text(&self, sample: impl FnOnce(&Self)) -> String {
         let per_thread = self.0.per_thread.lock();
         sample(self);
@@ -197,7 +200,8 @@ impl Metrics {
         let mut total = total::total(all.flat_map(|metrics| metrics.0.registry.gather()));
         drop(per_thread);
         if cfg!(portable) {
-            // The system does not report these, and zeros would mislead.
+            // In a portable build, the operating system does not report the process metrics. Omit them, because zeros
+            // would mislead.
             total.retain(|family| {
                 !["process_", "os_fd_"].iter().any(|start| family.name().starts_with(start))
             });

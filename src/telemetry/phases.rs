@@ -1,5 +1,6 @@
-//! Measures where the time of a call goes. Code names the reason before it waits. The call's clock finds that reason
-//! in a variable of the thread when the call is suspended. So nothing is passed around, and nothing is allocated.
+//! Measures how long a call spends in each phase, such as waiting for memory or for consensus. Before it waits, code
+//! stores the phase in a thread-local variable. The call's `PhaseClock` reads that variable when the call is suspended,
+//! so no context has to be passed around or allocated.
 
 use std::cell::Cell;
 use std::fmt::Write;
@@ -9,39 +10,39 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 thread_local! {
-    /// The phase of the call that this thread polls.
+    /// The phase of the call that this thread is currently polling.
     static CURRENT: Cell<CallPhase> = const { Cell::new(CallPhase::Work) };
 }
 
-/// The activity of a call.
+/// What a call is currently doing or waiting for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CallPhase {
-    /// The request arrives, or waits for the memory to be read.
+    /// The request is being received, or is waiting for the memory needed to read it.
     Receive,
-    /// A write or an answer waits for memory.
+    /// A write or a response is waiting for memory.
     Memory,
     /// A linearizable read waits for the leader's confirmation, and for `apply`.
     ReadIndex,
-    /// A write is replicated, flushed and applied.
+    /// A write is being replicated, fsynced and applied.
     Consensus,
     /// Everything else, such as reading keys or checking a password.
     Work,
 }
 
-/// The phase ends when this is dropped. Phases are not nested.
+/// Ends the current phase when dropped. Phases cannot be nested.
 pub(crate) struct PhaseGuard(());
 
-/// A wait of a call, with its beginning and its end.
+/// One wait of a call: its phase, start time and end time.
 pub(crate) type PhaseInterval = (CallPhase, Instant, Instant);
 
-/// The times of one call.
+/// Accumulates the time that one call spends waiting in each phase.
 pub(crate) struct PhaseClock {
     pub started: Instant,
     phase: CallPhase,
-    /// The beginning of the current wait.
+    /// When the current wait started.
     since: Instant,
     waited: [Duration; CallPhase::WAITS.len()],
-    /// The single waits, up to the capacity. Only a traced call has one.
+    /// The individual waits, recorded only while the vector has spare capacity. Only traced calls reserve any.
     intervals: Vec<PhaseInterval>,
 }
 
@@ -79,7 +80,7 @@ impl PhaseClock {
         Self { started, phase: CallPhase::Work, since: started, waited, intervals: Vec::new() }
     }
 
-    /// Keeps the first waits one by one.
+    /// Enables recording of the first 16 individual waits, for tracing.
     pub fn keep_intervals(&mut self) {
         self.intervals.reserve_exact(16);
     }
@@ -88,7 +89,7 @@ impl PhaseClock {
         &self.intervals
     }
 
-    /// Polls the call.
+    /// Polls the call once through `poll`, and starts timing a wait if the call is suspended in a waiting phase.
     #[inline]
     pub fn measure<T>(&mut self, poll: impl FnOnce() -> Poll<T>) -> Poll<T> {
         CURRENT.set(self.phase);
@@ -100,13 +101,14 @@ impl PhaseClock {
         polled
     }
 
-    /// Measures each poll of a future. The caller pins it, so that it is not moved into a second future.
+    /// Wraps a future so that each of its polls is measured. The caller pins the future, so that it is not moved into
+    /// the wrapper.
     #[inline]
     pub fn measured<F: Future>(&mut self, mut future: Pin<&mut F>) -> impl Future<Output = F::Output> {
         poll_fn(move |context| self.measure(|| future.as_mut().poll(context)))
     }
 
-    /// Counts the current wait, if there is one.
+    /// Ends the current wait, if there is one, and adds it to the total of its phase.
     #[inline]
     pub fn end_wait(&mut self) {
         let phase = std::mem::replace(&mut self.phase, CallPhase::Work);
@@ -119,7 +121,7 @@ impl PhaseClock {
         }
     }
 
-    /// The parts of a call's whole time, such as `consensus 412.3ms, work 51.0µs`.
+    /// Formats a breakdown of the call's total duration, such as `consensus 412.3ms, work 51.0µs`.
     pub fn describe(&self, took: Duration) -> String {
         let mut text = String::new();
         for (phase, waited) in CallPhase::WAITS.iter().zip(self.waited).filter(|(_, time)| !time.is_zero()) {

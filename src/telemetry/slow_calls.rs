@@ -1,31 +1,32 @@
-//! Logs slow calls, with etcd's message and field names. A stalled disk makes all calls slow, so the lines are limited.
+//! Logs slow calls, with etcd's message and field names. The lines are rate-limited, because a stalled disk makes every
+//! call slow.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
 
-/// A member logs at most `MAX_LINES` slow calls in this time.
+/// A member logs at most `MAX_LINES` slow calls per window of this length.
 const WINDOW: Duration = Duration::from_secs(10);
 const MAX_LINES: u32 = 20;
 
-/// Cheap to clone.
+/// The rate-limited logger for slow calls. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct SlowCalls {
-    /// A call that takes longer is slow.
+    /// A call that takes longer than this counts as slow.
     pub threshold: Duration,
-    /// Behind a lock, which only slow calls take.
+    /// The state of the rate limit. Only slow calls take this lock.
     window: Arc<Mutex<Window>>,
 }
 
 struct Window {
     started: Instant,
     lines: u32,
-    /// Slow calls without a line, since the last line.
+    /// The number of slow calls that were skipped since the last logged one.
     skipped: u64,
 }
 
-/// The facts of a slow call.
+/// The details that are logged for a slow call.
 pub(crate) struct SlowCall<'a> {
     pub path: &'a str,
     pub took: Duration,
@@ -36,7 +37,7 @@ pub(crate) struct SlowCall<'a> {
     pub content: String,
     pub request_bytes: usize,
     pub response_bytes: usize,
-    /// The number of keys in a range.
+    /// For a range request, the number of keys in the range.
     pub response_count: Option<i64>,
     pub error: Option<&'a str>,
 }
@@ -47,7 +48,8 @@ impl SlowCalls {
         Self { threshold, window: Arc::new(Mutex::new(window)) }
     }
 
-    /// Logs a slow call, or only counts it. The facts are collected only for a line.
+    /// Logs a slow call, or only counts it if the rate limit is reached. `details` is called only if the call is
+    /// logged.
     pub fn log<'a>(&self, details: impl FnOnce() -> SlowCall<'a>) {
         let Some(skipped) = self.window.lock().admit(Instant::now()) else { return };
         let call = details();
@@ -71,7 +73,8 @@ impl SlowCalls {
 }
 
 impl Window {
-    /// The number of skipped calls before this one. `None` if it is skipped itself.
+    /// Applies the rate limit to a slow call. Returns the number of calls that were skipped before it, or `None` if
+    /// this call is skipped too.
     fn admit(&mut self, now: Instant) -> Option<u64> {
         if now.duration_since(self.started) >= WINDOW {
             (self.started, self.lines) = (now, 0);

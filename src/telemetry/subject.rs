@@ -1,5 +1,6 @@
-//! The subject of a request: its keys, and the lease, user, role or member that it names. Logs and traces learn about
-//! requests only from here. Fields are copied one by one, so that values, passwords and tokens cannot appear.
+//! The *subject* of a request: its keys, and the lease, user, role or member that it refers to. Logs and traces get the
+//! contents of requests only through this module. Fields are copied individually, so that values, passwords and tokens
+//! cannot leak.
 
 mod requests;
 
@@ -16,25 +17,26 @@ use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::request_op::Request as Operation;
 use crate::wire::etcdserverpb::response_op::Response as OpResponse;
 
-/// Longer keys and texts are cut.
+/// Keys and strings that are longer than this are truncated.
 const MAX_TEXT_BYTES: usize = 1 << 10;
-/// The keys of one line. Further keys are only counted, unless they have changed.
+/// The maximum number of keys in one log line. Further keys are only counted, except for changed keys, which continue
+/// on additional lines.
 const MAX_KEYS: usize = 1000;
 const MAX_KEY_BYTES: usize = 256 << 10;
-/// The keys of a brief subject, and the length of each.
+/// The number of keys in the abbreviated form of a subject. Each is truncated to `BRIEF_KEY_BYTES`.
 const BRIEF_KEYS: usize = 4;
 const BRIEF_KEY_BYTES: usize = 256;
 
-/// What a call is about. It is serialized as the fields of a JSON object.
+/// The keys, IDs and options that a call refers to. Serialized as the fields of a JSON object.
 #[derive(Clone, Default)]
 pub(crate) struct CallSubject {
     keys: Vec<KeyUse>,
     key_bytes: usize,
     omitted_keys: usize,
     fields: Vec<(&'static str, Value)>,
-    /// It has a put, or a deletion that is not known to be empty.
+    /// Whether there is a put, or a deletion that may have removed keys.
     pub changes_keys: bool,
-    /// The operations have run, so each change is kept.
+    /// Whether the operations have been executed. If so, changed keys are never omitted.
     is_outcome: bool,
 }
 
@@ -46,12 +48,12 @@ struct KeyUse {
     range_end: Bytes,
     lease: i64,
     deleted: Option<i64>,
-    /// The key or the end was longer than it is here.
+    /// Whether `key` or `range_end` has been truncated.
     is_truncated: bool,
 }
 
 impl CallSubject {
-    /// Adds an operation on a key, or on a range if it has an end.
+    /// Adds an operation on a key, or on a range if `range_end` is not empty.
     pub fn with_range(mut self, operation: &'static str, key: &Bytes, range_end: &Bytes) -> Self {
         self.add_range(operation, key, range_end);
         self
@@ -65,7 +67,7 @@ impl CallSubject {
         self
     }
 
-    /// Adds the id of a lease or a member, in hexadecimal as etcdctl shows it. The id 0 is none.
+    /// Adds the ID of a lease or member, in hexadecimal as etcdctl shows it. An ID of 0 is omitted.
     pub fn with_id<T: std::fmt::LowerHex + Default + PartialEq>(self, name: &'static str, id: T) -> Self {
         if id == T::default() { self } else { self.with(name, format!("{id:x}")) }
     }
@@ -74,7 +76,8 @@ impl CallSubject {
         self.keys.push(KeyUse { operation: "delete", key: key.clone(), ..KeyUse::default() });
     }
 
-    /// The operations that a command has executed. Of a transaction, these are the chosen branches.
+    /// Returns the operations that a command executed. For a transaction, only the branches that were taken are
+    /// included.
     pub fn of_outcome(kind: &Kind, outcome: &Outcome) -> Self {
         let mut subject = Self { is_outcome: true, ..Self::default() };
         let (txn, response) = match (kind, outcome) {
@@ -93,7 +96,7 @@ impl CallSubject {
         subject.with("succeeded", response.succeeded)
     }
 
-    /// The first key and its range end, for people.
+    /// Returns the first key and its range end as truncated, human-readable text.
     pub fn first_range(&self) -> Option<(Cow<'_, str>, Cow<'_, str>)> {
         let first = self.keys.first()?;
         Some((
@@ -102,19 +105,19 @@ impl CallSubject {
         ))
     }
 
-    /// Only the beginnings of the first keys.
+    /// Returns an abbreviated copy with only the first few keys, each truncated.
     pub fn brief(&self) -> Self {
         let keys: Vec<_> = self.keys.iter().take(BRIEF_KEYS).map(KeyUse::brief).collect();
         let omitted_keys = self.omitted_keys + self.keys.len() - keys.len();
         Self { keys, omitted_keys, fields: self.fields.clone(), ..*self }
     }
 
-    /// The brief subject as JSON.
+    /// Returns the abbreviated subject as JSON.
     pub fn summary(&self) -> String {
         serde_json::to_string(&self.brief()).expect("all names are texts")
     }
 
-    /// Divides the keys among subjects that each fit in a line. There is at least one.
+    /// Splits the subject into parts whose keys each fit in one log line. Returns at least one part.
     pub fn into_parts(mut self) -> Vec<Self> {
         let (mut parts, mut bytes) = (Vec::new(), 0);
         for used in std::mem::take(&mut self.keys) {
@@ -170,7 +173,7 @@ impl CallSubject {
         }
     }
 
-    /// Adds all that a transaction may do.
+    /// Adds the operations of both branches of a transaction, and its comparisons.
     fn add_txn(&mut self, txn: &pb::TxnRequest) {
         for operation in txn.success.iter().chain(&txn.failure).filter_map(|op| op.request.as_ref()) {
             self.add_operation(operation);
@@ -254,7 +257,7 @@ impl Serialize for KeyUse {
     }
 }
 
-/// The beginning of a text whose length a client has chosen.
+/// Truncates a client-supplied string to at most `MAX_TEXT_BYTES`, at a character boundary.
 pub(crate) fn shortened(text: &str) -> &str {
     first_bytes(text, MAX_TEXT_BYTES)
 }

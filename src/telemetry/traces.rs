@@ -1,5 +1,5 @@
-//! Distributed tracing. A sampled call becomes a span, with a child for each of its waits. The SDK of OpenTelemetry
-//! sends them in batches from its own thread, and drops spans when 2048 are waiting.
+//! Distributed tracing. A sampled call becomes a span, with a child span for each of its waits. The OpenTelemetry SDK
+//! exports spans in batches from its own thread, and drops new ones while 2048 are queued.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
@@ -21,12 +21,12 @@ use tonic::{Code, Status};
 use crate::config::TracingConfig;
 use crate::telemetry::phases::PhaseClock;
 
-/// The time limit for a connection to the collector, and for each batch.
+/// The timeout for connecting to the collector, and for exporting each batch.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a server that stops waits for the collector.
+/// How long shutdown waits for the last spans to reach the collector.
 const LAST_SPANS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Cheap to clone.
+/// Creates spans for calls and exports them to an OpenTelemetry collector. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Traces {
     provider: SdkTracerProvider,
@@ -40,7 +40,8 @@ pub(crate) struct CallSpan {
 }
 
 impl Traces {
-    /// The connection to the collector begins with the first batch, on the runtime of the caller.
+    /// Starts the exporter. It connects to the collector when the first batch is sent, using the caller's Tokio
+    /// runtime.
     pub fn start(config: &TracingConfig) -> Result<Self, ExporterBuildError> {
         let endpoint = Endpoint::from(config.collector.clone());
         let channel = endpoint.connect_timeout(EXPORT_TIMEOUT).timeout(EXPORT_TIMEOUT).connect_lazy();
@@ -51,13 +52,13 @@ impl Traces {
         let provider = SdkTracerProvider::builder()
             .with_batch_exporter(Exporter { inner, is_failing: AtomicBool::new(false) })
             .with_resource(resource.build())
-            // As in etcd, the rate applies only to calls without a trace context.
+            // As in etcd, the sampling rate applies only to calls without a trace context.
             .with_sampler(Sampler::ParentBased(Box::new(Sampler::TraceIdRatioBased(config.sampling_ratio))))
             .build();
         Ok(Self { tracer: provider.tracer("decklog"), provider })
     }
 
-    /// Begins the span of a gRPC call. `None` if the call is not sampled.
+    /// Starts the span of a gRPC call. Returns `None` if the call is not sampled.
     pub fn begin(&self, path: &str, headers: &HeaderMap) -> Option<CallSpan> {
         let parent = TraceContextPropagator::new().extract_with_context(&Context::new(), &Metadata(headers));
         let name = path.trim_start_matches('/');
@@ -70,7 +71,8 @@ impl Traces {
         Some(CallSpan { span, tracer: self.tracer.clone() })
     }
 
-    /// Sends the last spans. It blocks, and the runtime of `start` must run meanwhile.
+    /// Exports the remaining spans, blocking until done or timed out. The runtime that called `start` must keep running
+    /// meanwhile.
     pub fn finish(&self) {
         if let Err(error) = self.provider.shutdown_with_timeout(LAST_SPANS_TIMEOUT) {
             tracing::warn!(%error, "cannot flush the remaining traces");
@@ -99,7 +101,7 @@ impl CallSpan {
     }
 }
 
-/// The name in gRPC's specification, such as `DEADLINE_EXCEEDED`.
+/// Returns the name of a status code in gRPC's specification, such as `DEADLINE_EXCEEDED`.
 fn code_name(code: Code) -> String {
     let mut name = String::new();
     for character in format!("{code:?}").chars() {
@@ -127,7 +129,8 @@ impl Extractor for Metadata<'_> {
     }
 }
 
-/// Logs the beginning and the end of an outage. The SDK would log nothing, or each batch.
+/// Wraps the span exporter to log when an outage starts and when it ends. The SDK alone would log either nothing or
+/// every failed batch.
 #[derive(Debug)]
 struct Exporter {
     inner: opentelemetry_otlp::SpanExporter,

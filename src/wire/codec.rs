@@ -1,5 +1,5 @@
-//! Encoding and decoding of streamed messages with prost, in buffers of the size that most messages need. The
-//! codec of tonic takes 8 KiB for each request and each response. A put uses 300 bytes of that.
+//! A tonic codec for streamed prost messages, with buffers sized for typical messages. tonic's default codec allocates
+//! 8 KiB for each request and each response, of which a put uses 300 bytes.
 
 use std::marker::PhantomData;
 
@@ -12,7 +12,7 @@ const BUFFER_BYTES: usize = 512;
 /// The number of encoded bytes after which a buffer is sent.
 const YIELD_BYTES: usize = 32 << 10;
 
-/// Encodes `E`, decodes `D`.
+/// A tonic codec that encodes messages of type `E` and decodes messages of type `D`.
 #[derive(Debug)]
 pub struct MessageCodec<E, D>(PhantomData<(E, D)>);
 

@@ -1,11 +1,11 @@
-//! The messages in etcd's raft log and between its members. Only the fields that Decklog reads or writes are declared.
-//! Fields marked `required` are always written, as etcd 3.5 does.
+//! The protobuf messages in etcd's raft log and in its peer protocol. Only the fields that Decklog reads or writes are
+//! declared. Fields marked `required` are always written, as in etcd 3.5.
 
 use bytes::Bytes;
 
 use super::{etcdserverpb as pb, log, membershippb};
 
-/// One of raft's messages. `kind` has the same numbers as in Decklog.
+/// etcd's `raftpb.Message`. `kind` uses the same numbers as Decklog's raft message types.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct EtcdMessage {
     #[prost(uint32, required, tag = "1")]
@@ -36,7 +36,7 @@ pub(crate) struct EtcdMessage {
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct EtcdEntry {
-    /// 0: an `InternalRaftRequest`, or nothing. 1: a `ConfChange`.
+    /// The entry type: 0 for an `InternalRaftRequest` or an empty entry, and 1 for a `ConfChange`.
     #[prost(uint32, required, tag = "1")]
     pub kind: u32,
     #[prost(uint64, required, tag = "2")]
@@ -49,7 +49,7 @@ pub(crate) struct EtcdEntry {
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct EtcdSnapshot {
-    /// The v2 store as JSON.
+    /// etcd's v2 store, as JSON.
     #[prost(bytes = "bytes", tag = "1")]
     pub data: Bytes,
     #[prost(message, required, tag = "2")]
@@ -90,44 +90,46 @@ pub(crate) struct EtcdHardState {
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct ConfChange {
-    /// The proposer finds its caller by this number.
+    /// The request ID, which the proposing member uses to find the waiting caller.
     #[prost(uint64, required, tag = "1")]
     pub id: u64,
-    /// 0 adds or promotes, 1 removes, 2 updates, 3 adds a learner.
+    /// The change type: 0 adds or promotes a member, 1 removes one, 2 updates one, and 3 adds a learner.
     #[prost(uint32, required, tag = "2")]
     pub kind: u32,
     #[prost(uint64, required, tag = "3")]
     pub member: u64,
-    /// The member as JSON.
+    /// The affected member, as JSON.
     #[prost(bytes = "bytes", tag = "4")]
     pub context: Bytes,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct RequestHeader {
-    /// The proposer finds its caller by this number.
+    /// The request ID, which the proposing member uses to find the waiting caller.
     #[prost(uint64, tag = "1")]
     pub id: u64,
     #[prost(bytes = "bytes", tag = "2")]
     pub username: Bytes,
     #[prost(uint64, tag = "3")]
     pub auth_revision: u64,
-    /// This field and the next one are Decklog's own, which etcd ignores. Release 2 began without them.
+    /// Whether a Decklog member proposed the entry. This field and `has_outer_txn` are Decklog extensions, which etcd
+    /// ignores. Entries written by early Decklog versions lack both fields.
     #[prost(bool, tag = "20000")]
     pub is_of_decklog: bool,
-    /// The client's transaction is the only operation in the success branch.
+    /// Whether Decklog has wrapped the client's transaction in an outer one, as the only operation of its success
+    /// branch.
     #[prost(bool, tag = "20001")]
     pub has_outer_txn: bool,
 }
 
-/// The header of an `InternalRaftRequest`, without its request.
+/// Decodes only the header of an `InternalRaftRequest`, and skips its request.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct HeaderOnly {
     #[prost(message, optional, tag = "100")]
     pub header: Option<RequestHeader>,
 }
 
-/// The request of an `InternalRaftRequest`, if it grants or revokes a lease. Others are skipped, which is cheap.
+/// Decodes an `InternalRaftRequest` only if it grants or revokes a lease. Other requests are skipped, which is cheap.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct LeaseChangeOnly {
     #[prost(message, optional, tag = "8")]
@@ -146,12 +148,12 @@ pub(crate) struct InternalRaftRequest {
                 1200,1201,1202,1203,1204, 1300,1301,1302"
     )]
     pub request: Option<LoggedRequest>,
-    /// Decklog's own field, which etcd ignores. It comes with a request that has no effect.
+    /// A login, as a Decklog extension that etcd ignores. The entry's `request` is then one that has no effect.
     #[prost(message, optional, tag = "20000")]
     pub login: Option<log::Login>,
 }
 
-/// The requests that change nothing stay encoded.
+/// The request in an etcd raft log entry. Requests that change nothing are left encoded.
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub(crate) enum LoggedRequest {
     #[prost(message, tag = "2")]
@@ -216,7 +218,7 @@ pub(crate) enum LoggedRequest {
     Downgrade(membershippb::DowngradeInfoSetRequest),
 }
 
-/// A request to the v2 store. Up to 3.5, etcd publishes the cluster's version and a member's name this way.
+/// A request to etcd's v2 store. Up to 3.5, etcd also uses these to publish the cluster version and member names.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct LoggedV2Request {
     #[prost(string, tag = "2")]
@@ -233,12 +235,12 @@ pub(crate) struct LoggedV2Request {
     pub previous_index: u64,
     #[prost(bool, optional, tag = "8")]
     pub previous_exists: Option<bool>,
-    /// In nanoseconds since 1970; 0 for a key without a TTL.
+    /// The key's expiry time in nanoseconds since the Unix epoch, or 0 for a key without a TTL.
     #[prost(int64, tag = "9")]
     pub expiration: i64,
     #[prost(bool, tag = "12")]
     pub is_recursive: bool,
-    /// A `SYNC` deletes the keys that have expired by this time.
+    /// The time of a `SYNC` request, which deletes all keys that have expired by then.
     #[prost(int64, tag = "15")]
     pub time: i64,
     #[prost(bool, tag = "17")]

@@ -1,21 +1,23 @@
-//! Memory mappings for the pairs of very large answers. Each mapping returns to the system as soon as its pairs are
-//! sent. The allocator would keep hundreds of MiB for a long time, or return them all at once. Such a return took
-//! 48 ms, while others waited for the thread.
+//! Anonymous memory mappings for the key-value pairs of very large responses. Each mapping is returned to the operating
+//! system as soon as its pairs are sent. The allocator would instead keep hundreds of MiB for a long time, or release
+//! them all at once, which was measured to block the thread for 48 ms.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use memmap2::{MmapMut, MmapOptions};
 
-/// A process may have 65,530 mappings (`vm.max_map_count`), and the allocator needs some of them.
+/// The maximum number of mappings for responses. A process may have 65,530 in total (`vm.max_map_count`), and the
+/// allocator needs some of them.
 const MAX_MAPPINGS: usize = 8192;
 
 static MAPPINGS: AtomicUsize = AtomicUsize::new(0);
 
-/// Zeroed memory of its own. `MAPPINGS` counts it while it exists.
+/// An anonymous, zero-filled memory mapping. It is counted in `MAPPINGS` until it is dropped.
 pub struct Mapping(MmapMut);
 
 impl Mapping {
-    /// Returns `None` when there are too many already, or when the system refuses. The caller then uses the allocator.
+    /// Maps `bytes` of memory. Returns `None` if `MAX_MAPPINGS` is reached or the system call fails, in which case the
+    /// caller uses the allocator.
     pub fn new(bytes: usize) -> Option<Self> {
         Self::limited(bytes, MAX_MAPPINGS)
     }
@@ -24,7 +26,7 @@ impl Mapping {
         if MAPPINGS.load(Ordering::Relaxed) >= max_mappings {
             return None;
         }
-        // All pages are mapped at once. Otherwise each would cause a page fault of its own.
+        // Populate all pages up front, to avoid a separate page fault for each.
         let map = MmapOptions::new().len(bytes).populate().map_anon().ok()?;
         MAPPINGS.fetch_add(1, Ordering::Relaxed);
         Some(Self(map))

@@ -1,5 +1,7 @@
-//! The encoder for responses that are sent piece by piece. It leaves a gap for the unread pairs of each range. One
-//! stream of encoded pairs fills all gaps, in order. The result equals that of prost, byte by byte.
+//! Encodes Range and Txn responses that are sent in chunks. The output is byte-for-byte the same as prost's.
+//!
+//! For each range whose key-value pairs have not been read yet, the encoder leaves a *gap* of their encoded size. A
+//! single stream of encoded pairs then fills all gaps in order, while the message is being sent.
 
 use std::collections::VecDeque;
 
@@ -14,23 +16,24 @@ use super::pair_fields::{put_field_prefix, put_pair_prefix};
 use super::{EncodedKeyValue, put_prefix};
 use crate::base::budget::Permit;
 
-/// The approximate size of a piece.
+/// The approximate size of the chunks in which a response is sent.
 const CHUNK_BYTES: usize = 64 << 10;
-/// Bytes of this size are sent without being copied.
+/// An encoded key-value pair of at least this size is sent as its own chunk, without being copied.
 const LARGE_BYTES: usize = 16 << 10;
-/// A message with more bytes than this is long. Encoding or freeing it at once would block the other connections of
-/// the thread.
+/// A message above this size counts as long. Encoding or freeing it in one step would block the thread's other
+/// connections.
 pub const LONG_BYTES: usize = 256 << 10;
 
-/// Field numbers: `responses` of a transaction, and their `response_range` and `response_txn`.
+/// Protobuf field numbers: `TxnResponse.responses`, and `response_range` and `response_txn` in `ResponseOp`.
 const RESPONSES: u32 = 3;
 const RESPONSE_RANGE: u32 = 1;
 const RESPONSE_TXN: u32 = 4;
 
-/// Reads the next pairs of a response, and returns them as encoded fields. An error ends the response.
+/// Reads the next key-value pairs of a response from the store, and returns them as encoded `kvs` fields. An error
+/// aborts the response.
 pub type PairReader = Box<dyn FnMut() -> Result<Vec<Bytes>, Status> + Send>;
 
-/// A message is too long for gRPC. The text is that of tonic.
+/// The error for a message that exceeds gRPC's 4 GiB limit. The text matches tonic's.
 #[derive(Debug, thiserror::Error)]
 #[error("Cannot return body with more than 4GB of data but got {0} bytes")]
 pub struct MessageTooLong(usize);
@@ -41,28 +44,29 @@ impl From<MessageTooLong> for Status {
     }
 }
 
-/// A message that is being sent.
+/// An encoded response that is sent in chunks. It may have gaps for key-value pairs that are read while it is being
+/// sent.
 #[derive(Default)]
 pub struct OutgoingMessage {
     parts: VecDeque<Part>,
-    /// Encoded pairs for the next gaps. A buffer may reach from one gap into the next.
+    /// Encoded key-value pairs that will fill the next `Part::Gap`s. One buffer may span several gaps.
     pairs: VecDeque<Bytes>,
-    /// The source of the pairs after these.
+    /// Reads further key-value pairs once `pairs` is empty.
     reader: Option<PairReader>,
-    /// The bytes that have not been sent.
+    /// The number of bytes still to be sent.
     remaining: usize,
-    /// The memory of the pairs.
+    /// The memory permit that covers the message's key-value pairs.
     permit: Option<Permit>,
 }
 
 enum Part {
     Encoded(Bytes),
-    /// This many bytes of pairs, at least one.
+    /// A placeholder for this many bytes of key-value pairs that have not been read yet. Never zero.
     Gap(usize),
 }
 
 impl OutgoingMessage {
-    /// A range response, with a gap of `gap` bytes for further pairs.
+    /// Encodes a range response, leaving a gap of `gap` bytes for key-value pairs that are read later.
     ///
     /// # Errors
     /// The message is too long for gRPC.
@@ -72,8 +76,8 @@ impl OutgoingMessage {
         content.framed()
     }
 
-    /// The response to a transaction. `gaps` has the gap of each range, nested ones included. It is empty if no pairs are
-    /// missing.
+    /// Encodes a transaction response. For each range in it, including nested ones, `gaps` has the number of bytes to
+    /// leave for key-value pairs that are read later. `gaps` is empty if the response is complete.
     ///
     /// # Errors
     /// The message is too long for gRPC.
@@ -84,7 +88,7 @@ impl OutgoingMessage {
         content.framed()
     }
 
-    /// Whether more than `LONG_BYTES` have not been sent.
+    /// Checks whether more than `LONG_BYTES` remain to be sent.
     pub fn is_long(&self) -> bool {
         self.remaining > LONG_BYTES
     }
@@ -93,17 +97,18 @@ impl OutgoingMessage {
         self.remaining
     }
 
-    /// Keeps a permit as long as the message exists.
+    /// Holds a memory permit until the message is dropped.
     pub(crate) fn hold_permit(&mut self, permit: Permit) {
         self.permit = Some(permit);
     }
 
-    /// Adds encoded pairs for the next gaps.
+    /// Supplies encoded key-value pairs for the gaps that the message has left for them, in order.
     pub fn add_pairs(&mut self, pairs: impl IntoIterator<Item = Bytes>) {
         self.pairs.extend(pairs);
     }
 
-    /// The next bytes to send. `None` at the end, and when pairs must be read first.
+    /// Returns the next chunk to send. Returns `None` at the end of the message, or if more key-value pairs must be
+    /// read first.
     pub fn next_piece(&mut self) -> Option<Bytes> {
         let (chunk, ends_part) = match self.parts.front_mut()? {
             Part::Encoded(chunk) => (std::mem::take(chunk), true),
@@ -123,12 +128,13 @@ impl OutgoingMessage {
         Some(chunk)
     }
 
-    /// The reader of the next pairs, after `next_piece` has returned `None`. At the end, drops it and returns `None`.
+    /// Takes the reader for the remaining key-value pairs, after `next_piece` has returned `None`. If the whole message
+    /// has been sent, drops the reader and returns `None`.
     pub fn take_reader(&mut self) -> Option<PairReader> {
         self.reader.take().filter(|_| self.remaining > 0)
     }
 
-    /// Continues with the pairs that `reader` has read.
+    /// Supplies the key-value pairs that `reader` has just read, and stores the reader for the next read.
     pub fn resume(&mut self, pairs: Vec<Bytes>, reader: PairReader) {
         assert!(!pairs.is_empty(), "the reader has pairs for all gaps");
         self.add_pairs(pairs);
@@ -136,7 +142,7 @@ impl OutgoingMessage {
     }
 }
 
-/// The length of a message, as gRPC's prefix has it.
+/// Converts a message length to the 32-bit value in the gRPC prefix.
 ///
 /// # Errors
 /// The message is too long for gRPC.
@@ -144,13 +150,13 @@ pub fn checked_len(bytes: usize) -> Result<u32, MessageTooLong> {
     u32::try_from(bytes).map_err(|_too_long| MessageTooLong(bytes))
 }
 
-/// The encoded fields of a message.
+/// Accumulates the encoded fields of an `OutgoingMessage`.
 #[derive(Default)]
 struct Content {
     parts: VecDeque<Part>,
-    /// Short fields after these parts.
+    /// The chunk being built from short fields. It follows everything in `parts`.
     chunk: Vec<u8>,
-    /// The bytes of all parts, without `piece`.
+    /// The total size of `parts`, excluding `chunk`.
     bytes: usize,
 }
 
@@ -159,7 +165,7 @@ impl Content {
         self.chunk.extend_from_slice(encoded);
     }
 
-    /// Adds bytes. Copies them only if they are few.
+    /// Appends encoded bytes, copying them only if they are shorter than `LARGE_BYTES`.
     fn put_bytes(&mut self, bytes: Bytes) {
         if bytes.len() < LARGE_BYTES {
             self.put(&bytes);
@@ -199,7 +205,8 @@ impl Content {
         }
     }
 
-    /// Begins an operation whose response has `bytes` in the field `number`.
+    /// Writes the field prefixes for one `ResponseOp` of a transaction, whose field `number` will contain `bytes`
+    /// bytes.
     fn begin_operation(&mut self, number: u32, bytes: usize) {
         let bytes_with_key = key_len(number) + encoded_len_varint(bytes as u64) + bytes;
         put_field_prefix(RESPONSES, bytes_with_key, &mut self.chunk);
@@ -217,7 +224,7 @@ impl Content {
 
     fn put_range(&mut self, mut range: RangeResponse, gap: usize) {
         let pairs = std::mem::take(&mut range.kvs);
-        // The pairs come after the header, and before the other fields.
+        // prost encodes the key-value pairs after the header and before the other fields.
         let header = RangeResponse { header: range.header.take(), ..RangeResponse::default() };
         self.put(&header.encode_to_vec());
         self.put_pairs(pairs);
@@ -239,7 +246,7 @@ impl Content {
         }
     }
 
-    /// Adds the gRPC prefix of the message.
+    /// Prepends the gRPC prefix, and returns the finished message.
     fn framed(mut self) -> Result<OutgoingMessage, MessageTooLong> {
         self.end_chunk();
         let mut prefix = Vec::new();
@@ -305,7 +312,7 @@ mod tests {
         response.prop_map(|response| ResponseOp { response })
     }
 
-    /// The message as gRPC sends it.
+    /// Encodes a message with prost, and adds the gRPC prefix.
     fn framed(message: &impl Message) -> Vec<u8> {
         let encoded = message.encode_to_vec();
         let mut framed = vec![0];
@@ -313,7 +320,7 @@ mod tests {
         [framed, encoded].concat()
     }
 
-    /// All pieces of a message.
+    /// Returns all chunks of a message, reading further key-value pairs as needed.
     fn sent(mut message: OutgoingMessage) -> Vec<Bytes> {
         let mut chunks = Vec::new();
         loop {
@@ -333,14 +340,14 @@ mod tests {
         fields.into_buffers().collect()
     }
 
-    /// Moves the pairs of a range to `unread`, and returns the size of their gap.
+    /// Moves a range's key-value pairs to `unread`, and returns their encoded size.
     fn take_pairs(range: &mut RangeResponse, unread: &mut Vec<EncodedKeyValue>) -> usize {
         let gap = range.kvs.iter().map(|pair| field_len(pair.as_bytes().len())).sum();
         unread.append(&mut range.kvs);
         gap
     }
 
-    /// The bytes of a message whose pairs are read in parts.
+    /// Returns the bytes of a message whose key-value pairs are read from `unread`, `batch_size` at a time.
     fn sent_lazily(
         mut message: OutgoingMessage,
         mut unread: Vec<EncodedKeyValue>,

@@ -1,5 +1,6 @@
-//! The pairs of a range response, encoded as its field `kvs`. First come the fields with a gap for each pair. The gaps
-//! are then filled in any order. Each pair is thus copied once: from the store's block into the memory that is sent.
+//! Encodes the key-value pairs of a range response as its `kvs` field. The field prefixes are written first, leaving a
+//! *gap* for each pair, and the gaps are then filled in any order. Each pair is thus copied only once: from the store
+//! into the buffer that is sent.
 
 use bytes::{BufMut, Bytes};
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len};
@@ -9,20 +10,22 @@ use super::mapping::Mapping;
 
 /// The field number of `kvs` in a range response.
 const KVS: u32 = 2;
-/// The size of a buffer, unless one pair is larger. Each buffer is freed as soon as it was sent.
+/// The maximum size of a buffer, unless a single key-value pair is larger. Each buffer is freed as soon as it has been
+/// sent.
 const BUFFER_BYTES: usize = 64 << 10;
-/// With more bytes than this, the buffers are larger, and memory mappings.
+/// If the key-value pairs exceed this size in total, they are stored in memory mappings of `MAPPED_BUFFER_BYTES`
+/// instead of heap buffers.
 const MAPPING_THRESHOLD_BYTES: usize = 16 << 20;
 const MAPPED_BUFFER_BYTES: usize = 1 << 20;
 
-/// Encoded pairs, in buffers of limited size.
+/// The encoded `kvs` fields of a range response, in buffers of limited size.
 #[derive(Default)]
 pub struct PairFields {
     buffers: Vec<Buffer>,
     gaps: Vec<Gap>,
 }
 
-/// The position of a pair.
+/// The location in the buffers that is reserved for one key-value pair.
 #[derive(Clone, Copy)]
 struct Gap {
     buffer: u32,
@@ -36,7 +39,8 @@ enum Buffer {
 }
 
 impl PairFields {
-    /// Fields with gaps for pairs of these lengths. The caller must fill each gap completely.
+    /// Allocates `kvs` fields with a gap for each key-value pair of the given encoded lengths. The caller must fill
+    /// each gap completely.
     pub fn new(lengths: impl Iterator<Item = usize> + Clone) -> Self {
         let mut fields = Self::default();
         let total: usize = lengths.clone().map(field_len).sum();
@@ -59,7 +63,8 @@ impl PairFields {
         }
     }
 
-    /// Like `new`, in one buffer between `begin` and `end`. `bytes` is the sum of `field_len` for all pairs.
+    /// Allocates a single buffer that holds `before`, then `kvs` fields with a gap for each key-value pair of the given
+    /// lengths, and then `after`. `bytes` is the sum of `field_len` for all pairs.
     pub fn within(before: &[u8], lengths: impl Iterator<Item = usize>, bytes: usize, after: &[u8]) -> Self {
         let mut buffer = vec![0; before.len() + bytes + after.len()];
         buffer[..before.len()].copy_from_slice(before);
@@ -81,18 +86,18 @@ impl PairFields {
         self.buffers.push(buffer);
     }
 
-    /// The gap for a pair, by its number in the order of the answer.
+    /// Returns the space reserved for the key-value pair at index `pair` in the response, for the caller to fill.
     pub fn gap(&mut self, pair: usize) -> &mut [u8] {
         let Gap { buffer, start, length } = self.gaps[pair];
         &mut self.buffers[buffer as usize].as_mut()[start as usize..][..length as usize]
     }
 
-    /// The encoded fields.
+    /// Returns the buffers with the encoded `kvs` fields, in order.
     pub fn into_buffers(self) -> impl Iterator<Item = Bytes> {
         self.buffers.into_iter().map(Bytes::from)
     }
 
-    /// The pairs alone. They share the buffers.
+    /// Returns the key-value pairs without their field prefixes, as slices of the shared buffers.
     pub fn into_pairs(self) -> Vec<EncodedKeyValue> {
         let buffers: Vec<Bytes> = self.buffers.into_iter().map(Bytes::from).collect();
         let pair = |Gap { buffer, start, length }: Gap| {
@@ -121,7 +126,8 @@ impl From<Buffer> for Bytes {
     }
 }
 
-/// Writes the prefix of a pair, and returns the position after it. This is much faster than prost's general functions.
+/// Writes the field number and length of one `kvs` field at `position`, and returns the position after them. This is
+/// much faster than prost's generic functions.
 fn write_pair_prefix(bytes: &mut [u8], mut position: usize, pair_bytes: usize) -> usize {
     const KEY: u8 = (KVS << 3) as u8 | WireType::LengthDelimited as u8;
     bytes[position] = KEY;
@@ -142,12 +148,12 @@ pub(super) fn put_field_prefix(field: u32, bytes: usize, out: &mut impl BufMut) 
     encode_varint(bytes as u64, out);
 }
 
-/// Writes the prefix of a pair that is a field of a range response.
+/// Writes the field number and length that precede a key-value pair in a range response.
 pub(super) fn put_pair_prefix(pair_bytes: usize, out: &mut impl BufMut) {
     put_field_prefix(KVS, pair_bytes, out);
 }
 
-/// The size of a pair as a field of a range response, with its field number and length.
+/// Returns the encoded size of a key-value pair in a range response, including its field number and length.
 pub fn field_len(pair_bytes: usize) -> usize {
     key_len(KVS) + encoded_len_varint(pair_bytes as u64) + pair_bytes
 }

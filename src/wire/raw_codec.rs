@@ -1,4 +1,4 @@
-//! A gRPC codec that sends encoded messages as they are, and does not decode answers.
+//! A gRPC codec that sends already encoded messages unchanged, and does not decode responses.
 
 use bytes::{Buf, BufMut, Bytes};
 use tonic::Status;

@@ -16,7 +16,7 @@ pub enum Reply {
 }
 
 impl Reply {
-    /// Encodes a message that is short, or whose length is limited otherwise.
+    /// Encodes a message into a single buffer. Use it only for messages that are short or have a bounded length.
     ///
     /// # Errors
     /// `ResourceExhausted` when the message is too long for gRPC.
@@ -24,7 +24,7 @@ impl Reply {
         Ok(Self::whole(message, message.encoded_len())?)
     }
 
-    /// The response to a range, in pieces if it is long.
+    /// Encodes a range response. A response above `LONG_BYTES` is streamed in chunks.
     ///
     /// # Errors
     /// The message is too long for gRPC.
@@ -35,7 +35,7 @@ impl Reply {
         }
     }
 
-    /// The response to a transaction, in pieces if it is long.
+    /// Encodes a transaction response. A response above `LONG_BYTES` is streamed in chunks.
     ///
     /// # Errors
     /// The message is too long for gRPC.
@@ -46,7 +46,8 @@ impl Reply {
         }
     }
 
-    /// A message that has the pairs for all its gaps. The pieces of a short one are joined.
+    /// Creates a reply from a message whose key-value pairs have all been supplied. A long message is streamed, and the
+    /// chunks of a short one are joined.
     pub fn of_pieces(mut message: OutgoingMessage) -> Self {
         if message.is_long() {
             return Self::Streamed(message);
@@ -55,7 +56,7 @@ impl Reply {
         Self::Whole(chunks.concat().into())
     }
 
-    /// The length, before anything is sent.
+    /// Returns the reply's length including the gRPC prefix. Valid only before any of it has been sent.
     pub(crate) fn bytes(&self) -> usize {
         match self {
             Self::Whole(framed) => framed.len(),
@@ -74,7 +75,7 @@ impl Reply {
     /// Decodes the message, for callers inside the process.
     ///
     /// # Errors
-    /// When the unread pairs cannot be read, or the message cannot be decoded.
+    /// If the remaining key-value pairs cannot be read from the store, or the message cannot be decoded.
     pub async fn into_message<M: Message + Default>(self) -> Result<M, Status> {
         let framed = match self {
             Self::Whole(framed) => framed,

@@ -1,5 +1,5 @@
-//! Encoded pairs have the same bytes on the wire as decoded ones. Any other bytes are a valid message or an
-//! error.
+//! Tests that `EncodedKeyValue` has the same wire format as `KeyValue`, and that arbitrary bytes either decode or
+//! return an error.
 
 use proptest::prelude::*;
 use prost::Message;
@@ -71,7 +71,7 @@ proptest! {
         let encoded = pair.encode_to_vec();
         let without = without_value(&encoded).concat();
         prop_assert_eq!(KeyValue::decode(without.as_slice()).expect("a pair"), KeyValue { value: Bytes::new(), ..pair });
-        // Damaged bytes are split into a beginning and an end of the input.
+        // Even for damaged input, the two parts are a prefix and a suffix of the input.
         let damaged = damaged(encoded, at, change, cut);
         let [before, after] = without_value(&damaged);
         prop_assert!(damaged.starts_with(before) && damaged.ends_with(after));
@@ -84,7 +84,7 @@ proptest! {
         drop(EncodedKeyValue::from_encoded(shared.clone()).decode());
         drop(format!("{:?}", EncodedEvent::from_encoded(shared)));
         if let Ok(merged) = <EncodedKeyValue as Message>::decode(bytes.as_slice()) {
-            // The message is the same, but it may have fewer bytes.
+            // Re-encoding may shorten the bytes, so compare the decoded messages.
             let direct = KeyValue::decode(bytes.as_slice());
             prop_assert_eq!(direct.ok(), EncodedKeyValue::decode(&merged).ok());
         }

@@ -1,5 +1,5 @@
-//! Responses of a watch stream as bytes. Many small messages that are ready at the same time form one piece.
-//! Encoding each message separately took a third of the cost of sending an event to many watchers.
+//! Encodes the responses of a watch stream. Small messages that are ready at the same time are combined into one chunk,
+//! because encoding each one separately accounts for a third of the cost of sending an event to many watchers.
 
 use std::ops::Range;
 
@@ -12,11 +12,11 @@ use super::etcdserverpb::{ResponseHeader, WatchResponse};
 use super::{EncodedEvent, PREFIX_BYTES};
 use crate::base::ids::Revision;
 
-/// A piece of this size takes no more messages.
+/// Once a chunk of watch responses reaches this size, no more messages are added to it.
 const FULL_BYTES: usize = 48 << 10;
-/// The most memory that is reserved for expected messages.
+/// The maximum memory to reserve in advance for the messages announced by `expect_messages`.
 const MAX_RESERVED_BYTES: usize = 64 << 10;
-/// The approximate size of a message without its events.
+/// The approximate encoded size of a `WatchResponse` without its events.
 const MESSAGE_OVERHEAD_BYTES: usize = 48;
 /// The bytes for the field number and the length of an event.
 const EVENT_OVERHEAD_BYTES: usize = 6;
@@ -26,13 +26,14 @@ const HEADER: u32 = 1;
 const WATCH_ID: u32 = 2;
 const EVENTS: u32 = 11;
 
-/// Consecutive messages, each with its gRPC prefix.
+/// A chunk of a watch stream: consecutive encoded responses, each with its gRPC prefix.
 #[derive(Default)]
 pub struct WatchPiece {
     bytes: Vec<u8>,
-    /// The last header and its position. Messages that are sent together differ at most in its revision.
+    /// The most recent response header, and the position of its encoding in `bytes`. It is reused, because the headers
+    /// in one chunk differ at most in their revision.
     header: Option<(ResponseHeader, Range<usize>)>,
-    /// The number of messages that are ready for this piece.
+    /// The number of messages that are expected to be added to this chunk.
     expected: usize,
 }
 
@@ -45,8 +46,8 @@ impl WatchPiece {
         self.bytes.len() >= FULL_BYTES
     }
 
-    /// Sets the number of messages that are ready. The first one reserves memory for all of them, because they
-    /// probably have a similar size.
+    /// Announces how many messages are about to be added. The first of them then reserves memory for all, assuming that
+    /// they have a similar size.
     pub fn expect_messages(&mut self, messages: usize) {
         self.expected = messages;
     }
@@ -59,10 +60,10 @@ impl WatchPiece {
         self.end(begin)
     }
 
-    /// Adds a message with events for a watcher.
+    /// Appends a response with `events` for the watcher `id`.
     ///
     /// # Errors
-    /// When it is longer than gRPC allows.
+    /// When the message is longer than gRPC allows.
     pub fn add_events(
         &mut self,
         id: i64,
@@ -76,14 +77,14 @@ impl WatchPiece {
         self.end(begin)
     }
 
-    /// Encodes events for `add_event_fields`.
+    /// Encodes events as the `events` field of a `WatchResponse`, for use with `add_event_fields`.
     pub(crate) fn event_fields(events: &[EncodedEvent]) -> Vec<u8> {
         let mut fields = Vec::with_capacity(encoding::message::encoded_len_repeated(EVENTS, events));
         put_events(events, &mut fields);
         fields
     }
 
-    /// Like `add_events`.
+    /// Appends a response for the watcher `id`, whose events have already been encoded by `event_fields`.
     pub(crate) fn add_event_fields(
         &mut self,
         id: i64,
@@ -124,7 +125,8 @@ impl WatchPiece {
         self.bytes.into()
     }
 
-    /// Begins a message of about `bytes`. Returns its start.
+    /// Reserves space for a message of about `bytes`, and appends a placeholder for its gRPC prefix. Returns the offset
+    /// at which the message starts.
     fn begin(&mut self, bytes: usize) -> usize {
         let all = if self.is_empty() { (bytes * self.expected).min(MAX_RESERVED_BYTES) } else { 0 };
         self.bytes.reserve(all.max(bytes + PREFIX_BYTES));

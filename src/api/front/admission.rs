@@ -1,5 +1,5 @@
-//! Admits calls to the memory budget. Every open call pays a fixed charge. A large request waits for its memory before
-//! it is read; meanwhile, flow control keeps its rest at the client.
+//! Admits calls to the memory budget. Every open call is charged a fixed amount. A large request is not read until its
+//! memory is available; meanwhile, flow control stops the client from sending the remainder.
 
 use bytes::Bytes;
 use http::Request;
@@ -14,26 +14,30 @@ use crate::base::budget::{Account, Lane, Permit, SMALL_BYTES, STREAM_BYTES, Writ
 use crate::base::memory;
 use crate::client_error::ClientError;
 
-/// The memory of a unary call, with a request of up to `TINY_BYTES`.
+/// The memory charged for an open unary call. It includes a request of up to `TINY_BYTES`.
 const CALL_BYTES: usize = 4 << 10;
+/// An uncompressed request of at most this size is read without acquiring further memory.
 pub const TINY_BYTES: usize = 512;
-/// A large request exists about this many times on its way through the log.
+/// The approximate number of copies of a large request that are in memory while it passes through the raft log.
 const REQUEST_COPIES: usize = 3;
-/// A transaction with a longer list is checked against `--max-txn-ops` before it is decoded.
+/// A transaction with more than this many compares, or operations in one branch, is checked against `--max-txn-ops`
+/// before it is decoded.
 const LONG_TXN_LIST: usize = 1024;
 pub(super) const MAX_STREAM_WINDOW_BYTES: usize = 1 << 20;
 
-/// The bytes that a client may send ahead on a stream. With less than 16 GiB of memory, it is smaller than 1 MiB. About
-/// 3000 large requests can then wait, and each needs more round trips.
+/// Returns the HTTP/2 stream window: how many unread bytes a client may send on one stream.
+///
+/// The window is 1 MiB, and shrinks with the memory limit below 16 GiB. This lets about 3000 large requests wait for
+/// memory at once, but each request needs more round trips.
 pub fn stream_window_bytes() -> usize {
     memory::part(16 << 10, MAX_STREAM_WINDOW_BYTES).max(32 << 10)
 }
 
-/// Charges a call that begins. A unary call that waits for other clients, such as Lock, holds a stream of the watch hub,
-/// so it does not count as short.
+/// Charges the fixed cost of a new call to the connection's account. `is_short` is false for streams, and for unary
+/// calls such as Lock that wait for other clients, because those hold a watch stream internally.
 ///
 /// # Errors
-/// If open calls fill their pool.
+/// If the memory pool for open calls is full.
 pub fn open_call(
     account: &Account,
     lane: Lane,
@@ -43,15 +47,16 @@ pub fn open_call(
     account.take_now(lane, header_bytes + if is_short { CALL_BYTES } else { STREAM_BYTES })
 }
 
-/// The memory of a request, until its call has an answer.
+/// Holds the memory permits for a request until its call has a response.
 pub struct AdmittedRequest {
     _calls_permit: Permit,
-    /// Only for a large request.
+    /// The permit from the pool for large requests. `None` for a small request or a long-lived call.
     large: Option<WritePermit>,
 }
 
 impl AdmittedRequest {
-    /// The call has its outcome.
+    /// Releases the permits immediately, because the call has completed. A plain drop releases the permit for a large
+    /// request only after a delay.
     pub fn finish(self) {
         drop(self.large.map(WritePermit::finish));
     }
@@ -60,16 +65,17 @@ impl AdmittedRequest {
 /// The limits and the kind of a unary call.
 #[derive(Clone, Copy)]
 pub struct RequestKind {
-    /// `--max-txn-ops`, for a transaction.
+    /// The value of `--max-txn-ops` if the call is a transaction, and `None` for other calls.
     pub max_txn_ops: Option<usize>,
-    /// The call waits for other clients, so it must not hold memory for which they wait.
+    /// Whether the call waits for other clients, as Lock does. It must then not keep a permit for large requests, which
+    /// those clients may need in order to proceed.
     pub is_long_lived: bool,
 }
 
-/// Waits for the memory of a request, and reads it.
+/// Waits until memory is available for a unary request, and then reads its message.
 ///
 /// # Errors
-/// Those of the body; and if the request cannot get its memory.
+/// If the body cannot be read, the memory cannot be acquired, or a transaction has too many operations.
 pub async fn read_request(
     account: &Account,
     (body, start): (&mut RequestBody, MessageStart),
@@ -79,12 +85,12 @@ pub async fn read_request(
         account.take_now(Lane::Calls, start.length.min(start.received + stream_window_bytes()))?;
     let mut large = take_if_large(account, start.length).await?;
     if body.is_compressed() && start.length > TINY_BYTES {
-        // These bytes may become megabytes.
+        // Let the thread's other connections run first, because even a short message may decompress to megabytes.
         drop(account.yield_to_others().await);
     }
     let message = take_message(&mut account.track_request_body(body)).await?;
     if message.len() > start.length.max(SMALL_BYTES) {
-        // The message was compressed.
+        // The message grew during decompression, so acquire memory for its real size.
         drop(large);
         calls_permit.grow_now(message.len())?;
         large = take_if_large(account, message.len()).await?;
@@ -112,7 +118,7 @@ async fn take_if_large(account: &Account, bytes: usize) -> Result<Option<Permit>
     account.take(Lane::Requests, REQUEST_COPIES * bytes).await.map(Some)
 }
 
-/// Waits for the memory to read and convert a body that is not gRPC.
+/// Waits for the memory needed to read and convert the body of a JSON gateway or v2 request.
 ///
 /// # Errors
 /// If the request cannot get its memory.
@@ -121,7 +127,8 @@ pub async fn admit_body(account: &Account, length: usize) -> Result<(Permit, Opt
     Ok((call, take_if_large(account, length).await?))
 }
 
-/// The length of a request's body, up to `max_bytes`. An unknown length counts as that of a usual large request.
+/// Returns the length of a request's body, capped at `max_bytes`. An unknown length counts as 1 MiB, a typical large
+/// request.
 pub fn body_length(request: &Request<Incoming>, max_bytes: usize) -> usize {
     const UNKNOWN_BYTES: usize = 1 << 20;
     let exact = request.body().size_hint().exact().and_then(|bytes| usize::try_from(bytes).ok());

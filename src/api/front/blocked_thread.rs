@@ -1,6 +1,9 @@
-//! Small reads of the store run on the thread of their connection, so a hanging disk can block that thread. Its
-//! watches would then stay silent, and it could not even send its clients away. So another thread cuts the connections of
-//! one that is blocked for the request timeout. Clients that connect to it again get no greeting, and use other members.
+//! Disconnects the clients of a front-end thread that is blocked.
+//!
+//! Small store reads run on the connection's thread, so a stalled disk can block that thread. Its watches would then go
+//! silent, and it could not even close its connections. Another thread therefore shuts them down once the block has
+//! lasted for the request timeout. Clients that reconnect to the blocked thread get no HTTP/2 server preface, and fail
+//! over to other members.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -14,7 +17,8 @@ use tokio::sync::Notify;
 use crate::base::ticks;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A parked thread that woke less often since the last check is idle. This exceeds the wake-ups that probes cause.
+/// A parked thread counts as idle if it woke fewer times than this since the last check. The value exceeds the number
+/// of wake-ups that the checks themselves cause.
 const BUSY_WAKE_UPS: u64 = 16;
 
 type Disconnect = Box<dyn Fn() + Send>;
@@ -22,15 +26,17 @@ type Disconnect = Box<dyn Fn() + Send>;
 /// The connections of one front-end thread.
 #[derive(Default)]
 pub(crate) struct ThreadConnections {
-    /// Behind a lock, which is taken only to add, remove or cut connections.
+    /// The function that disconnects each open connection. The lock is taken only to add, remove or disconnect
+    /// connections.
     open: Mutex<BTreeMap<u64, Disconnect>>,
     missed_checks: AtomicU32,
     runtime: OnceLock<RuntimeMetrics>,
-    /// Notified at each check, unless the thread is idle. The thread responds with `note_running`.
+    /// Notified at each check for a blocked thread, unless the thread is idle. The thread responds by calling
+    /// `mark_running`.
     pub(super) probe: Notify,
 }
 
-/// Keeps a connection in the list until it is dropped.
+/// Keeps a connection registered in `ThreadConnections` until it is dropped.
 pub(super) struct RegisteredConnection(Arc<ThreadConnections>, u64);
 
 impl ThreadConnections {
@@ -42,7 +48,8 @@ impl ThreadConnections {
         RegisteredConnection(self.clone(), id)
     }
 
-    /// Lets the checks see whether the current thread is parked, so that they need not wake it.
+    /// Records the current thread's runtime, so that `disconnect_when_blocked` can see that the thread is parked
+    /// without waking it.
     pub(super) fn register_thread(&self) {
         self.runtime.get_or_init(|| Handle::current().metrics());
     }
@@ -51,13 +58,16 @@ impl ThreadConnections {
         self.missed_checks.store(0, Ordering::Relaxed);
     }
 
-    /// Runs on another thread, until it is dropped. It counts checks instead of time, because a pause of the whole
-    /// process holds up the checks, too.
+    /// Disconnects all of a front-end thread's connections whenever that thread has been blocked for `request_timeout`.
+    /// Must run on a different thread, and never returns.
+    ///
+    /// Missed checks are counted instead of elapsed time, so that a pause of the whole process, which also pauses the
+    /// checks, is not mistaken for a blocked thread.
     pub(crate) async fn disconnect_when_blocked(self: Arc<Self>, request_timeout: Duration) {
         let (mut ticks, mut previous) = (ticks::every(CHECK_INTERVAL), 0);
         loop {
             ticks.tick().await;
-            // This count is odd while the thread waits for events.
+            // tokio's count of parks and unparks is odd while the thread is parked, waiting for events.
             let count = self.runtime.get().map_or(0, |runtime| runtime.worker_park_unpark_count(0));
             let wake_ups = (count - std::mem::replace(&mut previous, count)) / 2;
             if count % 2 == 1 && wake_ups < BUSY_WAKE_UPS {

@@ -1,4 +1,5 @@
-//! Request and response bodies. They count gRPC messages by their length prefixes, and limit their size.
+//! HTTP request and response bodies. They count gRPC messages by scanning the length prefixes, and limit the size of
+//! request messages.
 
 mod call;
 mod cancellation;
@@ -27,17 +28,17 @@ pub use cancellation::{Cancellation, deadline_exceeded};
 pub use compression::{Compressed, Decompressed, ENCODING, decompress, gzip};
 pub use source::{MessageStart, RequestSource};
 
-/// Counts of the messages that begin in a chunk of a body. Sizes do not include the prefix.
+/// Statistics for the gRPC messages whose length prefix ends in one chunk of a body. Sizes exclude the prefix.
 #[derive(Default)]
 struct MessageCounts {
     messages: u64,
     bytes: u64,
     largest: usize,
-    /// The highest compression flag of these messages. 0 is uncompressed.
+    /// The highest compression flag among the counted messages. 0 means uncompressed.
     compression_flag: u8,
 }
 
-/// Finds the messages in a body that arrives in chunks of any size.
+/// Tracks gRPC message boundaries in a body that arrives in chunks of any size.
 #[derive(Default)]
 struct Framing {
     prefix: [u8; PREFIX_BYTES],
@@ -46,7 +47,7 @@ struct Framing {
 }
 
 impl Framing {
-    /// Scans a chunk, and counts the messages that begin in it.
+    /// Scans the next chunk of the body, and counts the messages whose length prefix ends in it.
     fn scan(&mut self, mut data: &[u8]) -> MessageCounts {
         let mut counts = MessageCounts::default();
         while !data.is_empty() {
@@ -74,20 +75,22 @@ impl Framing {
     }
 }
 
-/// A request's body. A message above the limit is refused with the error of Go's gRPC.
+/// The body of a gRPC request. An oversized message is rejected with the same error as in grpc-go.
 pub struct RequestBody {
     inner: RequestMessages,
     framing: Framing,
     max_message_bytes: usize,
     messages: IntCounter,
     bytes: IntCounter,
-    /// Only for streams: closes the body when the call is cancelled, even if the client would send more.
+    /// Closes the body when the call is cancelled, even if the client would send more. Set only for long-lived calls,
+    /// such as Watch.
     cancellation: Option<Cancellation>,
-    /// Only for streams: the memory for the largest message so far. tonic keeps that buffer.
+    /// The memory permit for a stream's largest message so far, because tonic keeps a buffer of that size. `None` for
+    /// unary calls.
     buffer: Option<Box<Permit>>,
 }
 
-/// The messages of a request.
+/// A request's gRPC messages, either as received or decompressed.
 pub enum RequestMessages {
     Plain(RequestSource),
     Compressed(Box<Decompressed>),
@@ -121,7 +124,8 @@ impl RequestBody {
         }
     }
 
-    /// Waits for the prefix of the first message. The length is 0 for a message that will be refused.
+    /// Waits for the length prefix of the first message. Reports a length of 0 for an oversized message, which is
+    /// rejected when it is read.
     pub async fn start(&mut self) -> MessageStart {
         let source = match &mut self.inner {
             RequestMessages::Plain(inner) => inner,
@@ -135,7 +139,7 @@ impl RequestBody {
         matches!(self.inner, RequestMessages::Compressed(_))
     }
 
-    /// Charges the large messages of a stream to a permit.
+    /// Charges a stream's large request messages to `permit`.
     pub(super) fn charge_to(&mut self, permit: Permit) {
         self.buffer = Some(Box::new(permit));
     }
@@ -148,16 +152,16 @@ impl RequestBody {
         self.cancellation.as_mut().is_some_and(|cancellation| poll(cancellation, context).is_ready())
     }
 
-    /// Closes the body. It is not polled after that.
+    /// Marks the request body as finished. The caller must not poll it again.
     fn close<T>(&mut self) -> Poll<Option<T>> {
         self.cancellation = None;
         Poll::Ready(None)
     }
 
-    /// Counts the messages that begin in a chunk.
+    /// Counts the messages in the next chunk for the metrics, and checks their size and compression flag.
     ///
     /// # Errors
-    /// If a message is too large, or its compression flag is set.
+    /// If a message is too large, its memory is not available, or its compression flag is set.
     fn scan(&mut self, data: &[u8]) -> Result<(), Status> {
         let MessageCounts { messages, bytes, largest, compression_flag: format } = self.framing.scan(data);
         self.messages.inc_by(messages);
@@ -176,7 +180,7 @@ impl RequestBody {
     }
 }
 
-/// The error text is that of Go's gRPC.
+/// Returns the error for an oversized request message, with the same text as in grpc-go.
 pub fn too_large(bytes: usize, limit: usize) -> Status {
     Status::resource_exhausted(format!("grpc: received message larger than max ({bytes} vs. {limit})"))
 }
@@ -202,8 +206,8 @@ impl Body for RequestBody {
                 Poll::Ready(Some(scanned.map(|()| frame).map_err(Into::into)))
             }
             Poll::Pending if self.is_cancelled(Cancellation::poll_deadline, context) => self.close(),
-            // The client has disconnected, and hyper will soon drop the call. Before that, a stream is closed, and a
-            // single message stays pending.
+            // The client has disconnected, and hyper will soon drop the call. Until then, the body of a long-lived call
+            // reports its end, and any other body stays pending.
             Poll::Ready(Some(Err(error))) if error.is::<hyper::Error>() => match self.cancellation {
                 Some(_) => self.close(),
                 None => Poll::Pending,
@@ -227,33 +231,37 @@ impl Body for RequestBody {
     }
 }
 
-/// A response's body.
+/// The body of a gRPC or plain HTTP response.
 pub enum ResponseBody {
     Grpc {
         inner: tonic::body::Body,
         framing: FramingState,
-        /// `None` after the answer is complete. Calls between members have none, because they are not counted.
+        /// The call's metrics. `None` once the response is complete, and for calls between members, which are not
+        /// counted.
         call: Option<Call>,
         cancellation: Cancellation,
     },
-    /// One framed message, then the trailers of a successful call.
+    /// One length-prefixed message, followed by trailers that report success.
     Unary {
         message: Bytes,
         call: Option<Call>,
     },
     Compressed(Box<Compressed>),
     Http(Full<Bytes>),
-    /// Lines of text, each sent at once.
+    /// A stream of text, of which each item is sent as soon as it is ready.
     Stream(BoxStream<'static, Bytes>),
 }
 
-/// The position in a response whose messages are counted.
+/// Tracks message boundaries in a response body, so that the sent messages can be counted.
 #[derive(Default)]
 pub struct FramingState(Framing);
 
 impl ResponseBody {
-    /// The body of a gRPC answer. An answer without messages is counted at once. When `cancellation` fires, the stream closes
-    /// with an error, so that clients retry. After a success, etcd's Go client would close a watch for good.
+    /// Wraps the body of a gRPC response. If `headers` already contain a status, there are no messages and the call is
+    /// counted immediately.
+    ///
+    /// When `cancellation` fires, the stream closes with an error, so that clients retry. etcd's Go client would close
+    /// a watch permanently if its stream ended with success.
     pub fn grpc(
         inner: tonic::body::Body,
         headers: &HeaderMap,
@@ -269,7 +277,7 @@ impl ResponseBody {
         Self::Grpc { inner, framing, call: Some(call), cancellation }
     }
 
-    /// The response for a reply of one message.
+    /// Builds the HTTP response for a unary call's reply.
     pub fn of_reply(reply: Reply, mut call: Call, cancellation: Cancellation) -> http::Response<Self> {
         let mut response = http::Response::new(match reply {
             Reply::Whole(message) => {
@@ -288,7 +296,7 @@ impl ResponseBody {
         response.map(Self::Http)
     }
 
-    /// A response between members, which is not counted.
+    /// Wraps a gRPC response that is not counted in the call metrics, such as a response to another member.
     pub fn uncounted(inner: tonic::body::Body) -> Self {
         Self::Grpc {
             inner,
@@ -332,7 +340,8 @@ impl Body for ResponseBody {
                     let ended = cancellation.poll_deadline(context);
                     return ended.map(|status| close_with(inner, call, &status));
                 };
-                // The service may have seen the event first, and closed the stream with success.
+                // The service may have noticed the cancellation first and closed the stream with success. Report the
+                // cancellation's error instead, so that the client retries.
                 if is_success(frame.as_ref())
                     && let Some(status) = cancellation.has_occurred()
                 {
@@ -373,13 +382,13 @@ impl Body for ResponseBody {
     }
 }
 
-/// The gRPC status code in an answer's headers or trailers.
+/// Returns the gRPC status code in a response's headers or trailers.
 fn code_in(headers: &HeaderMap) -> Code {
     let code = headers.get(Status::GRPC_STATUS).and_then(|value| value.to_str().ok()?.parse().ok());
     code.map_or(Code::Unknown, Code::from_i32)
 }
 
-/// Whether the stream closes here with success.
+/// Checks whether `frame` ends the stream successfully: it is the end of the body, or trailers with status OK.
 fn is_success<E>(frame: Option<&Result<Frame<Bytes>, E>>) -> bool {
     match frame {
         None => true,
@@ -396,7 +405,7 @@ fn success_trailers(call: Call) -> HeaderMap {
     HeaderMap::from_iter([(Status::GRPC_STATUS, HeaderValue::from_static("0"))])
 }
 
-/// Replaces the rest of an answer by trailers with `status`.
+/// Discards the remainder of a response, and returns trailers that carry `status`.
 fn close_with<E>(
     inner: &mut tonic::body::Body,
     call: &mut Option<Call>,

@@ -1,6 +1,7 @@
-//! Serves one connection, from its first byte to its last. A client may be silent before its first request, and between
-//! requests. It is closed by its client, at the server's stop, when others need its slot or memory, or when the member
-//! becomes absent.
+//! Serves one connection from accept to close. A client may stay idle before its first request and between requests.
+//!
+//! The connection is closed by its client, at shutdown, when other connections need its slot or memory, or when the
+//! member stops serving clients.
 
 use std::convert::Infallible;
 use std::future::{poll_fn, ready};
@@ -41,37 +42,41 @@ use crate::base::recent_warnings::RecentWarnings;
 use crate::net::tls::HandshakeError;
 use crate::net::{DetachedSocket, Socket, Stream};
 
-/// The total size of the headers of an HTTP/2 request.
+/// The maximum total size of an HTTP/2 request's headers.
 const MAX_HEADER_BYTES: u32 = 256 << 10;
-/// The number of headers of an HTTP/1 request. Go has no such limit, but hyper allocates room for all of them per
-/// request.
+/// The maximum number of headers in an HTTP/1 request. Go has no such limit, but hyper allocates space for this many
+/// headers for each request.
 const MAX_HEADERS: usize = 1000;
-/// Flow control: bytes that a client may send ahead on a connection. The window is larger than the unread requests
-/// that a connection may have. Otherwise those that wait would block those that are admitted.
-/// If too many small frames wait to be read, h2 closes the connection. Each one counts as 256 bytes minus its size, and
-/// the limit is half of this window. A stream may be full of lease renewals of 20 bytes. The minimum is large enough for
+/// The bounds for the HTTP/2 connection window: how many unread bytes a client may send on one connection.
+///
+/// The window must exceed the total size of a connection's unread requests. Otherwise, requests that wait for memory
+/// would use it up and block the requests that have been admitted.
+///
+/// h2 also closes a connection on which too many small frames are unread. Each counts as 256 bytes minus its size, and
+/// the limit is half of the window. A stream may be full of 20-byte lease renewals, and the minimum is large enough for
 /// two such streams.
 const CONNECTION_WINDOW_BYTES: RangeInclusive<usize> = 64 << 20..=1536 << 20;
 const FRAME_BYTES: RangeInclusive<usize> = 16 << 10..=64 << 10;
-/// Calls that a client may cancel before the server has accepted them. Above this limit, h2 closes the connection with
-/// all its calls and watches. h2's default is 20. A client reaches that when its context is cancelled while many calls
-/// are on their way.
+/// How many calls a client may cancel before the server has accepted them. Above this limit, h2 closes the connection
+/// with all its calls and watches. A client exceeds h2's default of 20 when its context is cancelled while many calls
+/// are in transit.
 const MAX_PENDING_CANCELLED_CALLS: usize = 16 << 10;
-/// Frames for closed streams that a connection may receive in its lifetime. Above this limit, h2 closes it. Such frames
-/// arrive whenever the server closes a stream on which the client still sends.
+/// How many frames for already closed streams a connection may receive in its lifetime before h2 closes it. Such frames
+/// arrive whenever the server closes a stream on which the client is still sending.
 const MAX_LATE_FRAMES: usize = 1 << 20;
-/// The same minimum as in Go's gRPC.
+/// The minimum interval between keepalive pings, as in grpc-go.
 const MIN_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
-/// When the member becomes absent, writes that are under way have this time to finish.
+/// How long writes in progress may take to finish after the member stops serving, before their connection is dropped.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A member with a bad certificate reconnects every second for as long as it runs, so the log names each host and reason
-/// only now and then.
+/// Rate-limits warnings about failed peer TLS handshakes, per host and reason. A member with a bad certificate
+/// reconnects every second for as long as it runs.
 static REJECTED_PEERS: RecentWarnings<(Option<IpAddr>, String)> = RecentWarnings::new();
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// The server's reasons to close a connection: its own stop, or another connection that needs the slot.
+/// Fires when the server wants to close a connection: at shutdown, when the member stops serving, or when another
+/// connection needs its slot.
 struct CloseSignal<'a> {
     stop: EndSignal,
     slot: &'a ConnectionSlot,
@@ -87,8 +92,8 @@ impl CloseSignal<'_> {
     }
 }
 
-/// Does the TLS handshake if the listener has TLS. `None` if the client is rejected, or the connection must close
-/// first.
+/// Performs the TLS handshake if the listener uses TLS. Returns `None` if the handshake fails, or if `close_signal`
+/// fires first.
 async fn accept_tls(
     socket: Socket,
     security: Security,
@@ -143,8 +148,8 @@ pub async fn serve(
         slot.set_member();
         return Ok(dispatcher.members.receive_messages(stream.into_inner().into()).await?);
     }
-    // A connection between members must not make its thread sleep. A snapshot to one member would then delay messages
-    // to others.
+    // Only gRPC client connections may make their thread sleep during long writes. On the thread that serves peers, a
+    // snapshot sent to one member would otherwise delay messages to other members.
     let stream = batch_writes(stream, serves.grpc);
     let _registered = dispatcher.connections.add(stream.1.disconnector());
     let is_client = serves.grpc || serves.http == HttpScope::All;
@@ -155,8 +160,8 @@ pub async fn serve(
     let handler = move |request| dispatcher.clone().call(request, serves, &caller);
     let handler = (handler, &account);
     if protocol == DetectedProtocol::Http2 {
-        // A whole snapshot arrives on one stream. With the window that clients get from a server with little memory, it
-        // would wait for a round trip after every few values.
+        // Use the largest window on peer-only listeners. A snapshot arrives on a single stream, and the small window
+        // that a server with little memory gives to clients would cost a round trip every few values.
         let window_bytes =
             if serves.peer && !is_client { MAX_STREAM_WINDOW_BYTES } else { stream_window_bytes() };
         return serve_http2(stream, handler, (options, window_bytes), close_signal).await;
@@ -168,14 +173,15 @@ pub async fn serve(
     }
 }
 
-/// Asks a connection to close when the member becomes absent, and returns when it must be cut.
+/// Waits until the member stops serving, and then starts a graceful close of the connection. Returns after
+/// `DRAIN_TIMEOUT`, when the caller must drop the connection.
 pub(super) async fn drain_when_not_serving(mut not_serving: EndSignal, slot: &ConnectionSlot) {
     poll_fn(|context| not_serving.poll(context)).await;
     slot.request_close();
     tokio::time::sleep(DRAIN_TIMEOUT).await;
 }
 
-/// Waits for the client's first bytes, which tell the protocol. `None` if the connection must close before.
+/// Detects the protocol from the client's first bytes. Returns `None` if `close_signal` fires first.
 async fn detect_protocol<S: AsyncRead + Unpin>(
     stream: S,
     close_signal: &mut CloseSignal<'_>,
@@ -187,7 +193,8 @@ async fn detect_protocol<S: AsyncRead + Unpin>(
     }
 }
 
-/// Answers a request. The request gets the account, and the response is charged to it.
+/// Passes a request to `handler` with the connection's memory account in its extensions, and charges the response body
+/// to that account.
 fn handle_request(
     account: &Account,
     mut request: Request<Incoming>,
@@ -244,7 +251,8 @@ async fn serve_http2<S: AsyncRead + AsyncWrite + Cork + Unpin>(
     Ok(())
 }
 
-/// A GOAWAY frame with the cause, which hyper cannot send. It names the highest stream, because any may have run.
+/// Builds the GOAWAY frame that explains to a stalled client why it is disconnected. hyper cannot send such a text. The
+/// last stream ID is the highest possible, because any of the client's calls may have run.
 fn stalled_goaway_frame() -> Vec<u8> {
     const CAUSE: &[u8] =
         b"decklog: this connection stopped reading or sending while requests waited for its memory";
@@ -273,7 +281,8 @@ async fn serve_http1<S: AsyncRead + AsyncWrite + Cork + Unpin + Send + 'static>(
         })
     });
     let mut builder = http1::Builder::new();
-    // A client that has closed its sending side still gets the answer, except from calls that wait for others.
+    // A client that has closed its sending side still gets its response, except from calls that wait for other clients
+    // or members.
     builder.half_close(true).header_read_timeout(None).max_headers(MAX_HEADERS);
     let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service).with_upgrades());
     tokio::select! {
@@ -285,14 +294,16 @@ async fn serve_http1<S: AsyncRead + AsyncWrite + Cork + Unpin + Send + 'static>(
                 None => Ok(()),
             };
         }
-        // A graceful shutdown would wait for the rest of an incomplete request.
+        // Drop a connection that has sent no complete request, because a graceful shutdown would wait for the
+        // remainder.
         () = close_signal.received() => if slot.has_no_request() { return Ok(()) },
     }
     connection.as_mut().graceful_shutdown();
     output.drive(connection.as_mut()).await
 }
 
-/// The faults that Go's server refuses before it looks at the path, with its texts.
+/// Returns the error text for a missing, malformed or repeated `Host` header. Go's HTTP server rejects these with the
+/// same texts before it looks at the path.
 fn host_header_error(request: &Request<Incoming>) -> Option<&'static str> {
     let is_host = |byte: &u8| byte.is_ascii_alphanumeric() || b"!$%&()*+,-.:;='[]_~".contains(byte);
     let mut hosts = request.headers().get_all(HOST).iter();

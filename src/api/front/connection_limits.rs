@@ -1,6 +1,8 @@
-//! Limits how many connections are open at once. The store and the log open files while they work, and the server stops
-//! if they cannot. So connections must leave file descriptors for them.
-//! At the limit, the longest idle connection is closed for a new one. If none is idle, the new one waits.
+//! Limits the number of open connections. The store and the WAL open files at run time, and the server stops if they
+//! cannot, so connections must leave file descriptors for them.
+//!
+//! Each connection occupies a *slot*. When none is free, the longest-idle connection is closed to admit a new one. If
+//! no connection is idle, the new one waits.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,78 +21,79 @@ use super::dispatch::{HttpScope, ListenerServices};
 use crate::base::descriptors;
 use crate::base::system;
 
-/// File descriptors that clients do not get. The server itself needs about 30, and the two limits below add 20 and 64.
-/// The store has a share of its own.
+/// The file descriptors that client connections may not use. The server itself needs about 30, metrics connections 20,
+/// and peer connections 64. The store's share is reserved separately.
 const RESERVED_FILES: usize = 138;
-/// There is one client connection for this many bytes of the memory limit. It takes less than half of them.
+/// One client connection is allowed for this many bytes of the memory limit. A connection uses less than half of this
+/// amount.
 const MEMORY_PER_CONNECTION: usize = 128 << 10;
 const MAX_METRICS_CONNECTIONS: usize = 20;
-/// Connections from other members. Each member has several.
+/// The limit for connections from other members, each of which opens several.
 const MAX_PEER_CONNECTIONS: usize = 64;
-/// The minimum interval between warnings that the limit is reached.
+/// The minimum interval between warnings that a connection limit has been reached.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
-/// How long to wait for an idle connection to close, before another one is chosen too.
+/// How long to wait for an evicted idle connection to close before evicting another one.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long a client may take to respond to HTTP/2's GOAWAY.
 const GOAWAY_TIMEOUT: Duration = Duration::from_secs(5);
-/// The idle time after which a client's HTTP/2 connection may be closed for another one. A gRPC client connects again
-/// at once, even if it has no calls. If there are more clients than slots, this keeps them from replacing each other
-/// all the time.
+/// How long a client's HTTP/2 connection must be idle before it may be evicted for a new connection. A gRPC client
+/// reconnects immediately, even if it has no calls. Without this delay, clients would evict each other continuously
+/// whenever there are more clients than slots.
 const MIN_CLIENT_IDLE: Duration = Duration::from_secs(60);
 
-/// Cheap to clone.
+/// The connection limits for client, metrics and peer listeners. Cheap to clone.
 #[derive(Clone)]
 pub struct ConnectionLimits {
     clients: Arc<Group>,
-    /// Has its own limit, so that health probes work when clients use all their slots.
+    /// Metrics connections have a separate limit, so that health probes work when clients use all their slots.
     metrics: Arc<Group>,
-    /// Has its own limit, so that clients cannot keep members from connecting.
+    /// Peer connections have a separate limit, so that clients cannot prevent members from connecting.
     peers: Arc<Group>,
 }
 
 /// Connections that share a limit.
 struct Group {
     max_connections: usize,
-    /// The idle time after which an HTTP/2 connection may be closed for another one.
+    /// How long an HTTP/2 connection must be idle before it may be evicted for a new connection.
     min_http2_idle: Duration,
     free: Arc<Semaphore>,
-    /// The open connections, oldest first. The lock is held only to add, remove, or choose one.
+    /// The open connections, oldest first. The lock is held only to add or remove one, or to choose one for eviction.
     open: Mutex<BTreeMap<u64, Arc<ConnectionState>>>,
-    /// The number of connections so far.
+    /// The ID for the next connection, which equals the number of connections opened so far.
     next_id: AtomicU64,
 }
 
-/// The protocol and progress of a connection. Connections with an earlier variant are closed first.
+/// What is known about a connection's protocol. Connections in an earlier variant are evicted first.
 enum Phase {
     /// The client has sent no complete request.
     NoRequest,
-    /// It can be closed between two requests, or after the current answer.
+    /// An HTTP/1 connection, which can be closed between two requests or after the current response.
     Http1,
-    /// It can be closed while it has no call.
+    /// An HTTP/2 connection, which can be closed while it has no open call.
     Http2,
-    /// It is never closed for another one.
+    /// A stream of raft messages from another member, which is never evicted.
     Member,
 }
 
-/// Shared between a connection's task and the tasks that may close it.
+/// State that a connection's task shares with the tasks that may evict the connection.
 struct ConnectionState {
     phase: AtomicU8,
-    /// When the task last ran, in milliseconds of `now`.
+    /// When the connection's task last ran, in milliseconds as returned by `now`.
     last_active: AtomicU64,
     calls: Calls,
     must_close: AtomicBool,
     task: AtomicWaker,
 }
 
-/// Runs the calls of an HTTP/2 connection. Each call holds a clone while it runs, so the reference count also counts
-/// the calls.
+/// The executor that spawns the calls of an HTTP/2 connection. Each running call holds a clone, so the reference count
+/// shows how many calls are open.
 #[derive(Clone, Default)]
 pub struct Calls(Arc<()>);
 
-/// Clones that exist without a call: one in the slot, and one in hyper's connection.
+/// The number of `Calls` clones that exist while no call is open: one in the slot, and one in hyper's connection.
 const CLONES_WITHOUT_CALLS: usize = 2;
 
-/// The slot of one connection. It is free again when this is dropped.
+/// One connection's share of the connection limit. Dropping it frees the slot.
 pub struct ConnectionSlot {
     group: Arc<Group>,
     id: u64,
@@ -114,12 +117,12 @@ impl Calls {
 }
 
 impl ConnectionLimits {
-    /// Derives the limits from the limit of open files.
+    /// Derives the connection limits from the process's limit on open files.
     pub fn new(max_open_files: usize) -> Self {
         Self::with_memory_limit(max_open_files, usize::MAX)
     }
 
-    /// The same, for a process with this memory limit.
+    /// Derives the connection limits from the process's limit on open files and its memory limit.
     pub(crate) fn with_memory_limit(max_open_files: usize, memory_limit: usize) -> Self {
         let clients = max_open_files
             .saturating_sub(RESERVED_FILES + descriptors::for_store(max_open_files))
@@ -132,8 +135,8 @@ impl ConnectionLimits {
         }
     }
 
-    /// Waits for a slot for an accepted connection. Logs a warning if none is free. `last_warning` is the time of the last
-    /// warning.
+    /// Waits for a slot for an accepted connection. If none is free, evicts idle connections and logs a warning.
+    /// `last_warning` is the time of the previous warning, and limits their rate.
     pub async fn take(&self, serves: ListenerServices, last_warning: &mut Option<Instant>) -> ConnectionSlot {
         let is_metrics = !serves.grpc && serves.http == HttpScope::Metrics;
         let is_peer = serves.peer && !serves.grpc;
@@ -186,7 +189,7 @@ impl Group {
         ConnectionSlot { group: self.clone(), id, state, _permit: permit }
     }
 
-    /// Asks the longest idle connection to close.
+    /// Signals one idle connection to close: the longest-idle one among those in the earliest `Phase`.
     fn close_longest_idle(&self, now: u64) {
         let open = self.open.lock();
         let idle = open.values().filter(|state| state.is_idle(now, self.min_http2_idle));
@@ -201,7 +204,7 @@ impl Group {
 }
 
 impl ConnectionState {
-    /// Whether the connection can be closed now, and was not asked to yet.
+    /// Checks whether the connection may be evicted now, and has not already been signalled to close.
     fn is_idle(&self, now: u64, min_http2_idle: Duration) -> bool {
         let phase = self.phase.load(Ordering::Relaxed);
         let has_been_idle = || {
@@ -214,7 +217,7 @@ impl ConnectionState {
 }
 
 impl ConnectionSlot {
-    /// Registers the connection's task. The task must call this before anything else.
+    /// Registers the connection's task, so that an eviction can wake it. The task must call this before using the slot.
     pub async fn begin(&self) {
         std::future::poll_fn(|context| {
             self.state.task.register(context.waker());
@@ -223,38 +226,40 @@ impl ConnectionSlot {
         .await;
     }
 
-    /// Whether another connection needs the slot. The task calls this at the end of each turn, which also records when
-    /// it was last active.
+    /// Checks whether the connection has been signalled to close, for example because another one needs its slot. The
+    /// connection's task calls this at the end of each poll, so it also records the time of the last activity.
     pub fn must_close(&self) -> bool {
         self.state.last_active.store(now(), Ordering::Relaxed);
         self.state.must_close.load(Ordering::Acquire)
     }
 
-    /// Makes the connection take no more calls, and close when the open ones have ended.
+    /// Signals the connection to accept no more calls, and to close once its open calls have finished.
     pub(crate) fn request_close(&self) {
         self.state.must_close.store(true, Ordering::Release);
         self.state.task.wake();
     }
 
-    /// Notes that the client has sent an HTTP/1 request.
+    /// Records that the client has sent an HTTP/1 request.
     pub fn set_http1(&self) {
         self.state.phase.store(Phase::Http1 as u8, Ordering::Relaxed);
     }
 
-    /// Whether the client has sent no complete request. Then there is no answer that could be cut off.
+    /// Checks whether the client has yet to send a complete request, in which case closing the connection cannot cut
+    /// off a response.
     pub fn has_no_request(&self) -> bool {
         self.state.phase.load(Ordering::Relaxed) == Phase::NoRequest as u8
     }
 
-    /// Notes that the connection speaks HTTP/2, and returns the executor of its calls.
+    /// Records that the connection uses HTTP/2, and returns the executor for its calls.
     pub fn calls(&self) -> Calls {
         self.state.phase.store(Phase::Http2 as u8, Ordering::Relaxed);
-        // The connection may have been asked to close while its first bytes were on their way.
+        // Cancel an eviction that was requested while the connection's first bytes were still in transit.
         self.state.must_close.store(false, Ordering::Relaxed);
         self.state.calls.clone()
     }
 
-    /// Waits until an HTTP/2 connection has no call, and its client has not responded to GOAWAY in time.
+    /// Returns once an HTTP/2 connection has no open call and its client has had `GOAWAY_TIMEOUT` to respond to GOAWAY.
+    /// The caller then drops the connection.
     pub async fn client_is_gone(&self) {
         loop {
             sleep(GOAWAY_TIMEOUT).await;
@@ -264,7 +269,7 @@ impl ConnectionSlot {
         }
     }
 
-    /// Notes that the client is another member.
+    /// Records that the connection comes from another member, which exempts it from eviction.
     pub fn set_member(&self) {
         self.state.phase.store(Phase::Member as u8, Ordering::Relaxed);
     }
@@ -276,7 +281,7 @@ impl Drop for ConnectionSlot {
     }
 }
 
-/// Milliseconds of the coarse monotonic clock. It is cheap to read, and a few milliseconds late.
+/// Returns the coarse monotonic clock in milliseconds. It is cheap to read, but lags by a few milliseconds.
 fn now() -> u64 {
     let now = clock_gettime(system::COARSE_CLOCK);
     now.tv_sec.unsigned_abs() * 1000 + now.tv_nsec.unsigned_abs() / 1_000_000
@@ -288,7 +293,7 @@ mod tests {
 
     const CLIENTS: ListenerServices = ListenerServices { grpc: true, http: HttpScope::All, peer: false };
 
-    /// The connections that are asked to close, in order, if `milliseconds` pass.
+    /// Evicts as many connections as are eligible `milliseconds` from now, and returns their indexes in eviction order.
     fn evicted(
         connection_limits: &ConnectionLimits,
         open: &[ConnectionSlot],
@@ -320,12 +325,12 @@ mod tests {
         let (idle, busy) = (open[5].calls(), open[6].calls());
         let call = busy.clone();
         assert_eq!(evicted(&connection_limits, &open, 0), [1, 2, 0, 3]);
-        // A client that has connected again at once is not disconnected at once.
+        // An HTTP/2 client is evicted only after a minute of idleness, so one that has just reconnected stays.
         assert_eq!(evicted(&connection_limits, &open, 59_000), [0; 0]);
         assert_eq!(evicted(&connection_limits, &open, 60_000), [5]);
         drop(call);
         assert_eq!(evicted(&connection_limits, &open, 60_000), [6]);
-        // A connection that only sent its first bytes late is not closed.
+        // An eviction is cancelled if the connection's HTTP/2 preface arrives afterwards.
         drop((idle, busy, open[0].calls()));
         assert!(!open[0].must_close());
     }

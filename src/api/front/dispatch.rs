@@ -48,58 +48,61 @@ pub use super::body::{Call, Cancellation, Compressed, Decompressed, gzip};
 pub use super::http::HttpScope;
 pub(crate) use observation::Observers;
 
-/// A gRPC message may be this much longer than the request size that `--max-request-bytes` sets. The value is etcd's.
+/// A gRPC message may exceed `--max-request-bytes` by this many bytes, as in etcd.
 const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
-/// The answer to clients whose certificate names a user. A proxy in front of the gateway uses its own certificate, and
-/// would act as that user. The text is etcd's.
+/// The JSON gateway's response, with etcd's text, to a client whose certificate identifies a user. Such clients are
+/// rejected because a proxy in front of the gateway presents its own certificate, so all its requests would run as that
+/// user.
 const CERTIFICATE_REFUSED: &str =
     "CommonName of client sending a request against gateway will be ignored and not used as expected\n";
-/// etcd 3.5 serves clients at its peer port, too. A gRPC client cannot show the text of an HTTP error.
+/// The error for gRPC calls on a port that does not serve them. Clients may try the peer port, where etcd 3.5 also
+/// serves them. It is sent as a gRPC status, because a gRPC client cannot show the text of an HTTP error.
 const NO_CLIENT_PORT: &str =
     "decklog: this port does not serve gRPC clients; use a URL from --listen-client-urls";
 const PEER_SERVICE: &str = "/decklogpeer.Peer/";
 
 impl ListenerServices {
-    /// Adds what is served for another URL of the same address.
+    /// Adds the services of another listen URL that has the same address.
     pub fn add(&mut self, other: Self) {
         self.grpc |= other.grpc;
         self.peer |= other.peer;
         self.http = self.http.max(other.http);
     }
 
-    /// Whether only probes and scrapers use this listener: `--listen-metrics-urls`.
+    /// Checks whether the listener serves only health probes and metrics, as for `--listen-metrics-urls`.
     pub fn is_for_probes(self) -> bool {
         !self.grpc && !self.peer && self.http == HttpScope::Metrics
     }
 
-    /// Whether clients use this listener, and members do not.
+    /// Checks whether the listener serves clients and does not serve other members.
     pub(crate) fn is_for_clients(self) -> bool {
         !self.peer && !self.is_for_probes()
     }
 }
 
-/// The services of a listener.
+/// Specifies which services a listener offers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ListenerServices {
-    /// The gRPC services for clients.
+    /// Whether the listener offers the gRPC services for clients.
     pub grpc: bool,
     pub http: HttpScope,
-    /// The services for other members.
+    /// Whether the listener offers the services for other members.
     pub peer: bool,
 }
 
-/// The future of a response.
 pub type ResponseFuture = Pin<Box<dyn Future<Output = Response<ResponseBody>> + Send>>;
 
-/// There is one for each front-end thread, and one for connections from members.
+/// Routes requests to their handlers. There is one dispatcher for each front-end thread, and one for connections from
+/// other members.
 pub struct Dispatcher {
     pub services: Services,
     pub http: HttpEndpoints,
     /// Whether the JSON gateway is enabled.
     pub takes_json: bool,
-    /// `None` without `--enable-v2`.
+    /// The v2 API, or `None` without `--enable-v2`.
     pub(crate) v2: Option<Arc<V2Api>>,
     pub(crate) serves_ui: bool,
+    /// Restricts the allowed calls if this server is a temporary copy started by `decklog open`.
     pub(crate) copy: Option<CopyAccess>,
     pub peer_http: PeerEndpoints,
     pub(crate) reporter: Reporter,
@@ -107,22 +110,24 @@ pub struct Dispatcher {
     pub metrics: Metrics,
     pub(crate) observers: Observers,
     pub consensus: Handle,
-    /// Serves members: `peer` their gRPC calls, and `members` their streams of raft messages.
+    /// Serves gRPC calls from other members.
     pub peer: PeerServer<PeerService>,
+    /// Serves other members' streams of raft messages, and requests in etcd's peer protocol.
     pub members: PeerService,
     pub(crate) connections: Arc<ThreadConnections>,
     pub(crate) serving_state: ServingState,
     pub in_flight: InFlight,
     pub max_request_bytes: usize,
-    /// Becomes true when the server stops.
+    /// Becomes true when the server starts to shut down.
     pub stopping: watch::Receiver<bool>,
-    /// True while there has been no leader for a long time.
+    /// True while there has been no leader for about three election timeouts. Streams that require a leader are then
+    /// cancelled.
     pub leaderless: watch::Receiver<bool>,
 }
 
 impl Dispatcher {
-    /// Answers a request. The future is boxed because hyper moves it several times before it runs. A box is two words,
-    /// and the future has kilobytes.
+    /// Routes a request to its handler, and returns the future response. The future is boxed because hyper moves it
+    /// several times before polling it, and it has kilobytes, whereas a box has two words.
     pub fn call(
         self: Arc<Self>,
         request: Request<Incoming>,
@@ -181,7 +186,7 @@ impl Dispatcher {
             request.extensions_mut().insert(address);
         }
         let Ok(response) = self.peer.clone().call(request.map(tonic::body::Body::new)).await;
-        // An error is in the headers, and a success in the trailers.
+        // A failed call has its status in the headers. A successful call has it in the trailers, so this is `None`.
         let error = Status::from_header_map(response.headers());
         audited.end_peer_call(error.as_ref());
         response.map(ResponseBody::uncounted)
@@ -307,7 +312,8 @@ impl Dispatcher {
                 V2Body::Whole(text) => ResponseBody::Http(Full::new(text)),
                 V2Body::Events(events) => {
                     let mut stop = EndSignal::new(self.stopping.clone());
-                    // Over HTTP/2, hyper drops the body of a client that has gone.
+                    // Only HTTP/1 needs a check for a disconnected client. Over HTTP/2, hyper drops the response body
+                    // itself.
                     let end = poll_fn(move |context| match &client {
                         Some(client) if client.poll_hang_up(context).is_ready() => std::task::Poll::Ready(()),
                         _ => stop.poll(context),

@@ -1,6 +1,7 @@
-//! An event that ends calls which have no end of their own. Examples are the server's stop, and the loss of the leader.
-//! `has_occurred` reads the event's value, because a future alone is not enough. Tasks are woken one after the other. The
-//! first one may end another one's stream before that one has learned the reason.
+//! A signal that cancels long-lived calls such as watches, for example at shutdown or when the leader is lost.
+//!
+//! Polling the signal is not always enough, because the waiting tasks are woken one by one: the first task may close
+//! another task's stream before that task has been woken. `has_occurred` therefore reads the underlying flag directly.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -9,14 +10,16 @@ use std::task::{Context, Poll, Wake, Waker, ready};
 
 use tokio::sync::watch;
 
+/// Fires when a watched flag becomes true.
 pub struct EndSignal {
     flag: watch::Receiver<bool>,
-    /// `None` after the event.
+    /// Completes when the flag becomes true. `None` once it has completed.
     event: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
     waiting_task: Option<Arc<WaitingTask>>,
 }
 
-/// The waiting task, and whether it was woken since its last poll. If it was not, it need not register again.
+/// A waker that records whether the task was woken since its last poll. If it was not, it is still registered, and
+/// `EndSignal::poll` can return early.
 struct WaitingTask {
     task: Waker,
     was_woken: AtomicBool,
@@ -33,7 +36,7 @@ impl EndSignal {
     pub fn new(flag: watch::Receiver<bool>) -> Self {
         let mut waiting = flag.clone();
         let event = Box::pin(async move {
-            // An error means that the sender is gone, because the server has stopped.
+            // An error means that the sender was dropped because the server has shut down, which also fires the signal.
             drop(waiting.wait_for(|flag| *flag).await);
         });
         Self { flag, event: Some(event), waiting_task: None }
@@ -43,8 +46,8 @@ impl EndSignal {
         *self.flag.borrow()
     }
 
-    /// A stream polls this with each of its messages, so it must be cheap. It may be ready a little later than
-    /// `has_occurred`.
+    /// Polls for the signal. A stream calls this for each of its messages, so it must be cheap. It may become ready
+    /// slightly later than `has_occurred` becomes true.
     pub fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let Some(event) = &mut self.event else {
             return Poll::Ready(());
@@ -79,7 +82,8 @@ mod tests {
         }
     }
 
-    /// The value may change without an event, for example while the leader is lost only briefly.
+    /// The flag may be updated without firing the signal, for example if the leader is lost only briefly. The task that
+    /// polled last must still be woken.
     #[test]
     fn the_last_task_to_poll_is_woken() {
         let (sender, receiver) = watch::channel(false);

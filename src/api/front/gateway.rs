@@ -1,5 +1,5 @@
-//! JSON over HTTP for the RPCs of etcd's gateway. Messages are converted by their descriptors. The calls then pass the
-//! same checks, limits and metrics as gRPC calls.
+//! The JSON gateway, which offers the RPCs of etcd's grpc-gateway as JSON over HTTP. Messages are converted using their
+//! protobuf descriptors. The calls then pass through the same checks, limits and metrics as gRPC calls.
 
 pub(super) mod encoding;
 mod long_response;
@@ -36,15 +36,15 @@ use responses::{JsonLines, JsonResponses};
 pub use paths::PATHS;
 pub use websocket::UpgradeTask;
 
-/// The allowance for base64, which makes bytes longer in JSON.
+/// The factor by which a JSON request may exceed the gRPC message limit, because base64 makes bytes longer.
 const JSON_BYTES_PER_BYTE: usize = 2;
-/// Headers with this prefix are passed on without it.
+/// HTTP headers with this prefix are passed to the gRPC call with the prefix removed.
 const METADATA_PREFIX: &str = "grpc-metadata-";
 
-/// Methods that wait for other clients or members, perhaps for ever. They are cancelled when their client hangs up.
+/// Methods that may wait indefinitely for other clients or members. They are cancelled when their client disconnects.
 const WAITING_METHODS: [&str; 5] = ["Lock", "Campaign", "Observe", "Watch", "MoveLeader"];
 
-/// The method of each path.
+/// Maps each gateway path, without its version prefix, to its gRPC method.
 static METHODS: LazyLock<HashMap<&'static str, MethodDescriptor>> = LazyLock::new(|| {
     let pool = DescriptorPool::decode(DESCRIPTORS).expect("descriptors come from the build");
     let method = |(path, service, name): &(&'static str, &str, &str)| {
@@ -55,22 +55,22 @@ static METHODS: LazyLock<HashMap<&'static str, MethodDescriptor>> = LazyLock::ne
     paths::PATHS.iter().chain(paths::DECKLOG_PATHS).filter_map(method).collect()
 });
 
-/// The path behind the version prefix. `None` if the request is not for the gateway.
+/// Strips the `/v3/` or `/v3beta/` prefix from a path. Returns `None` if the path is not a gateway path.
 pub fn path_of(path: &str) -> Option<&str> {
     path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))
 }
 
-/// Makes a gRPC call in the name of the client.
+/// A function that makes a gRPC call on behalf of the HTTP client.
 type Grpc = dyn Fn(Request<RequestSource>) -> BoxFuture<'static, Response<ResponseBody>> + Send + Sync;
 
-/// The gateway for one request.
+/// Translates one JSON request into a gRPC call, and the call's responses into JSON.
 pub(super) struct Gateway {
     pub grpc: Box<Grpc>,
     pub max_message_bytes: usize,
 }
 
 impl Gateway {
-    /// Handles a request to a path of the gateway.
+    /// Handles a request for a gateway path.
     pub async fn handle(self, request: Request<Incoming>) -> Response<ResponseBody> {
         let method = path(&request).map(|path| path_of(&path).and_then(|path| METHODS.get(path)));
         match method {
@@ -90,7 +90,7 @@ impl Gateway {
                 let input = body.map_err(Into::into).boxed_unsync();
                 let response = self.call_service(method, (input, length), &parts).await;
                 response.unwrap_or_else(|status| match method.is_server_streaming() {
-                    // The same format as for an error behind other answers.
+                    // Use the same format as for an error that occurs later in the stream.
                     true => error_response_with(&status, &stream_error(&status)),
                     false => error_response(&status),
                 })
@@ -102,8 +102,9 @@ impl Gateway {
         self.max_message_bytes.saturating_mul(JSON_BYTES_PER_BYTE)
     }
 
-    /// Makes the call, and cancels it if it would wait for a client that has gone. Over HTTP/2, hyper does that.
-    /// The input comes with the length for which memory is taken.
+    /// Makes the gRPC call, and cancels one of the `WAITING_METHODS` if its HTTP/1 client disconnects. Over HTTP/2,
+    /// hyper cancels the call itself.
+    /// `input` is the request body, and the length for which to acquire memory.
     async fn call_service(
         &self,
         method: &MethodDescriptor,
@@ -131,7 +132,8 @@ impl Gateway {
             let mut requests = requests(input);
             RequestSource::Stream(stream::poll_fn(move |context| requests.poll_next(context)).boxed())
         } else {
-            // The call takes memory for the converted message by itself.
+            // These permits cover only the JSON conversion. The gRPC call acquires memory for the converted message
+            // itself.
             let _permits = admit_body(account, length).await?;
             let mut requests = requests(account.track_request_body(input).boxed_unsync());
             let first = poll_fn(|context| requests.poll_next(context)).await.transpose()?;
@@ -150,7 +152,7 @@ impl Gateway {
             return Ok(ok_response(ResponseBody::Stream(responses.into_chunks())));
         }
         let first = responses.next().await.map_err(|status| {
-            // A unary call has an answer or an error. A stream may have neither.
+            // A unary call must end with a response or an error. A stream may end with neither.
             if status.code() == Code::Ok && !method.is_server_streaming() {
                 Status::internal("the request ended without a response")
             } else {
@@ -161,7 +163,7 @@ impl Gateway {
             let mut lines = JsonLines::new(first, responses, client_to_monitor(method, head).cloned());
             ResponseBody::Stream(stream::poll_fn(move |context| lines.poll_line(context)).boxed())
         } else {
-            // A call that is dropped before its trailers are read counts as cancelled.
+            // Read the trailers, because a call that is dropped before then is counted as cancelled.
             drop(responses.next().await);
             ResponseBody::Http(Full::new(first.into()))
         };
@@ -177,12 +179,12 @@ fn ok_response(body: ResponseBody) -> Response<ResponseBody> {
     response
 }
 
-/// The HTTP/1 client of a method that waits for others.
+/// Returns the HTTP/1 connection to monitor for a disconnect, if the method is one of the `WAITING_METHODS`.
 fn client_to_monitor<'a>(method: &MethodDescriptor, head: &'a Parts) -> Option<&'a ClientInput> {
     head.extensions.get().filter(|_| WAITING_METHODS.contains(&method.name()))
 }
 
-/// The request that a gRPC client would send.
+/// Builds the request that a gRPC client would send for `method`.
 fn call(method: &MethodDescriptor, messages: RequestSource, headers: &HeaderMap) -> Request<RequestSource> {
     let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
     let mut call = Request::new(messages);
@@ -194,7 +196,7 @@ fn call(method: &MethodDescriptor, messages: RequestSource, headers: &HeaderMap)
             Some(name) => HeaderName::from_bytes(name.as_bytes()).ok(),
             None => (name == AUTHORIZATION || name == "grpc-timeout").then(|| name.clone()),
         };
-        // The converted messages are not compressed.
+        // Omit `grpc-encoding`, because the converted messages are not compressed.
         if let Some(name) = name.filter(|name| name != "grpc-encoding") {
             call.headers_mut().append(name, value.clone());
         }
@@ -203,13 +205,14 @@ fn call(method: &MethodDescriptor, messages: RequestSource, headers: &HeaderMap)
     call
 }
 
-/// `error` is for clients of etcd 3.4 and 3.5, `code` and `message` are for all.
+/// Builds the JSON body for an error. Clients of etcd 3.4 and 3.5 read the `error` field; `code` and `message` are for
+/// all versions.
 fn error_json(status: &Status) -> Value {
     json!({ "error": status.message(), "code": i32::from(status.code()), "message": status.message() })
 }
 
-/// etcd 3.4 and 3.5 name the codes in a stream `grpc_code` and `http_code`. Without the first, Patroni 3 does not repeat
-/// a lease renewal that failed for a moment, and demotes its database.
+/// Builds the JSON for an error in a stream. It includes `grpc_code` and `http_code`, as in etcd 3.4 and 3.5. Without
+/// `grpc_code`, Patroni 3 does not retry a lease renewal after a transient failure, and demotes its database.
 fn stream_error(status: &Status) -> Value {
     let mut error = error_json(status);
     error["grpc_code"] = i32::from(status.code()).into();
@@ -228,7 +231,7 @@ fn error_response_with(status: &Status, text: &Value) -> Response<ResponseBody> 
     response
 }
 
-/// The same mapping as in grpc-gateway.
+/// Maps a gRPC status code to an HTTP status code, as grpc-gateway does.
 fn http_status(code: Code) -> StatusCode {
     match code {
         Code::Ok => StatusCode::OK,

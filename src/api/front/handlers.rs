@@ -1,4 +1,4 @@
-//! The gRPC services for clients, and the table with one row for each of their calls.
+//! The gRPC services for clients, and the routing table with one row for each of their methods.
 
 mod row;
 mod tonic_streams;
@@ -47,14 +47,15 @@ pub struct Services {
     pub health: rpc::HealthService,
 }
 
-/// A handler that calls a method of a service.
+/// Creates a unary handler that calls a method of a service.
 macro_rules! by_service {
     ($service:ident.$method:ident) => {
         |services, message| answer(message, |request| services.$service.$method(request))
     };
 }
 
-/// A handler for a write whose user `apply` does not check. The rule is confirmed when the whole request has arrived.
+/// Creates a unary handler for a write whose permissions `apply` does not check. Once the whole request has arrived,
+/// the access rule is checked again after a read barrier, because a lagging member may still accept a revoked token.
 macro_rules! confirmed {
     ($rule:ident, $service:ident.$method:ident) => {
         |services, message| {
@@ -68,7 +69,7 @@ macro_rules! confirmed {
     };
 }
 
-/// A handler that leaves a stream to tonic.
+/// Creates a handler that serves a streaming method with tonic.
 macro_rules! by_tonic {
     ($direction:ident, $service:ident.$method:ident) => {
         |services, request| {
@@ -79,7 +80,7 @@ macro_rules! by_tonic {
     };
 }
 
-/// All calls. The search is linear, so the most frequent ones come first.
+/// The routing table for all gRPC methods. It is searched linearly, so the most frequent methods come first.
 #[rustfmt::skip]
 const CALLS: &[RpcRow] = &[
     call("/etcdserverpb.KV/Put", ByRequest, Writes, by_service!(kv.put)),
@@ -149,27 +150,27 @@ pub(super) fn row_of(path: &str) -> Option<&'static RpcRow> {
     CALLS.iter().find(|row| row.path == path)
 }
 
-/// The access rule and the handler of a unary call. `None` for a stream.
+/// Returns the access rule and the handler of a unary method, or `None` for a streaming or unknown method.
 #[doc(hidden)]
 pub fn unary(path: &str) -> Option<(Rule, Handler<Services>)> {
     let row = row_of(path)?;
     if let RpcHandler::Unary(handler) = row.handler { Some((row.rule, handler)) } else { None }
 }
 
-/// The access rule of a stream.
+/// Returns the access rule of a streaming method, or `Admin` for any other path.
 #[doc(hidden)]
 pub fn rule_of_stream(path: &str) -> Rule {
     row_of(path).filter(|row| matches!(row.handler, RpcHandler::Stream(_))).map_or(Admin, |row| row.rule)
 }
 
 impl Services {
-    /// The v2 API over these services.
+    /// Creates the v2 API on top of the gRPC services.
     pub(crate) fn v2_api(&self) -> V2Api {
         let Self { kv, lease, cluster, auth, watch, .. } = self.clone();
         V2Api { kv, lease, cluster, auth, hub: watch.hub, retries: tokio::sync::Mutex::default() }
     }
 
-    /// Answers a streaming call.
+    /// Handles a streaming call.
     pub async fn stream(&self, request: Request<RequestBody>) -> Response<Body> {
         let path = request.uri().path();
         match row_of(path).map(|row| row.handler) {

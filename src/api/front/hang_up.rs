@@ -1,5 +1,7 @@
-//! Notices that an HTTP/1 client has closed its connection, while hyper waits for an answer and does not read.
-//! A client that has closed only its sending side looks the same. So only calls without an end of their own ask.
+//! Detects that an HTTP/1 client has closed its connection while hyper is waiting for a response and is not reading.
+//!
+//! A client that has closed only its sending side looks the same but still expects its response. Therefore, only calls
+//! that may wait indefinitely use this check.
 
 use std::io;
 use std::pin::Pin;
@@ -10,17 +12,17 @@ use bytes::{Buf, BytesMut};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, ReadBuf};
 
-/// The end of a connection is noticed behind at most this many unread bytes.
+/// The maximum number of bytes to read ahead. A disconnect that follows more unread bytes is not detected.
 const MAX_AHEAD_BYTES: usize = 64 << 10;
 
-/// The reading side of a connection. The protocol reads from one clone, and each request has one among its
-/// extensions. All of them live in the connection's task, so there is never a wait for the lock.
+/// The read half of an HTTP/1 connection. hyper reads from one clone, and each request has a clone in its extensions to
+/// detect a disconnect. All clones live in the connection's task, so the lock is never contended.
 #[derive(Clone)]
 pub struct ClientInput(Arc<Mutex<ReadAhead>>);
 
 struct ReadAhead {
     stream: Pin<Box<dyn AsyncRead + Send>>,
-    /// Bytes that were read in search of the end, and that the protocol has not taken yet.
+    /// Bytes that were read ahead while checking for a disconnect, and that hyper has not consumed yet.
     unread: BytesMut,
 }
 
@@ -29,7 +31,7 @@ impl ClientInput {
         Self(Arc::new(Mutex::new(ReadAhead { stream: Box::pin(stream), unread: BytesMut::new() })))
     }
 
-    /// Ready when the connection is closed or broken.
+    /// Returns `Ready` once the connection is closed or broken.
     pub fn poll_hang_up(&self, context: &mut Context<'_>) -> Poll<()> {
         let ReadAhead { stream, unread } = &mut *self.0.lock();
         while unread.len() < MAX_AHEAD_BYTES {
@@ -39,7 +41,7 @@ impl ClientInput {
                 return Poll::Ready(());
             }
             unread.extend_from_slice(chunk.filled());
-            // The protocol may be waiting for these bytes.
+            // Wake the task, because hyper may be waiting for the bytes that were just read ahead.
             context.waker().wake_by_ref();
         }
         Poll::Pending

@@ -1,4 +1,4 @@
-//! The HTTP endpoints for health, version and metrics. Paths, bodies and status codes are etcd's.
+//! The HTTP endpoints for health, version and metrics. Paths, bodies and status codes match etcd's.
 
 mod accepts;
 mod access;
@@ -27,20 +27,21 @@ pub(super) use paths::path;
 pub(super) type HttpResponse = Response<Full<bytes::Bytes>>;
 
 const LIVE_CHECKS: &[Check] = &[Check::SerializableRead];
-/// The check that may wait comes last. If a probe gives up on it, the others are counted already.
+/// The checks of `/readyz`. The linearizable read comes last because it may block. If a probe times out on it, the
+/// other checks have already been counted in the metrics.
 const READY_CHECKS: &[Check] =
     &[Check::DataCorruption, Check::SerializableRead, Check::NonLearner, Check::LinearizableRead];
 
-/// The HTTP endpoints of a listener.
+/// Specifies which HTTP endpoints a listener serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HttpScope {
     None,
-    /// Only metrics and health: `--listen-metrics-urls`.
+    /// Only the metrics and health endpoints, as for `--listen-metrics-urls`.
     Metrics,
     All,
 }
 
-/// The data that the endpoints read. Cheap to clone.
+/// Serves the HTTP endpoints for health, version and metrics. Cheap to clone.
 #[derive(Clone)]
 pub struct HttpEndpoints {
     pub consensus: Handle,
@@ -70,7 +71,8 @@ impl Check {
     }
 }
 
-/// The parameters of a query string. Values are not decoded, because these endpoints need plain ones only.
+/// The parameters of a query string. Values are not percent-decoded, because the health endpoints use only plain
+/// values.
 struct Query<'a>(&'a str);
 
 impl<'a> Query<'a> {
@@ -85,9 +87,10 @@ impl<'a> Query<'a> {
 }
 
 impl HttpEndpoints {
+    /// Returns the response to a request for one of the endpoints in `scope`.
     pub async fn answer<B>(&self, request: &Request<B>, scope: HttpScope) -> HttpResponse {
         let mut response = self.route(request, scope).await;
-        // A malformed request is refused before its origin is checked.
+        // A malformed request is rejected before its origin is checked, so it gets no CORS headers.
         if scope == HttpScope::All && response.status() != StatusCode::BAD_REQUEST {
             allow_origin(self.access.origin(request.headers()), response.headers_mut());
         }
@@ -143,7 +146,7 @@ impl HttpEndpoints {
         }
     }
 
-    /// The check that a path such as `/readyz/non_learner` names.
+    /// Parses a path such as `/readyz/non_learner` into the endpoint's name and the single check to run.
     fn check_of_path(&self, path: &str) -> Option<(&'static str, Check)> {
         let (kind, checks, name) = match path.strip_prefix("/livez/") {
             Some(name) => ("livez", LIVE_CHECKS, name),
@@ -152,7 +155,7 @@ impl HttpEndpoints {
         checks.iter().find(|check| check.name() == name).map(|check| (kind, *check))
     }
 
-    /// The older health endpoint, which has its own format.
+    /// Serves `/health`, the older endpoint, whose format differs from that of `/livez` and `/readyz`.
     async fn health(&self, query: &Query<'_>) -> HttpResponse {
         let excluded: Vec<&str> = query.values("exclude").collect();
         let serializable = is_liveness_query(Some(query.0));
@@ -178,7 +181,7 @@ impl HttpEndpoints {
                 return Err(format!("ALARM {name}"));
             }
         }
-        // This reason does not exist in etcd, which stops when its disk is full.
+        // etcd has no `DISK FULL` reason, because it stops when its disk is full.
         if self.consensus.progress().is_out_of_space() && !excluded.contains(&"NOSPACE") {
             return Err("DISK FULL".to_owned());
         }
@@ -197,7 +200,7 @@ impl HttpEndpoints {
         let checks_disk = checks == READY_CHECKS && !excluded.contains(&"disk");
         let (disk, mut failed) = checks_disk.then(|| self.disk_check()).flatten().unwrap_or_default();
         if failed {
-            // The other checks may wait for that disk.
+            // Skip the other checks, which could block on the faulty disk.
             return failed_checks(kind, &disk);
         }
         let mut lines = disk.clone();
@@ -223,8 +226,11 @@ impl HttpEndpoints {
         plain(StatusCode::OK, &format!("{verbose}ok\n"))
     }
 
-    /// The line for a fault of a disk, which etcd does not have, and whether the member is unready. An unfit member that
-    /// still leads has found no better one. It stays ready, so that clients can still read and delete.
+    /// Returns the `/readyz` line for a disk fault, and whether the fault makes the member not ready. etcd has no such
+    /// check.
+    ///
+    /// A degraded member that is still the leader has found no better member to transfer leadership to. It stays ready,
+    /// so that clients can still read and delete.
     fn disk_check(&self) -> Option<(String, bool)> {
         let fault = self.consensus.progress().disk_fault()?;
         Some(match fault.stops_writes() && !self.consensus.status().is_leader {
@@ -238,7 +244,8 @@ impl HttpEndpoints {
             Check::DataCorruption if self.alarms.is_active(AlarmType::Corrupt) => {
                 Err("alarm activated: CORRUPT".to_owned())
             }
-            // The liveness check still passes, because a restart would not repair the data.
+            // A diverged standby fails only the readiness checks. Its liveness check passes, because a restart would
+            // not repair the data.
             Check::DataCorruption | Check::LinearizableRead
                 if self.consensus.progress().standby.has_diverged() =>
             {
@@ -264,18 +271,19 @@ impl HttpEndpoints {
     }
 }
 
-/// Whether this query makes `/health` a liveness probe.
+/// Checks whether the query has `serializable=true`, which makes `/health` a liveness probe.
 pub(super) fn is_liveness_query(query: Option<&str>) -> bool {
     Query(query.unwrap_or_default()).values("serializable").any(|value| value == "true")
 }
 
 fn failed_checks(kind: &str, lines: &str) -> HttpResponse {
     tracing::warn!(%kind, checks = %lines.trim_end(), "health check failed");
-    // etcd's answer has an empty line at its end.
+    // etcd's response ends with an empty line.
     plain(StatusCode::SERVICE_UNAVAILABLE, &format!("{lines}\n"))
 }
 
-/// Runs a check, and counts whether it passed. If the probe gives up, the check has failed.
+/// Runs a health check, and calls `count` with whether it passed. If the future is dropped because the probe timed out,
+/// the check counts as failed.
 async fn counted(
     check: impl Future<Output = Result<(), String>>,
     count: impl Fn(bool),
@@ -292,7 +300,7 @@ async fn counted(
     result
 }
 
-/// The metrics as text, compressed if the client prefers that.
+/// Builds the `/metrics` response, compressed with gzip if the client prefers that.
 pub(super) fn metrics_response(text: String, request_headers: &HeaderMap) -> HttpResponse {
     let is_compressed = accepts::gzip(request_headers);
     let body = if is_compressed { gzip(text.as_bytes(), Vec::new()) } else { text.into_bytes() };
@@ -309,7 +317,8 @@ fn version(mixed: Option<&str>) -> HttpResponse {
     version_response(reported_version(mixed), mixed)
 }
 
-/// The version, with exactly etcd's fields in etcd's order. Some clients refuse unknown fields.
+/// Builds the `/version` response with exactly etcd's fields, in etcd's order, because some clients reject unknown
+/// fields.
 pub(super) fn version_response(server: &str, mixed: Option<&str>) -> HttpResponse {
     let [server, cluster] = [server, mixed.unwrap_or(CLUSTER_VERSION)].map(serde_json::Value::from);
     let body = format!(r#"{{"etcdserver":{server},"etcdcluster":{cluster},"storage":{cluster}}}"#);
@@ -318,7 +327,8 @@ pub(super) fn version_response(server: &str, mixed: Option<&str>) -> HttpRespons
     response
 }
 
-/// Programs get the exact answer of etcd. A person, who uses a browser or looks for the console, also gets a hint.
+/// Builds the 404 response for an unknown path. It matches etcd's exactly, except that browsers and requests for the
+/// console also get a hint.
 fn unknown_page<B>(request: &Request<B>, path: &str) -> HttpResponse {
     let is_browser =
         request.headers().get(ACCEPT).is_some_and(|types| types.as_bytes().starts_with(b"text/html"));

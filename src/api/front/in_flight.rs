@@ -1,13 +1,13 @@
-//! Counts the requests that are being answered. A graceful stop waits for them.
+//! Counts the requests in progress, so that a graceful shutdown can wait for them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Cheap to clone. All clones share one count.
+/// The number of requests in progress. Cheap to clone; all clones share one count.
 #[derive(Clone, Default)]
 pub struct InFlight(Arc<AtomicUsize>);
 
-/// One open request. It is counted until this is dropped.
+/// Counts one request as in progress until the guard is dropped.
 pub struct InFlightGuard(Option<InFlight>);
 
 impl InFlight {
@@ -16,7 +16,7 @@ impl InFlight {
         InFlightGuard(Some(self.clone()))
     }
 
-    /// For a call that a stop does not wait for: a stream that only its client ends.
+    /// Returns a guard that counts nothing, for long-lived calls such as Watch, which a shutdown does not wait for.
     pub fn uncounted() -> InFlightGuard {
         InFlightGuard(None)
     }

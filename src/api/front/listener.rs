@@ -1,5 +1,5 @@
-//! Accepts connections with one loop per address, and distributes them to the workers. An error of `accept` never ends
-//! a loop.
+//! Accepts connections, with one loop per address, and distributes them to the worker threads. An error from `accept`
+//! never terminates a loop.
 
 use std::io;
 use std::sync::Arc;
@@ -16,32 +16,34 @@ use crate::base::reply_queue::ReplyQueue;
 use crate::base::ticks;
 use crate::net::{self, DetachedSocket, Tls};
 
-/// Connections that wait for a worker.
+/// The maximum number of accepted connections that wait in one worker's queue.
 const MAX_QUEUED_CONNECTIONS: usize = 1024;
 const TICK: Duration = Duration::from_millis(500);
-/// A worker stops ticking after this many ticks without a new connection or a probe, which means that it is idle.
+/// A worker counts as idle, and stops its periodic timer, after this many ticks without a new connection or a check by
+/// `blocked_thread`.
 const IDLE_TICKS: u32 = 3;
-/// The pauses after errors of `accept`, such as too many open files. Each one is twice as long as the last.
+/// The first pause after an `accept` error, such as too many open files. The pause doubles with each consecutive error.
 const FIRST_BACK_OFF: Duration = Duration::from_millis(10);
 const MAX_BACK_OFF: Duration = Duration::from_secs(1);
 
-/// A socket, and what it serves.
+/// A listening socket with its services and TLS settings.
 pub struct ServiceListener {
     pub socket: net::Listener,
     pub serves: ListenerServices,
     pub security: Security,
 }
 
-/// The security of a listener: TLS, plain text, or both. It is both when http and https URLs share its address.
+/// Specifies whether a listener accepts TLS, plain text, or both. It accepts both if an http URL and an https URL share
+/// its address.
 #[derive(Clone, Default)]
 pub struct Security {
     pub tls: Option<Tls>,
-    /// Also accept plain text. Only used with TLS.
+    /// Whether plain text is accepted in addition to TLS. Ignored if `tls` is `None`.
     pub takes_plain: bool,
 }
 
 impl Security {
-    /// Combines the needs of two URLs with the same address.
+    /// Merges the settings of another listen URL that has the same address.
     pub fn add(&mut self, other: Self) {
         self.takes_plain |= other.takes_plain || self.tls.is_some() != other.tls.is_some();
         self.tls = self.tls.take().or(other.tls);
@@ -52,14 +54,14 @@ impl Security {
 #[derive(Clone, Copy, Debug)]
 pub struct ConnectionOptions {
     pub max_concurrent_streams: u32,
-    /// If an HTTP/2 connection is silent for `keepalive_interval`, the server sends a ping. It closes the connection if
-    /// no answer arrives within `keepalive_timeout`. There are no pings if either is zero.
+    /// The server sends a ping when an HTTP/2 connection has been silent for `keepalive_interval`, and closes the
+    /// connection if there is no response within `keepalive_timeout`. Pings are disabled if either value is zero.
     pub keepalive_interval: Duration,
     pub keepalive_timeout: Duration,
 }
 
-/// An accepted connection on its way to a worker. Its socket has no runtime yet, so that the worker can register it
-/// with its own.
+/// An accepted connection that is queued for a worker. Its socket is not yet registered with a tokio runtime, so that
+/// the worker can register it with its own.
 pub struct AcceptedConnection {
     socket: DetachedSocket,
     serves: ListenerServices,
@@ -67,7 +69,7 @@ pub struct AcceptedConnection {
     slot: ConnectionSlot,
 }
 
-/// Accepts connections until the server stops, and gives them to the workers in turn.
+/// Accepts connections until shutdown, and distributes them to the workers round-robin.
 pub async fn accept(
     ServiceListener { socket, serves, security }: ServiceListener,
     workers: Arc<Workers>,
@@ -86,7 +88,8 @@ pub async fn accept(
             let slot = connection_limits.take(serves, &mut last_warning).await;
             let security = security.clone();
             match workers.serving_state.not_serving() {
-                // This thread answers, because a hanging disk may block the workers.
+                // While the member is not serving, respond on the accepting thread, because a stalled disk may be
+                // blocking the workers.
                 Some(not_serving) => drop(tokio::spawn(async move {
                     not_serving.serve(socket, security, serves).await;
                     drop(slot);
@@ -111,11 +114,11 @@ pub async fn accept(
     }
 }
 
-/// The queues of the worker threads.
+/// The queues that pass accepted connections to the worker threads.
 pub struct Workers {
     queues: Vec<mpsc::Sender<AcceptedConnection>>,
     next: AtomicUsize,
-    /// The workers get no connections while it says that the member is absent.
+    /// Whether the member is serving clients. While it is not, the workers get no new connections.
     pub(crate) serving_state: ServingState,
 }
 
@@ -126,15 +129,17 @@ impl Workers {
         (Self { queues, next: AtomicUsize::new(0), serving_state: ServingState::default() }, receivers)
     }
 
-    /// Waits if the worker's queue is full. Meanwhile, further connections wait in the system's backlog.
+    /// Queues a connection for the next worker. If that queue is full, waits while further connections collect in the
+    /// kernel's listen backlog.
     async fn assign(&self, accepted: AcceptedConnection) {
         let index = self.next.fetch_add(1, Ordering::Relaxed) % self.queues.len();
-        // This fails only when the worker has ended, because the server stops.
+        // Sending fails only if the worker has exited because the server is shutting down.
         drop(self.queues[index].send(accepted).await);
     }
 }
 
-/// Serves the connections of one queue on the current runtime. After the server's stop, it waits until they are closed.
+/// Runs a worker: serves the connections from one queue on the current runtime. At shutdown, returns once all of them
+/// have closed.
 pub async fn serve(
     mut connections: mpsc::Receiver<AcceptedConnection>,
     dispatcher: Arc<Dispatcher>,
@@ -150,8 +155,8 @@ pub async fn serve(
         dispatcher.connections.mark_running();
         let accepted = tokio::select! {
             accepted = connections.recv() => accepted,
-            // Keeps a timer that is due earlier than the timers of requests. When a new timer is the earliest, tokio
-            // wakes its own thread by a system call. Without this one, that would happen for each request.
+            // Keep a timer pending that expires before any request's timer. Whenever a new timer becomes the earliest,
+            // tokio wakes its own thread with a system call. Without this tick, that would happen for every request.
             _ = ticks.tick(), if open.strong_count() > 1 && idle_ticks < IDLE_TICKS => {
                 idle_ticks += 1;
                 continue;
@@ -183,6 +188,6 @@ pub async fn serve(
         });
     }
     drop(open);
-    // Returns `None` when the last connection has dropped its sender.
+    // `recv` returns once the last connection has dropped its clone of the sender.
     all_closed.recv().await;
 }

@@ -1,6 +1,7 @@
-//! A member is *absent* while it starts, while it is sick, and after its removal. It then looks dead to clients, because
-//! every client of etcd leaves a dead member, but few leave one that answers with an error. Probes and operators still
-//! get answers, over HTTP/1.
+//! Handles connections while the member is *not serving*: during startup, while it is unhealthy, and after its removal.
+//!
+//! The member then closes client connections as if it were down, because every etcd client fails over from a dead
+//! member, but few fail over from one that returns errors. Probes and operators still get responses, over HTTP/1.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,43 +27,47 @@ use crate::net::{DetachedSocket, Stream};
 use crate::telemetry::metrics::Metrics;
 use crate::wire::peer::Hello;
 
-/// The time limit of a connection to an absent member.
+/// The maximum lifetime of a connection to a member that is not serving.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_HELLO_BYTES: u32 = 4 << 10;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// Why a member is absent, with the source of its answers.
+/// The reason why a member is not serving clients, with the data needed to respond to probes.
 #[derive(Clone)]
 pub(crate) enum NotServing {
-    /// Without a status, the member only says that it opens its data.
+    /// The member is starting. Without a `StartStatus`, probes only report that it is still opening its data.
     Starting(Metrics, Option<StartStatus>),
     Unhealthy(Arc<HttpEndpoints>),
     Removed(Arc<HttpEndpoints>),
 }
 
-/// Whether a member that has started is absent. Cheap to clone. The lock is taken once for each connection or probe.
+/// Tracks whether a started member is serving clients. Cheap to clone. The lock is taken once per connection or probe.
 #[derive(Clone, Default)]
 pub(crate) struct ServingState(Arc<Mutex<Option<NotServing>>>, watch::Sender<bool>);
 
 impl ServingState {
+    /// Stops serving clients for the given reason, or resumes serving if it is `None`.
     pub fn set(&self, not_serving: Option<NotServing>) {
         let is_not_serving = not_serving.is_some();
         *self.0.lock() = not_serving;
         self.1.send_replace(is_not_serving);
     }
 
+    /// Returns why the member is not serving, or `None` if it is serving.
     pub(super) fn not_serving(&self) -> Option<NotServing> {
         self.0.lock().clone()
     }
 
+    /// Returns a signal that fires when the member stops serving.
     pub(super) fn not_serving_signal(&self) -> EndSignal {
         EndSignal::new(self.1.subscribe())
     }
 }
 
 impl NotServing {
-    /// Answers at most one request, and closes the connection. The next request may then reach a member that serves.
+    /// Responds to at most one request and closes the connection, so that the client's next request can reach a member
+    /// that is serving.
     pub(super) async fn serve(self, socket: DetachedSocket, security: Security, serves: ListenerServices) {
         if let Ok(Err(error)) =
             tokio::time::timeout(CONNECTION_TIMEOUT, self.serve_connection(socket, security, serves)).await
@@ -71,7 +76,8 @@ impl NotServing {
         }
     }
 
-    /// The answer to a health check. It reads no disk. The member is alive, because a restart would not help it.
+    /// Returns the response to a health check without reading the disk, or `None` if `path` is not a health endpoint.
+    /// Liveness checks pass, because a restart would not help the member.
     pub(super) fn probe_response(&self, path: &str, query: Option<&str>) -> Option<HttpResponse> {
         let (check, reason) = self.failed_check();
         match path.split('/').nth(1)? {
@@ -88,7 +94,7 @@ impl NotServing {
         }
     }
 
-    /// The check of `/readyz` that fails, and why.
+    /// Returns the name of the `/readyz` check to report as failed, and the reason.
     fn failed_check(&self) -> (&'static str, String) {
         if let Self::Starting(_, Some(status)) = self
             && let Some(fault) = status.standby_faults().into_iter().next()
@@ -127,10 +133,11 @@ impl NotServing {
                 status.record_caller(read_hello(stream.into_inner()).await?.urls);
                 return Ok(());
             }
-            // A gRPC client uses a connection only after the server's greeting, so none of its calls fails here.
+            // Close HTTP/2 connections without sending the server preface. A gRPC client waits for that preface before
+            // it uses a connection, so none of its calls fails.
             _ => return Ok(()),
         }
-        // After an error of the service, hyper closes the connection without an answer.
+        // If the service returns an error, hyper closes the connection without a response.
         let service = service_fn(|request| async move {
             self.respond(&request, serves, checks_host).await.ok_or("the member is not serving")
         });
@@ -138,6 +145,7 @@ impl NotServing {
         Ok(builder.keep_alive(false).half_close(true).serve_connection(TokioIo::new(stream), service).await?)
     }
 
+    /// Returns the response to an HTTP/1 request, or `None` to close the connection without responding.
     async fn respond(
         &self,
         request: &Request<Incoming>,
@@ -169,7 +177,7 @@ impl NotServing {
     }
 }
 
-/// The answer of `/readyz` with one failed check.
+/// Builds a `/readyz` response that reports one failed check.
 pub(super) fn not_ready(check: &str, reason: &str) -> HttpResponse {
     plain(StatusCode::SERVICE_UNAVAILABLE, &format!("[-]{check} failed: {reason}\n\n"))
 }

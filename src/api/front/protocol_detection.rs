@@ -1,5 +1,5 @@
-//! Detects the protocol of a connection by its first bytes, which the server then reads again.
-//! This works on any transport, including TLS and unix sockets.
+//! Detects a connection's protocol from its first bytes, and then replays those bytes to the server. This works on any
+//! transport, including TLS and unix sockets.
 
 mod authority;
 mod header_block;
@@ -23,14 +23,14 @@ const PREFACES: [(&[u8; 24], DetectedProtocol); 2] =
 pub enum DetectedProtocol {
     Http1,
     Http2,
-    /// Another member, which sends raft messages.
+    /// Decklog's peer protocol, in which another member sends raft messages.
     Member,
 }
 
-/// Reads until the protocol is certain.
+/// Reads just enough bytes to identify the protocol. Returns the protocol, and a stream that replays those bytes.
 ///
 /// # Errors
-/// If the connection closes or breaks before.
+/// If the connection closes or breaks before the protocol is known.
 pub async fn detect<T: AsyncRead + Unpin>(mut inner: T) -> io::Result<(DetectedProtocol, RewoundStream<T>)> {
     let mut read = Vec::with_capacity(HTTP2_PREFACE.len());
     loop {
@@ -59,15 +59,16 @@ pub async fn detect<T: AsyncRead + Unpin>(mut inner: T) -> io::Result<(DetectedP
     }
 }
 
-/// A transport whose first bytes can be read again.
+/// A transport that replays the bytes consumed by protocol detection before it continues with the live stream.
 pub struct RewoundStream<T> {
-    /// `None` if all further bytes are read straight from `inner`.
+    /// Buffers the bytes to replay, and removes invalid HTTP/2 `:authority` fields. `None` once all further bytes can
+    /// be read directly from `inner`.
     authority_filter: Option<Box<AuthorityFilter>>,
     inner: T,
 }
 
 impl<T> RewoundStream<T> {
-    /// The transport without its first bytes, which are not needed after the detection.
+    /// Returns the underlying transport, discarding the bytes that protocol detection has consumed.
     pub fn into_inner(self) -> T {
         self.inner
     }

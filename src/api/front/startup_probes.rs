@@ -1,5 +1,5 @@
-//! Accepts connections while the member starts, and lets `absence` answer them. It has a thread of its own, because
-//! opening the data blocks the main one. etcd does not answer in that time.
+//! Accepts connections during startup, and lets `not_serving` respond to them. This runs on its own thread, because
+//! opening the data blocks the main thread. etcd does not respond at all during that time.
 
 use std::io;
 use std::sync::Arc;
@@ -14,26 +14,29 @@ use super::listener::{self, ServiceListener, Workers};
 use super::not_serving::NotServing;
 use crate::telemetry::metrics::Metrics;
 
-/// Gives clients 64 connections at once.
+/// The file descriptor limit from which the connection limits during startup are derived. It allows 64 client
+/// connections.
 const MAX_OPEN_FILES: usize = 128;
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Answers until it is dropped.
+/// Responds to probes during startup, until it is dropped.
 pub struct StartupProbes {
     _stop: watch::Sender<bool>,
 }
 
 impl StartupProbes {
-    /// Starts to answer on the listeners that are only for probes. The full server accepts on the same sockets later.
+    /// Starts responding on the listeners that serve only probes and metrics. The full server later accepts connections
+    /// on the same sockets.
     ///
     /// # Errors
-    /// If the system refuses a thread or a file descriptor.
+    /// If a thread or a file descriptor cannot be created.
     pub fn begin(listeners: &[ServiceListener], metrics: &Metrics) -> io::Result<Self> {
         let for_probes = listeners.iter().filter(|listener| listener.serves.is_for_probes());
         Self::start_on(for_probes, NotServing::Starting(metrics.clone(), None), async {})
     }
 
-    /// The same for any listeners. Connections wait in the system's backlog until `delay` has ended.
+    /// Starts responding on the given listeners as a member that is not serving. Connections wait in the kernel's
+    /// listen backlog until `delay` completes.
     pub(crate) fn start_on<'a>(
         listeners: impl Iterator<Item = &'a ServiceListener>,
         not_serving: NotServing,
@@ -55,7 +58,7 @@ impl StartupProbes {
                     () = delay => drop(join_all(listeners.into_iter().map(accept)).await),
                     _ = stopped_early.changed() => {}
                 }
-                // Wait until the open connections have their answers.
+                // Wait until all open connections have received their responses.
                 while Handle::current().metrics().num_alive_tasks() > 0 {
                     tokio::time::sleep(CHECK_INTERVAL).await;
                 }

@@ -1,5 +1,5 @@
-//! Response bodies that are encoded here instead of by tonic. Each piece is made when the connection asks for it. The
-//! trailers follow the last piece.
+//! Streamed gRPC response bodies that bypass tonic's encoder. Each chunk is produced when the connection is ready for
+//! it, and the trailers follow the last chunk.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -18,18 +18,18 @@ use crate::api::rpc::WatchResponses;
 use crate::base::long_work;
 use crate::wire::{OutgoingMessage, PairReader};
 
-/// The source of a body's pieces.
+/// Produces the chunks of a streamed response body.
 trait ChunkSource {
-    /// The next bytes. `None` at the end.
+    /// Returns the next chunk, or `None` at the end of the body.
     fn poll_chunk(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>>;
 }
 
-/// The body of an answer that is one long message.
+/// Creates the body for a response that consists of one long message.
 pub fn long_response_body(message: OutgoingMessage) -> Body {
     StreamedBody::body(LongResponse { message, reading: None })
 }
 
-/// The response to a watch stream.
+/// Creates the HTTP response for a watch stream.
 pub fn watch_response(responses: WatchResponses) -> Response<Body> {
     let mut response = Response::new(StreamedBody::body(responses));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
@@ -82,12 +82,12 @@ impl ChunkSource for WatchResponses {
     }
 }
 
-/// Encoded pairs, and the reader for those after them.
+/// A batch of encoded key-value pairs, and the reader for the remaining pairs.
 type ReadPairs = (Vec<Bytes>, PairReader);
 
 struct LongResponse {
     message: OutgoingMessage,
-    /// The next pairs, while a thread for long work reads them.
+    /// The read of the next key-value pairs that is running on a blocking thread.
     reading: Option<BoxFuture<'static, Result<Result<ReadPairs, Status>, Status>>>,
 }
 
@@ -119,7 +119,8 @@ impl ChunkSource for LongResponse {
 }
 
 impl Drop for LongResponse {
-    /// Freeing many pairs takes long. That must not happen on a thread that serves connections.
+    /// Frees a long message on a blocking thread, because freeing many key-value pairs would stall a thread that serves
+    /// connections.
     fn drop(&mut self) {
         if !self.message.is_long() {
             return;

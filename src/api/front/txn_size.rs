@@ -1,28 +1,30 @@
-//! Counts the compares and operations of an encoded transaction. Two bytes can become a hundred times as many when
-//! they are decoded, so their memory is charged first.
+//! Counts the compares and operations in an encoded transaction, so that their memory can be charged before they are
+//! decoded. A two-byte element can grow a hundredfold when it is decoded.
 
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 
 use crate::wire::etcdserverpb::RequestOp;
 
-/// The memory of a decoded operation, in a vector that grows by doubling. A compare takes less.
+/// The memory charged per decoded operation, doubled to allow for a vector's spare capacity. A compare needs less.
 const ELEMENT_BYTES: usize = 2 * size_of::<RequestOp>();
-/// The field numbers of a transaction's compares and branches, and that of a nested transaction in an operation.
+/// Protobuf field numbers. A `TxnRequest` has its three lists in `COMPARE..=FAILURE`, and a `RequestOp` has its nested
+/// transaction in `NESTED_TXN`.
 const COMPARE: u32 = 1;
 const FAILURE: u32 = 3;
 const NESTED_TXN: u32 = 4;
-/// prost refuses deeper messages.
+/// The maximum nesting depth of transactions to count. prost rejects deeper messages.
 const MAX_DEPTH: usize = 50;
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct TxnSize {
-    /// The length of the longest list of the outermost transaction.
+    /// The length of the outermost transaction's longest list: compares, success operations or failure operations.
     pub longest_list: usize,
     elements: usize,
 }
 
 impl TxnSize {
-    /// A malformed message is counted up to its fault, where its decoding ends, too.
+    /// Counts the elements of an encoded `TxnRequest`. A malformed message is counted up to the first error, where
+    /// decoding would also stop.
     pub fn of(message: &[u8]) -> Self {
         Self::with_max_depth(message, MAX_DEPTH)
     }
@@ -49,7 +51,7 @@ impl TxnSize {
     }
 }
 
-/// The fields that have a length, with their numbers.
+/// Iterates over the length-delimited fields of an encoded message, yielding each field's number and content.
 fn length_delimited_fields(mut rest: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     std::iter::from_fn(move || {
         while !rest.is_empty() {
@@ -59,7 +61,8 @@ fn length_delimited_fields(mut rest: &[u8]) -> impl Iterator<Item = (u32, &[u8])
                 continue;
             }
             let length = usize::try_from(decode_varint(&mut rest).ok()?).ok()?;
-            // prost decodes a message that is longer than its field as far as the bytes reach.
+            // If the declared length exceeds the remaining bytes, use those that remain, because prost decodes them
+            // before it fails.
             return Some((number, rest.split_off(..length.min(rest.len()))?));
         }
         None

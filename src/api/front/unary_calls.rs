@@ -1,5 +1,5 @@
-//! Unary calls without tonic's layers. Owns only the framing of messages.
-//! hyper is still used below: calls directly on h2 would cost 5 % less.
+//! Serves unary calls without tonic's layers. This module handles only the framing of messages. It still runs on hyper,
+//! although using h2 directly would make calls 5 % cheaper.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -15,10 +15,10 @@ use crate::wire::{PREFIX_BYTES, Reply};
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 type Boxed<'a, T> = Pin<Box<dyn Future<Output = Result<T, Status>> + Send + 'a>>;
 
-/// Replies to a message by a method of `S`.
+/// A function that handles an encoded request by calling a method of the services `S`.
 pub type Handler<S> = for<'a> fn(&'a S, Message) -> Boxed<'a, Reply>;
 
-/// An encoded message, with the extensions of its request.
+/// An encoded request message, with the extensions of its HTTP request.
 pub struct Message {
     bytes: Bytes,
     extensions: Extensions,
@@ -30,17 +30,17 @@ impl Message {
     }
 
     /// # Errors
-    /// `Internal` if the bytes are no message of type `M`.
+    /// `Internal` if the bytes are not a valid message of type `M`.
     pub fn decode<M: prost::Message + Default>(self) -> Result<tonic::Request<M>, Status> {
         let message = M::decode(self.bytes).map_err(|error| Status::internal(error.to_string()))?;
         Ok(tonic::Request::from_parts(MetadataMap::new(), self.extensions, message))
     }
 }
 
-/// Answers a request.
+/// Reads the message of a unary request, and passes it to `handler`.
 ///
 /// # Errors
-/// Those of the handler, and of a body without a complete message.
+/// If the body has no complete message, or the handler fails.
 pub async fn call<S, B>(services: &S, handler: Handler<S>, request: Request<B>) -> Result<Reply, Status>
 where
     B: Body<Data = Bytes> + Unpin,
@@ -51,7 +51,7 @@ where
     handler(services, Message { bytes, extensions: head.extensions }).await
 }
 
-/// Calls a method of a service trait.
+/// Decodes a request, calls a method of a generated service trait with it, and encodes the response.
 pub fn answer<'a, Q, A>(
     message: Message,
     method: impl FnOnce(tonic::Request<Q>) -> Boxed<'a, tonic::Response<A>>,
@@ -64,7 +64,7 @@ where
     Box::pin(async move { Reply::of(pending?.await?.get_ref()) })
 }
 
-/// The next bytes of a body. `None` at its end.
+/// Returns the next data frame of a body, or `None` at its end.
 async fn next<B>(body: &mut B) -> Result<Option<Bytes>, Status>
 where
     B: Body<Data = Bytes> + Unpin,
@@ -72,17 +72,18 @@ where
 {
     let frame = poll_fn(|context| Pin::new(&mut *body).poll_frame(context)).await;
     let frame = frame.transpose().map_err(|error| Status::from_error(error.into()))?;
-    // Trailers are the end.
+    // A trailers frame marks the end of the body.
     Ok(frame.and_then(|frame| frame.into_data().ok()))
 }
 
-/// The end of the first message, if its prefix is complete.
+/// Returns the offset at which the first message ends, or `None` if its length prefix is incomplete.
 fn end_of_message(framed: &[u8]) -> Option<usize> {
     let [_, length @ ..] = *framed.first_chunk::<PREFIX_BYTES>()?;
     Some(PREFIX_BYTES + u32::from_be_bytes(length) as usize)
 }
 
-/// The first message of a body, without its prefix. The body itself has checked the size and the compression flag.
+/// Reads the first message of a body, and returns it without its prefix. The body must already enforce the size limit
+/// and check the compression flag.
 pub(super) async fn take_message<B>(body: &mut B) -> Result<Bytes, Status>
 where
     B: Body<Data = Bytes> + Unpin,
@@ -92,16 +93,17 @@ where
     let end = loop {
         match end_of_message(&framed) {
             Some(end) if end <= framed.len() => break end,
-            // This future is boxed because it is rare: most messages arrive in one frame.
+            // Box the future, because this case is rare: most messages arrive in one frame.
             end => framed = Box::pin(add_frames(framed, end, body)).await?,
         }
     };
-    // As in etcd, further messages are ignored. Some clients send the end of their stream after the message.
+    // Read to the end of the body, because some clients send the end of the stream after the message. As in etcd,
+    // further messages are ignored.
     while !body.is_end_stream() && next(body).await?.is_some() {}
     Ok(framed.slice(PREFIX_BYTES..end))
 }
 
-/// Reads frames until there are `end` bytes. If `end` is unknown, reads one frame.
+/// Appends frames from `body` to `framed` until it has `end` bytes. If `end` is unknown, appends one frame.
 async fn add_frames<B>(framed: Bytes, end: Option<usize>, body: &mut B) -> Result<Bytes, Status>
 where
     B: Body<Data = Bytes> + Unpin,
@@ -111,7 +113,7 @@ where
     framed.reserve(end.map_or(0, |end| end - framed.len()));
     loop {
         let Some(more) = next(body).await? else {
-            // The error texts are tonic's.
+            // The error texts match tonic's.
             let is_missing = framed.is_empty();
             let text =
                 if is_missing { "Missing request message." } else { "Unexpected EOF decoding stream." };
@@ -136,7 +138,8 @@ mod tests {
 
     use super::*;
 
-    /// A body with these frames. It reports its end with the last frame, or only when it is polled again.
+    /// A test body that yields the given frames. It reports its end either with the last frame, or only when it is
+    /// polled again.
     #[derive(Clone, Debug)]
     struct Frames {
         left: VecDeque<Bytes>,

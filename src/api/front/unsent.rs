@@ -1,4 +1,5 @@
-//! Charges the bytes of a response to their connection, from the moment that hyper takes them until they are sent.
+//! Charges a response's bytes to the connection's memory account, from the time that hyper takes them until they are
+//! sent.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -9,18 +10,21 @@ use http_body::{Body, Frame, SizeHint};
 use super::body::ResponseBody;
 use crate::base::budget::{Account, Lane, SMALL_BYTES};
 
-/// The memory of a frame in h2 without its bytes. The last frame also keeps its stream.
+/// The memory that h2 uses per frame, excluding the payload. It also covers the stream's state, which the last frame
+/// keeps alive.
 const FRAME_BYTES: usize = 1 << 10;
 
-/// Larger pieces are sent in slices, so that the progress of a slow client is seen.
+/// Chunks above this size are sent in slices, so that a slow client's progress is visible and it is not treated as
+/// stalled.
 const MAX_SLICE_BYTES: usize = 256 << 10;
 
 pub struct ChargedBody {
     inner: ResponseBody,
     account: Account,
-    /// A client that stops reading such a response keeps memory of the pool for events.
+    /// Whether the response carries events, as for a watch. Its unsent bytes are then charged to the memory pool for
+    /// events.
     has_events: bool,
-    /// The rest of a large piece.
+    /// The remainder of a large chunk that is being sent in slices.
     rest: Bytes,
 }
 
@@ -56,7 +60,8 @@ impl ChargedBody {
     }
 
     fn next_slice(&mut self) -> Bytes {
-        // An empty rest would keep the whole piece.
+        // Take the last slice instead of splitting it off, because an empty `rest` would keep the whole chunk
+        // allocated.
         let is_last = self.rest.len() <= MAX_SLICE_BYTES;
         let slice =
             if is_last { std::mem::take(&mut self.rest) } else { self.rest.split_to(MAX_SLICE_BYTES) };

@@ -1,9 +1,12 @@
-//! Batches the small writes of a connection. A turn is one poll of the connection's task, and its small writes go out
-//! in one system call.
-//! Without batching, an answer or event of a few hundred bytes would cost a system call and a packet. The reason is
-//! that h2 flushes after each larger frame.
-//! Large writes go out at once, without a copy. The system holds back partial packets until the turn is over.
-//! A turn also has a maximum of bytes. So neither a long answer nor a flood of requests delays the other connections.
+//! Batches a connection's small writes, so that those made during one poll of the connection's task go out in one
+//! system call. h2 flushes after each larger frame, so without batching, every response or event of a few hundred bytes
+//! would cost a system call and a packet.
+//!
+//! Large writes go out immediately, without a copy. The socket is then corked: the kernel holds back partial packets
+//! until the poll ends.
+//!
+//! The bytes read and written per poll are limited, so that neither a long response nor a flood of requests delays the
+//! thread's other connections.
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
@@ -18,27 +21,32 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use crate::base::yielding;
 use crate::net::Stream;
 
-/// The maximum of bytes that wait for the end of the turn. Further ones are written at once.
+/// The maximum number of bytes to buffer until the current poll of the connection ends. A full buffer is written out
+/// immediately.
 const MAX_BUFFERED_BYTES: usize = 64 << 10;
-/// Buffer capacity that an idle connection keeps.
+/// The buffer capacity that an idle connection may retain.
 const MAX_KEPT_BYTES: usize = 8 << 10;
-/// A write of this size bypasses the buffer. The buffered bytes go out first. The first such frame of a turn is copied,
-/// because most messages end soon after it, and three more system calls would cost more than the copy.
+/// A write of at least this size bypasses the buffer, after the buffered bytes have been written. The first such frame
+/// in a poll is still copied, because most messages end soon after it, and three more system calls would cost more than
+/// the copy.
 const LARGE_WRITE_BYTES: usize = 16 << 10;
-/// A turn is over after this many bytes, which takes about 0.1 ms. Shorter turns do not reduce the delay of others.
+/// The connection's task yields after writing this many bytes in one poll, which takes about 0.1 ms. A lower limit does
+/// not reduce the latency of other connections.
 const MAX_POLL_BYTES: usize = 128 << 10;
-/// A turn reads no more after this many bytes: about a hundred small calls.
+/// The connection's task stops reading after this many bytes in one poll, which is about a hundred small calls.
 const MAX_READ_BYTES: usize = 32 << 10;
-/// The bytes that a client may send while it takes none. Each further request would add an answer to the memory.
+/// How many bytes to read from a client that is not reading its responses. Each further request would add another
+/// response to memory.
 const MAX_BLOCKED_READ_BYTES: usize = 1 << 20;
-/// A connection that writes this much without a break would occupy its thread's core for many ms. From then on the
-/// thread sleeps briefly after each `WORK`, which is about one turn.
+/// A connection that writes this many bytes without a break would occupy its thread's core for many milliseconds. From
+/// then on, the thread sleeps briefly after each `WORK_BETWEEN_SLEEPS`, which is about one poll of the connection.
 const LONG_BURST_BYTES: usize = 4 << 20;
 const WORK_BETWEEN_SLEEPS: Duration = Duration::from_micros(200);
 
-/// A stream that can hold back partial packets.
+/// A stream that can hold back partial packets, as with `TCP_CORK`.
 pub trait Cork {
-    /// Holds back partial packets, or sends them and all later ones.
+    /// Starts holding back partial packets if `holds_back` is true. Otherwise, sends the held packets and stops holding
+    /// back.
     fn cork(&self, holds_back: bool) -> io::Result<()>;
 }
 
@@ -55,35 +63,38 @@ struct WriteBatch<S> {
     may_sleep: bool,
     limits_reads: bool,
     buffered: Vec<u8>,
-    /// Bytes of `waiting` that the stream has taken.
+    /// The number of bytes of `buffered` that have been written to the stream.
     written: usize,
-    /// Bytes that the stream has taken in this turn.
+    /// The number of bytes written to the stream in the current poll of the connection.
     poll_bytes: usize,
-    /// Bytes that the stream has taken since the connection last had nothing more to write.
+    /// The number of bytes written to the stream since the connection last had nothing more to write.
     burst_bytes: usize,
-    /// A write had to wait in this turn.
+    /// Whether a write returned `Pending` in the current poll of the connection.
     has_more: bool,
-    /// The turn has reached its maximum of bytes. The task must then wake itself for the next turn.
+    /// Whether the current poll has reached `MAX_POLL_BYTES`. The task must then wake itself to continue writing.
     hit_write_limit: bool,
     is_corked: bool,
-    /// Bytes that were read in this turn, and since the client last took some.
+    /// The number of bytes read in the current poll of the connection.
     read_bytes: usize,
+    /// The number of bytes read while writes have been blocked, because the client is not reading.
     blocked_read_bytes: usize,
-    /// A read was put off. The task must wake itself for it, unless it waits for the client to take bytes.
+    /// Whether a read was deferred by a read limit. The task must then wake itself, unless it is waiting for the client
+    /// to read responses.
     wants_to_read: bool,
-    /// The protocol's code has flushed since its last write, so no frame is incomplete.
+    /// Whether the HTTP library has flushed since its last write, which means that no frame is partly written.
     is_between_frames: bool,
 }
 
-/// The handle for the protocol's code, which reads and writes.
+/// The stream that the HTTP library reads and writes. Its small writes are buffered until `FlushHandle::drive` sends
+/// them.
 pub struct BatchedStream<S>(Arc<Mutex<WriteBatch<S>>>);
 
-/// The handle that writes the buffer out. The lock is needed because the protocol's code owns the other handle. Both
-/// live in one task, so there is never a wait for it.
+/// The handle that writes out the buffer of a `BatchedStream`. The lock is needed because the HTTP library owns that
+/// stream. Both handles live in one task, so the lock is never contended.
 pub struct FlushHandle<S>(Arc<Mutex<WriteBatch<S>>>);
 
-/// Creates both handles of a stream. `sleeps`: whether the thread may sleep briefly during long writes. False if other
-/// work of the thread must not wait.
+/// Wraps a stream for write batching, and returns it with the handle that flushes it. `may_sleep` allows the thread to
+/// sleep briefly during long writes; it must be false if the thread has other work that must not wait.
 pub fn batch_writes<S>(stream: S, may_sleep: bool) -> (BatchedStream<S>, FlushHandle<S>) {
     let shared = Arc::new(Mutex::new(WriteBatch {
         stream,
@@ -104,7 +115,8 @@ pub fn batch_writes<S>(stream: S, may_sleep: bool) -> (BatchedStream<S>, FlushHa
     (BatchedStream(shared.clone()), FlushHandle(shared))
 }
 
-/// The same for a client. It always reads, because a server may take no more requests until its answers are read.
+/// Wraps the client side of a connection for write batching. Reads are not limited, because a server may accept no more
+/// requests until its responses have been read.
 pub fn batch_client_writes<S>(stream: S) -> (BatchedStream<S>, FlushHandle<S>) {
     let (stream, output) = batch_writes(stream, false);
     output.0.lock().limits_reads = false;
@@ -112,10 +124,10 @@ pub fn batch_client_writes<S>(stream: S) -> (BatchedStream<S>, FlushHandle<S>) {
 }
 
 impl<S: AsyncWrite + Cork + Unpin> FlushHandle<S> {
-    /// Runs a connection's future, and writes the buffer after each turn.
+    /// Runs a connection's future, and writes out the buffer after each poll.
     ///
     /// # Errors
-    /// Those of the connection, and failed writes.
+    /// If the connection or a write fails.
     pub async fn drive<E: Into<BoxError>>(
         &self,
         mut connection: Pin<&mut impl Future<Output = Result<(), E>>>,
@@ -130,7 +142,7 @@ impl<S: AsyncWrite + Cork + Unpin> FlushHandle<S> {
             let (hit_write_limit, must_sleep) = shared.end_poll();
             drop(shared);
             if hit_write_limit || must_read_more {
-                // First run everything else that is ready on this thread, also other sockets.
+                // Schedule the next poll after everything else that is ready on this thread, including other sockets.
                 let _pending = pin!(tokio::task::yield_now()).poll(context);
             }
             if hit_write_limit {
@@ -150,7 +162,8 @@ impl<S: AsyncWrite + Cork + Unpin> FlushHandle<S> {
         Ok(poll_fn(|context| self.0.lock().poll_write_rest(context)).await?)
     }
 
-    /// A function with which another thread ends the output, if that is possible without a wait.
+    /// Returns a function with which another thread can shut down the connection's output. The function does nothing if
+    /// it would have to wait.
     pub(super) fn disconnector(&self) -> Box<dyn Fn() + Send>
     where
         S: Send + 'static,
@@ -158,25 +171,26 @@ impl<S: AsyncWrite + Cork + Unpin> FlushHandle<S> {
         let shared = self.0.clone();
         Box::new(move || {
             if let Some(mut shared) = shared.try_lock() {
-                // After an error the connection is gone anyway.
+                // Ignore an error, which means that the connection is already broken.
                 drop(Pin::new(&mut shared.stream).poll_shutdown(&mut Context::from_waker(Waker::noop())));
             }
         })
     }
 
-    /// Writes a last frame, if that is possible without a wait.
+    /// Writes a final frame before the connection closes, unless the write would block or another frame is partly
+    /// written.
     pub(super) fn try_last_frame(&self, frame: &[u8]) {
         let mut shared = self.0.lock();
         if shared.is_between_frames {
             shared.buffered.extend_from_slice(frame);
-            // The connection closes, whatever the result.
+            // Ignore the result, because the connection closes either way.
             drop(shared.poll_write_rest(&mut Context::from_waker(Waker::noop())));
         }
     }
 }
 
 impl<S: AsyncWrite + Cork + Unpin> WriteBatch<S> {
-    /// Returns whether the task must wake itself to read more.
+    /// Updates the read counters at the end of a poll. Returns whether the task must wake itself to read more.
     fn end_reads(&mut self, has_unwritten: bool) -> bool {
         let is_blocked = (has_unwritten || self.has_more) && self.poll_bytes == 0;
         let read = std::mem::take(&mut self.read_bytes);
@@ -184,7 +198,8 @@ impl<S: AsyncWrite + Cork + Unpin> WriteBatch<S> {
         std::mem::take(&mut self.wants_to_read) && self.blocked_read_bytes < MAX_BLOCKED_READ_BYTES
     }
 
-    /// Returns whether the task must wake itself for another turn, and whether the thread sleeps before it.
+    /// Updates the write counters at the end of a poll. Returns whether the task must wake itself to write more, and
+    /// whether the thread should sleep first.
     fn end_poll(&mut self) -> (bool, bool) {
         let has_more = std::mem::take(&mut self.has_more);
         self.burst_bytes = if has_more { self.burst_bytes.saturating_add(self.poll_bytes) } else { 0 };
@@ -211,7 +226,7 @@ impl<S: AsyncWrite + Cork + Unpin> WriteBatch<S> {
 
     fn poll_write_rest(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let written = match self.poll_write_out(context) {
-            // TLS also takes bytes while the socket is full, and keeps them until a flush.
+            // A TLS stream accepts bytes even while the socket is full, and buffers them until it is flushed.
             Poll::Ready(Ok(())) => Pin::new(&mut self.stream).poll_flush(context),
             unfinished => unfinished,
         };
@@ -242,7 +257,7 @@ impl<S: AsyncWrite + Cork + Unpin> WriteBatch<S> {
         let capacity = MAX_BUFFERED_BYTES.saturating_sub(self.buffered.len());
         let mut left = bytes.min(capacity);
         let taken = left;
-        // Spares the copies of a growing buffer.
+        // Reserve the space up front, to avoid copying the buffer as it grows.
         self.buffered.reserve(if taken >= LARGE_WRITE_BYTES { capacity } else { taken });
         for slice in slices {
             let chunk = &slice[..left.min(slice.len())];
@@ -282,7 +297,7 @@ impl<S: AsyncWrite + Cork + Unpin> AsyncWrite for BatchedStream<S> {
         true
     }
 
-    /// Writes nothing, because `FlushHandle::drive` flushes at the end of the turn.
+    /// Writes nothing, because `FlushHandle::drive` flushes after each poll of the connection.
     fn poll_flush(self: Pin<&mut Self>, _context: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.0.lock().is_between_frames = true;
         Poll::Ready(Ok(()))
@@ -327,7 +342,7 @@ mod tests {
         }
     }
 
-    /// All bytes of a turn are sent when it ends, in order, for writes of any size.
+    /// Writes of any size are sent in order, by the end of the poll in which they were made.
     #[tokio::test]
     async fn writes_of_any_size_arrive_in_order() {
         let (near, mut far) = tokio::io::duplex(1000);
@@ -360,7 +375,8 @@ mod tests {
         }
     }
 
-    /// Prevents this bug: with TLS and a full socket, the end of an answer waited for the next answer.
+    /// Regression test: with TLS and a full socket, the end of a response must not stay buffered until the next
+    /// response.
     #[tokio::test(start_paused = true)]
     async fn bytes_that_the_stream_has_buffered_arrive() {
         let (near, mut far) = tokio::io::duplex(10);
@@ -416,7 +432,7 @@ mod tests {
         assert_eq!(poll_once(chunks + 1), (chunks, (true, false)));
     }
 
-    /// Otherwise the system would hold back the last packet for 200 ms.
+    /// The socket must be uncorked when the poll ends, or the kernel would hold back the last packet for 200 ms.
     #[cfg(not(portable))]
     #[tokio::test]
     async fn socket_is_corked_until_the_poll_ends() {

@@ -1,4 +1,4 @@
-//! The auth service. It hashes and checks passwords. The log gets only their hashes.
+//! The auth service. Passwords are hashed and verified here, so only their hashes enter the raft log.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -40,13 +40,14 @@ fn no_password_status() -> Status {
     Status::unknown("auth: authentication failed, password was given for no password user")
 }
 
-/// Decodes a hash that a client has made. Bad base64 gets etcd's error. Other bytes than a hash match no password.
+/// Decodes a password hash that the client computed. Invalid base64 fails with the same error as in etcd. Decoded bytes
+/// that are not a valid hash are accepted, but match no password.
 fn decode_client_hash(base64: &str) -> Result<String, Status> {
     let hash = BASE64_STANDARD.decode(base64.replace(['\r', '\n'], ""));
     hash.map(|hash| String::from_utf8_lossy(&hash).into_owned()).map_err(|_not_base64| no_password_status())
 }
 
-/// The user and the role that a change is about.
+/// Returns the names of the user and the role that an auth change affects.
 fn user_and_role(change: &Change) -> (Option<&str>, Option<&str>) {
     match change {
         Change::Enable(_) | Change::Disable(_) | Change::Login(_) => (None, None),
@@ -90,7 +91,7 @@ impl AuthService {
         }
     }
 
-    /// Checks the password of a user. `client` is for the log.
+    /// Verifies a user's password. `client` only identifies the caller in the warning about a wrong password.
     pub(crate) async fn check_password(
         &self,
         users: &UserDirectory,
@@ -116,7 +117,8 @@ impl AuthService {
         Ok(self.guard.consensus.read_barrier().await.map_err(ClientError::from)?)
     }
 
-    /// Checks that the caller is an administrator or asks about their own user or role.
+    /// Checks that the caller is an administrator, or that `is_self` holds, which means that callers query their own
+    /// user or one of their roles.
     async fn check_self_or_admin<M>(
         &self,
         request: &Request<M>,
@@ -174,7 +176,8 @@ impl Auth for AuthService {
             self.check_password(&users, &name, &password, &client(&extensions)).await?;
             let identity = Identity { user: name.clone(), revision: users.revision() };
             let token = self.guard.begin_session(&identity).await;
-            // The password may have changed during the check. Then it is checked again.
+            // Return the token only if the auth revision is unchanged. If it has changed, the password may have been
+            // replaced during the check, so verify it again.
             if self.guard.auth.now().revision() == identity.revision {
                 return Ok(Response::new(pb::AuthenticateResponse {
                     header: Some(self.headers.now()),
@@ -287,7 +290,7 @@ impl Auth for AuthService {
         let users = self.guard.auth.now();
         self.check_self_or_admin(&request, |identity| users.has_role(&identity.user, name)).await?;
         let role = users.role(name).ok_or(ClientError::RoleNotFound)?;
-        // The role root has all permissions, whatever it was granted.
+        // The root role has all permissions, regardless of what it was granted.
         let everything = Permission {
             perm_type: Type::Readwrite.into(),
             key: bytes::Bytes::new(),

@@ -50,7 +50,7 @@ impl Cluster for ClusterService {
         let pb::MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
         let mut peer_ur_ls = peer_urls(peer_ur_ls)?;
         peer_ur_ls.sort_unstable();
-        // As in etcd, the time is part of the id, so that ids are not reused.
+        // As in etcd, the member ID is derived in part from the current time, so that IDs are not reused.
         let id = new_member_id(&peer_ur_ls, unix_seconds());
         let member = pb::Member { id: id.0, peer_ur_ls, is_learner, ..pb::Member::default() };
         let members = self.change(Change::Add(member.clone())).await?;
@@ -73,7 +73,8 @@ impl Cluster for ClusterService {
     ) -> Result<Response<pb::MemberUpdateResponse>, Status> {
         log_administration(&request, "MemberUpdate");
         let pb::MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
-        // etcd accepts any URLs here, and its members then panic. As in etcd, an unknown member is reported first.
+        // etcd accepts invalid URLs in an update, and its members then panic. Decklog rejects such URLs but, like etcd,
+        // reports an unknown member first.
         let peer_ur_ls = match peer_urls(peer_ur_ls) {
             Err(_) if self.members.get(MemberId(id)).is_none() => {
                 return Err(ClientError::MemberNotFound.into());

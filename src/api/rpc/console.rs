@@ -21,7 +21,8 @@ use crate::wire::etcdserverpb::StatusRequest;
 use crate::wire::etcdserverpb::maintenance_server::Maintenance;
 use crate::wire::moving::MoveStatusResponse;
 
-/// Further calls wait, so that clients cannot fill the connections on which members forward their requests.
+/// Limits how many MemberStatuses calls poll the peers at once. Further calls wait, so that clients cannot saturate the
+/// peer connections, which also carry forwarded requests.
 static STATUS_POLLS: Semaphore = Semaphore::const_new(8);
 
 #[tonic::async_trait]

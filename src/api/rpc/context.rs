@@ -8,7 +8,7 @@ use std::time::Instant;
 use crate::net::Stream;
 use crate::net::tls::Certificate;
 
-/// The other end of a client's connection.
+/// The client at the other end of a connection.
 #[derive(Debug, Default)]
 pub struct Caller {
     /// `None` for a unix socket.
@@ -19,7 +19,7 @@ pub struct Caller {
     pub certificate: Option<Certificate>,
 }
 
-/// The context of a call, in the extensions of every request.
+/// The caller, auth token and deadline of a call. Stored in the extensions of every request.
 #[derive(Clone)]
 pub struct CallContext {
     pub caller: Arc<Caller>,
@@ -49,12 +49,13 @@ impl fmt::Display for Caller {
     }
 }
 
-/// Logs the client of an administrative request.
+/// Logs an administrative request, with the client that sent it.
 pub(super) fn log_administration<M>(request: &tonic::Request<M>, rpc: &str) {
     tracing::info!(rpc, client = client(request.extensions()), "administrative request");
 }
 
-/// The client of a call, for log lines. Their field `caller` is the place in the source, as in etcd.
+/// Describes the client of a call for the `client` field of log lines. The field is not named `caller` because, as in
+/// etcd, that field holds the source code location.
 pub(super) fn client(extensions: &http::Extensions) -> String {
     extensions.get::<CallContext>().map(|context| context.caller.to_string()).unwrap_or_default()
 }

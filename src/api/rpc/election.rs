@@ -1,4 +1,5 @@
-//! The election service. The first client in a queue is the leader. The value of its key is its proclamation.
+//! The election service. Candidates wait in a queue of keys (see `queue`). The first candidate is the leader, and the
+//! value of its key is what it has proclaimed.
 
 use std::pin::Pin;
 
@@ -16,7 +17,7 @@ use crate::wire::v3electionpb as pb;
 use crate::wire::v3electionpb::election_server::Election;
 use crate::wire::{EncodedKeyValue, EventType};
 
-/// Leaders that are queued for an observer.
+/// The maximum number of responses that are queued for one Observe stream.
 const MAX_QUEUED_LEADERS: usize = 16;
 
 /// The election service. Cheap to clone.
@@ -86,7 +87,7 @@ impl Election for ElectionService {
                 if let Some(audited) = audited {
                     audited.record(AuditLevel::Refusals, CallEnding::of_error(&status), CallSubject::default);
                 }
-                // The client may have disconnected in the meantime.
+                // Ignore a failed send, because the client may have disconnected in the meantime.
                 drop(sender.send(Err(status)).await);
             }
         });
@@ -109,13 +110,14 @@ impl ElectionService {
         pb::LeaderResponse { header: Some(self.0.kv.headers.at(revision)), kv: Some(kv) }
     }
 
-    /// Sends each leader, and each value that it proclaims, until the client disconnects.
+    /// Sends a response for each new leader of the election, and for each value that a leader proclaims, until the
+    /// client disconnects.
     async fn send_leaders(&self, name: &[u8], leaders: &mpsc::Sender<LeaderResult>) -> Result<(), Status> {
         loop {
             let found = self.0.first(name).await?;
             let next = found.revision.0 + 1;
             let Some(leader) = pair(&found)? else {
-                // There is no leader: the next client to join becomes one.
+                // There is no leader, so wait for the next candidate to join the queue.
                 let queue_prefix = [name, b"/"].concat().into();
                 let options = WatchOptions { no_delete: true, ..WatchOptions::default() };
                 self.0.watch(queue_prefix, next, options).await?.next().await?;

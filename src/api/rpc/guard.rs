@@ -1,6 +1,8 @@
-//! Authentication and permission checks, before a read and before a command enters the log. `apply` checks commands
-//! again, against the users at that point of the log. With authentication off, a call only reads a flag: the other code
-//! is boxed.
+//! Authentication and permission checks, which run before a read and before a command is proposed. `apply` checks each
+//! command again, against the users and roles at that position in the raft log.
+//!
+//! With authentication disabled, a check only reads a flag. The rest of each check is boxed, so that it does not
+//! enlarge the future of every call.
 
 use std::time::{Duration, Instant};
 
@@ -21,35 +23,36 @@ use crate::state::lease::Leases;
 use crate::telemetry::audit::AuditedCall;
 use crate::telemetry::phases::CallPhase;
 
-/// Random letters in a simple token, as in etcd.
+/// The number of random letters in a simple token, as in etcd.
 const TOKEN_LETTERS: usize = 16;
 
-/// The callers that may make a call.
+/// The access rule of an RPC, which specifies who may call it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rule {
-    /// Every caller, also without a user.
+    /// Any caller, even an unauthenticated one.
     Public,
-    /// Every user. As in etcd, a signed token may be older than a change of users or roles.
+    /// Any authenticated user. As in etcd, a JWT is accepted even if users or roles have changed since it was issued.
     User,
-    /// Users with the role root.
+    /// Only users with the root role.
     Admin,
     /// The permission depends on the request, so the handler checks it.
     ByRequest,
 }
 
-/// Cheap to clone.
+/// Authenticates callers and checks their permissions. Cheap to clone.
 #[derive(Clone)]
 pub struct Guard {
     pub auth: Auth,
     pub leases: Leases,
     pub consensus: Handle,
     pub tokens: Tokens,
-    /// Accept the Common Name of a client certificate as a user name.
+    /// Whether the Common Name of a client certificate is accepted as a user name.
     pub accepts_certificate_names: bool,
 }
 
 impl Guard {
-    /// Identifies the caller. The identity is empty without credentials, or with authentication off.
+    /// Identifies the caller. Returns an empty identity if the caller has no credentials, or if authentication is
+    /// disabled.
     ///
     /// # Errors
     /// `InvalidToken`.
@@ -58,7 +61,8 @@ impl Guard {
             return Ok(Identity::default());
         }
         let Some(context) = extensions.get::<CallContext>() else {
-            // The v2 API identifies its callers itself.
+            // Requests from the v2 API have no `CallContext`. That API authenticates the caller itself and attaches the
+            // identity.
             return Ok(extensions.get::<Identity>().cloned().unwrap_or_default());
         };
         let identity_of =
@@ -77,13 +81,16 @@ impl Guard {
         Ok(identity)
     }
 
-    /// The user that a client's certificate names.
+    /// Returns the user name in the caller's client certificate, if certificate authentication applies and the name is
+    /// not empty.
     pub fn certificate_user<'a>(&self, caller: &'a Caller) -> Option<&'a str> {
         self.certificate_name(caller).filter(|name| !name.is_empty())
     }
 
+    /// Returns the Common Name of the caller's certificate, if certificate authentication applies.
+    ///
     /// As in etcd, a verified certificate identifies its caller even if the name is empty. No user can have that name,
-    /// so the caller gets no keys. But it may list the members, which Patroni does before its login.
+    /// so the caller cannot access any keys. It can still list the members, which Patroni does before it logs in.
     fn certificate_name<'a>(&self, caller: &'a Caller) -> Option<&'a str> {
         let certificate = caller
             .certificate
@@ -95,7 +102,7 @@ impl Guard {
     async fn session_user(&self, token: &str, ttl: Duration) -> Option<Identity> {
         let find = || self.auth.use_session(token, ttl, Instant::now());
         let found = match find() {
-            // Another member may have issued the token a moment ago.
+            // Another member may have just issued the token, so catch up with the cluster and look again.
             None if self.consensus.read_barrier().await.is_ok() => find(),
             found => found,
         };
@@ -111,10 +118,12 @@ impl Guard {
         Some(identity)
     }
 
-    /// Creates a token for a user whose password was correct. `identity` has the auth revision of that check.
+    /// Creates a token for a user whose password has been verified. `identity` holds the auth revision at which it was
+    /// verified.
     ///
     /// # Errors
-    /// When the login cannot be proposed, users or roles have changed since, or this server has no signing key.
+    /// If the login cannot be proposed, users or roles have changed since the verification, or this server has no
+    /// signing key.
     pub async fn begin_session(&self, identity: &Identity) -> Result<String, Status> {
         if let Tokens::Jwt(jwt) = &self.tokens {
             let refused = || Status::unknown("auth: token signing attempted with verify-only key");
@@ -127,7 +136,7 @@ impl Guard {
         Ok(token)
     }
 
-    /// Checks the rule of a call.
+    /// Checks that the caller satisfies the access rule of an RPC.
     ///
     /// # Errors
     /// The status for the client.
@@ -142,8 +151,9 @@ impl Guard {
         Box::pin(self.check_with_retry(extensions, check)).await.map(drop)
     }
 
-    /// Checks a rule against every acknowledged change of users, because a lagging member still accepts ended tokens.
-    /// A write needs this unless `apply` checks the revision of its user.
+    /// Checks an access rule after a read barrier, so that every acknowledged change of users and roles is visible.
+    /// Without the barrier, a lagging member would still accept revoked tokens. A write needs this check unless `apply`
+    /// verifies the auth revision of its user.
     pub(crate) async fn check_linearizable(&self, rule: Rule, extensions: &Extensions) -> Result<(), Status> {
         if !self.auth.is_enabled() {
             return Ok(());
@@ -154,8 +164,9 @@ impl Guard {
         self.allow(rule, extensions).await
     }
 
-    /// Identifies the caller and checks against the users known here. After a refusal it waits for the read barrier
-    /// and repeats both, so that a new permission counts at once.
+    /// Identifies the caller and runs `check` against this member's users and roles. If `check` fails, waits for a read
+    /// barrier and repeats both steps, so that a newly granted permission takes effect immediately, even on a lagging
+    /// member.
     async fn check_with_retry(
         &self,
         extensions: &Extensions,
@@ -171,7 +182,8 @@ impl Guard {
         Ok(identity)
     }
 
-    /// Creates a command for the log, with the identity of the caller.
+    /// Checks the caller's permissions for `kind`, and returns a command for the raft log that carries the caller's
+    /// identity.
     ///
     /// # Errors
     /// The status for the client.
@@ -185,7 +197,7 @@ impl Guard {
         Ok(identity.command(kind))
     }
 
-    /// Checks whether the caller may read these keys. Call this after the barrier of the read.
+    /// Checks whether the caller may read a key or range. For a linearizable read, call this after the read barrier.
     ///
     /// # Errors
     /// `InvalidToken`, and the errors of `UserDirectory::check`.
@@ -205,7 +217,8 @@ impl Guard {
         .await
     }
 
-    /// Same as `check_read`, for all keys in a transaction.
+    /// Checks whether the caller may access all keys in a transaction. For a linearizable read, call this after the
+    /// read barrier.
     ///
     /// # Errors
     /// See `check_read`.
@@ -220,7 +233,8 @@ impl Guard {
         .await
     }
 
-    /// Checks whether the caller may see the keys of a lease. As in etcd, root may also with an old signed token.
+    /// Checks whether the caller may read the keys that are attached to a lease. As in etcd, a user with the root role
+    /// passes even with a JWT from an older auth revision.
     pub(crate) async fn check_lease_keys(
         &self,
         extensions: &Extensions,
@@ -233,7 +247,7 @@ impl Guard {
         Box::pin(self.check_with_retry(extensions, check)).await.map(drop)
     }
 
-    /// Checks the permission for every key of some leases.
+    /// Checks that the caller has `access` to every key that is attached to the given leases.
     ///
     /// # Errors
     /// The status for the client.

@@ -15,7 +15,7 @@ pub struct Headers {
 }
 
 impl Headers {
-    /// Adds the ids and the raft term of this member. A missing revision becomes the current one.
+    /// Fills in the cluster ID, member ID and raft term. If the header has no revision, the current revision is used.
     pub fn fill(&self, header: &mut Option<ResponseHeader>) {
         *header = Some(match header.map_or(0, |header| header.revision) {
             0 => self.now(),
@@ -23,7 +23,7 @@ impl Headers {
         });
     }
 
-    /// A header of the current revision.
+    /// Returns a header with the current revision.
     pub fn now(&self) -> ResponseHeader {
         self.at(self.reader.revision())
     }

@@ -1,4 +1,5 @@
-//! gRPC's health service. It reports `SERVING` for the whole server and knows no single services.
+//! The standard gRPC health service. It reports `SERVING` for the server as a whole, and treats every individual
+//! service name as unknown.
 
 use std::pin::Pin;
 

@@ -37,7 +37,7 @@ pub struct KvService {
     pub reader: Reader,
     pub headers: Headers,
     pub quota: Quota,
-    /// The store has removed all data that was compacted up to this revision.
+    /// The compaction revision up to which the store has physically removed the compacted data.
     pub removed_through: watch::Receiver<Revision>,
     pub max_txn_ops: usize,
     pub max_request_bytes: usize,
@@ -46,17 +46,20 @@ pub struct KvService {
 }
 
 impl KvService {
-    /// A learner serves only serializable reads.
+    /// Rejects a linearizable read on a learner, which serves only serializable reads.
     fn check_learner(&self, serializable: bool) -> Result<(), Status> {
         let is_refused = !serializable && self.consensus.status().is_learner;
         if is_refused { Err(ClientError::NotSupportedForLearner.into()) } else { Ok(()) }
     }
 
-    /// etcd checks the store's quota before anything else. With prefix quotas, `check_all_quotas` does it later.
+    /// Returns whether the storage quota is checked before anything else, as in etcd. If prefix quotas are configured,
+    /// `check_all_quotas` checks it later instead.
     fn checks_store_quota_first(&self) -> bool {
         self.reader.prefix_quotas().is_none()
     }
 
+    /// Waits until a read may proceed: a linearizable read waits for the read index. Any read fails on a standby whose
+    /// data has diverged.
     pub(super) async fn barrier(&self, serializable: bool) -> Result<(), Status> {
         if self.consensus.progress().standby.has_diverged() {
             return Err(standby_diverged());
@@ -68,7 +71,8 @@ impl KvService {
         self.consensus.read_barrier().await.map_err(to_status)
     }
 
-    /// The returned permit covers the outcome.
+    /// Checks permissions and prefix quotas, waits for memory, and proposes a write. The returned permit accounts for
+    /// the memory of the outcome.
     async fn propose(&self, extensions: &Extensions, kind: Kind) -> Result<(Outcome, Permit), Status> {
         let command = self.guard.command(extensions, kind).await?;
         if let Some(kind) = &command.kind {
@@ -144,7 +148,8 @@ impl KvService {
         result
     }
 
-    /// Serves Range and returns the encoded response. The pairs of a large response are read while it is sent.
+    /// Serves Range and returns the encoded response. The key-value pairs of a large response are read from the store
+    /// while it is being sent.
     ///
     /// # Errors
     /// See Range.
@@ -198,7 +203,9 @@ impl KvService {
                 if bytes <= SMALL_BYTES {
                     return Ok(Reply::txn(response)?);
                 }
-                // The write has happened, so even the previous pairs of a huge deletion are sent.
+                // The write has already been applied, so the response must not be rejected for its size, even if it
+                // holds the previous values of a huge deletion. The permit is therefore capped at the connection's
+                // share.
                 let permit =
                     account.take(Lane::Responses, bytes.min(account.share_bytes(Lane::Responses))).await?;
                 Ok(reads::with_permit(Reply::txn(response)?, permit))
@@ -206,7 +213,8 @@ impl KvService {
             Outcome::TxnWithUnreadRanges(unread) => {
                 let (mut response, ranges) = *unread;
                 self.headers.fill(&mut response.header);
-                // The wait for the answer must not delay the small writes of this connection.
+                // Shrink the write permit, so that waiting for the response's memory does not delay this connection's
+                // small writes.
                 write_permit.try_resize(response.encoded_len());
                 let cost = (self.reader.snapshot(), ranges.cost());
                 let read = move |_: &Reader, _: Snapshot, may_load: MayLoad<'_>| {
@@ -282,7 +290,7 @@ impl Kv for KvService {
         log_administration(&request, "Compact");
         let (_, extensions, request) = request.into_parts();
         let (physical, revision) = (request.physical, Revision(request.revision));
-        // A compaction is essential, so it does not wait for memory.
+        // The cluster needs compactions to recover from overload, so they do not wait for a memory permit.
         let command = self.guard.command(&extensions, Kind::Compact(request)).await?;
         let phase = CallPhase::Consensus.enter();
         let Outcome::Compact(mut response) = self.consensus.propose(command).await.map_err(to_status)? else {
@@ -311,12 +319,14 @@ fn ranges(request: &pb::TxnRequest) -> impl Iterator<Item = &pb::RangeRequest> {
     })
 }
 
-/// Whether both branches have only ranges. A nested transaction counts as a write.
+/// Returns whether both branches of a transaction contain only range operations. A nested transaction counts as a
+/// write.
 fn is_read_only(request: &pb::TxnRequest) -> bool {
     ranges(request).count() == request.success.len() + request.failure.len()
 }
 
-/// Whether all ranges are serializable. As in etcd, this includes a transaction without operations.
+/// Returns whether all ranges of a transaction are serializable. As in etcd, a transaction without operations counts as
+/// serializable.
 fn is_serializable(request: &pb::TxnRequest) -> bool {
     ranges(request).all(|range| range.serializable)
 }

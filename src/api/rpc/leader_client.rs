@@ -16,7 +16,7 @@ use crate::wire::log::member_change::Kind as Change;
 /// Pause before the next attempt to reach a leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Cheap to clone.
+/// Sends lease and membership requests to the current leader. Cheap to clone.
 #[derive(Clone)]
 pub struct LeaderClient {
     /// Serves the requests when this member is the leader.
@@ -24,7 +24,7 @@ pub struct LeaderClient {
     pub peers: Peers,
 }
 
-/// The location of the leader.
+/// Whether the leader is this member or a peer.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum LeaderLocation {
     Local,
@@ -40,7 +40,7 @@ impl LeaderClient {
         }
     }
 
-    /// Waits for a leader, up to the deadline of the request.
+    /// Returns the leader, waiting until `deadline` if none is known.
     async fn find_leader(&self, deadline: Instant) -> Result<LeaderLocation, Status> {
         loop {
             if let Some(leader) = self.leader() {
@@ -53,7 +53,7 @@ impl LeaderClient {
         }
     }
 
-    /// Returns when a leader other than `asked` is known.
+    /// Waits until a leader other than `previous` is known.
     async fn wait_for_successor(&self, previous: LeaderLocation) {
         while self.leader().is_none_or(|leader| leader == previous) {
             tokio::time::sleep(RETRY_INTERVAL).await;
@@ -64,7 +64,8 @@ impl LeaderClient {
         Instant::now() + self.own.consensus.request_timeout()
     }
 
-    /// Makes a call that may safely run twice. It is repeated if the leader stops, cannot be reached, or is replaced.
+    /// Sends an idempotent call to the leader. Retries until the request timeout if the leader stops, is unreachable,
+    /// or is replaced.
     async fn call_with_retries<T, F>(&self, call: impl Fn(LeaderLocation) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<T, Status>>,
@@ -78,7 +79,8 @@ impl LeaderClient {
                     Ok(result) => return Ok(result),
                     Err(status) => status,
                 },
-                // A frozen leader gives no answer, and its connection fails only after short leases have expired.
+                // Retry as soon as there is a new leader. A frozen leader never responds, and short leases would expire
+                // before its connection fails.
                 () = self.wait_for_successor(leader) => continue,
             };
             if !may_retry(&status, leader) || Instant::now() >= deadline {
@@ -96,7 +98,8 @@ impl LeaderClient {
         Ok(self.renew_all(&[id]).await?[0])
     }
 
-    /// The same for up to `MAX_RENEWALS` leases together.
+    /// Renews up to `MAX_RENEWALS` leases in one request to the leader. Returns their TTLs in seconds, with 0 for an
+    /// unknown lease.
     pub(crate) async fn renew_all(&self, ids: &[LeaseId]) -> Result<Vec<i64>, Status> {
         self.call_with_retries(|leader| async move {
             match leader {
@@ -107,7 +110,7 @@ impl LeaderClient {
         .await
     }
 
-    /// Asks the leader for the remaining time of a lease.
+    /// Queries the leader for the remaining TTL of a lease and, if `keys` is set, for its attached keys.
     ///
     /// # Errors
     /// The status for the client.
@@ -121,14 +124,14 @@ impl LeaderClient {
         .await
     }
 
-    /// Changes the membership through the leader, and returns the new members.
+    /// Changes the membership through the leader, and returns the new member list.
     ///
     /// # Errors
-    /// The status for the client. After a connection error the change may have been made.
+    /// The status for the client. After a connection error, the change may have been applied anyway.
     pub async fn change(&self, change: MemberChange) -> Result<Vec<pb::Member>, Status> {
         if self.leader().is_none() {
-            // Without a leader, the view of this member is enough to refuse a change. The client need not wait for the
-            // timeout.
+            // There is no leader. If the quorum check already fails on this member's view of the cluster, reject the
+            // change now, so that the client does not wait for the timeout.
             self.own.check_quorum(&change)?;
         }
         let is_promotion = matches!(change.kind, Some(Change::Promote(_)));
@@ -161,22 +164,23 @@ impl LeaderClient {
     }
 }
 
-/// Whether another member has stopped, or the connection to it has failed.
+/// Returns whether `status` means that a remote leader has stopped, or that the connection to it has failed.
 fn is_leader_lost(status: &Status, leader: LeaderLocation) -> bool {
-    // Only an error of the transport has a source. Its code may be any.
+    // Only transport errors have a `source`, and they can have any status code.
     let is_unreachable =
         status.source().is_some() || status.code() == tonic::Code::Unavailable && !has_etcd_text(status);
     leader != LeaderLocation::Local && (is_unreachable || status.message() == ClientError::Stopped.text())
 }
 
-/// Whether the leader has changed or is lost. Only for calls that may safely run twice.
+/// Returns whether a call failed because the leader has changed, stopped or become unreachable. Only idempotent calls
+/// may be retried on this basis.
 fn may_retry(status: &Status, leader: LeaderLocation) -> bool {
     is_not_leader(status)
         || status.message() == ClientError::LeaderChanged.text()
         || is_leader_lost(status, leader)
 }
 
-/// Replaces errors that only members exchange by errors that etcd's clients know.
+/// Translates errors of the peer protocol into errors that etcd clients recognize.
 fn client_status(status: Status, leader: LeaderLocation) -> Status {
     if says_removed(&status) {
         return ClientError::Stopped.into();
@@ -192,7 +196,7 @@ mod tests {
 
     const REMOTE: LeaderLocation = LeaderLocation::Remote(MemberId(2));
 
-    /// Texts of the peer protocol, such as the one for a removed member, must not reach clients.
+    /// Error messages of the peer protocol, such as the one for a removed member, must not reach clients.
     #[test]
     fn clients_get_only_etcds_errors() {
         let removed = Status::permission_denied("the member has been permanently removed from the cluster");

@@ -1,4 +1,4 @@
-//! The lease service. Grants and revocations go through the log. The leader alone handles renewals.
+//! The lease service. Grants and revocations go through the raft log. Renewals do not: the leader handles them.
 
 use std::pin::Pin;
 use std::time::Instant;
@@ -28,9 +28,9 @@ use crate::telemetry::subject::CallSubject;
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::lease_server::Lease;
 
-/// The assumed size of the keys of a lease.
+/// The memory that a LeaseTimeToLive call reserves for the attached keys, whose real size is not known in advance.
 const ASSUMED_KEYS_BYTES: usize = 64 << 10;
-/// The memory for each lease in a list.
+/// The memory that a LeaseLeases response needs for each lease.
 const LISTED_LEASE_BYTES: usize = 40;
 /// Listing this many leases takes as long as reading one key.
 const LEASES_PER_KEY: u64 = 16;
@@ -43,7 +43,7 @@ pub struct LeaseService {
     pub leases: Leases,
     pub leader: LeaderClient,
     pub quota: Quota,
-    /// The shortest TTL in seconds: one and a half election timeouts, rounded up.
+    /// The minimum TTL in seconds: one and a half election timeouts, rounded up.
     pub min_ttl: i64,
     pub metrics: Metrics,
     pub guard: Guard,
@@ -60,8 +60,10 @@ impl LeaseService {
         }
     }
 
-    /// Waits for a renewal, and answers it together with all others that have arrived. So the rate of a stream does not
-    /// depend on the distance between members. Returns the responses in order; an error comes last. `None` at the end.
+    /// Waits for a keep-alive request, and renews its lease in one batch with those of the other requests that have
+    /// already arrived. Batching keeps a stream's throughput independent of the latency between members.
+    ///
+    /// Returns the responses in request order, with any error last, or `None` once the client has closed the stream.
     async fn renew_next_batch(
         &self,
         extensions: &Extensions,
@@ -77,8 +79,8 @@ impl LeaseService {
             let takes_more = refusal.is_none() && ids.len() < MAX_RENEWALS;
             next = if takes_more { requests.next().now_or_never().flatten() } else { None };
         }
-        // As in etcd, the revision is read before the lease. A lease must not seem alive at a revision at which it is
-        // revoked.
+        // As in etcd, read the revision before renewing. In the opposite order, a response could report a lease as
+        // alive at a revision at which it was already revoked.
         let header = Some(self.headers.now());
         let renewed = if ids.is_empty() { Ok(Vec::new()) } else { self.leader.renew_all(&ids).await };
         let ttls = match renewed {
@@ -90,7 +92,8 @@ impl LeaseService {
         Some(responses.chain(refusal.map(Err)).collect())
     }
 
-    /// The lease of a renewal that is readable and allowed.
+    /// Returns the lease ID of a keep-alive request, or an error if the request could not be read or the caller lacks
+    /// permission.
     async fn check_renewal(
         &self,
         extensions: &Extensions,
@@ -114,7 +117,7 @@ async fn proposal_permit(extensions: &Extensions) -> Result<WritePermit, Status>
     Account::of(extensions).take(Lane::Writes, writes::PROPOSAL_BYTES).await.map(WritePermit::new)
 }
 
-/// A random positive id.
+/// Returns a random positive lease ID.
 fn random_id() -> LeaseId {
     LeaseId(rand::random_range(1..=i64::MAX))
 }
@@ -141,7 +144,7 @@ impl Lease for LeaseService {
         drop(permit.finish());
         let mut response = granted.map_err(|error| Status::from(ClientError::from(error)))?;
         let status = self.consensus.status();
-        // Starts the lease now, not at the next run of the expiry job.
+        // On the leader, start the lease's TTL now instead of at the next run of the expiry job.
         if status.is_leader && self.leader.own.lead(status.term) {
             self.leader.own.restart_lease(LeaseId(response.id)).await.map_err(ClientError::from)?;
         }
@@ -176,14 +179,15 @@ impl Lease for LeaseService {
         &self,
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        // Requests are read after the previous responses were sent. This runs in the task of the stream, which saves a
-        // wake-up.
+        // The next requests are read only after the previous responses have been sent. Renewals run in the stream's own
+        // task, which saves a wake-up.
         let (_, extensions, requests) = request.into_parts();
         let state = Some(Box::new((self.clone(), extensions, requests)));
         let responses = stream::unfold(state, |state| async move {
             let mut state = state?;
             let (service, extensions, requests) = &mut *state;
-            // A client with many queued requests must let other tasks of this thread run.
+            // Yield periodically, so that a client with many queued requests cannot starve the other tasks on this
+            // thread.
             tokio::task::coop::consume_budget().await;
             let responses = service.renew_next_batch(extensions, requests).await?;
             let state = responses.last().is_some_and(Result::is_ok).then_some(state);
@@ -197,11 +201,13 @@ impl Lease for LeaseService {
         request: Request<pb::LeaseTimeToLiveRequest>,
     ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
         let (_, extensions, pb::LeaseTimeToLiveRequest { id, keys }) = request.into_parts();
-        // The size of the answer is unknown. It is charged when it is sent, and later calls then wait.
+        // The size of the response is not known yet, so reserve an estimate. The real size is charged when the response
+        // is sent, which makes later calls wait.
         let _permit =
             Account::of(&extensions).take(Lane::Responses, if keys { ASSUMED_KEYS_BYTES } else { 0 }).await?;
         let mut response = self.leader.time_left(LeaseId(id), keys).await?;
-        // The leader may know more keys of the lease than this member.
+        // Check permissions against the keys that the leader returned, because this member may not have applied all of
+        // them yet.
         self.guard.check_lease_keys(&extensions, &response.keys).await?;
         response.header = Some(self.headers.now());
         Ok(Response::new(response))

@@ -1,4 +1,4 @@
-//! The lock service. The first client in a queue holds the lock.
+//! The lock service. Clients wait in a queue of keys (see `queue`), and the first one holds the lock.
 
 use bytes::Bytes;
 use tonic::{Request, Response, Status};

@@ -42,7 +42,7 @@ pub struct MaintenanceService {
     pub mailbox: Arc<Mailbox>,
     pub quota_bytes: Option<u64>,
     pub metrics: Metrics,
-    /// One permit for each concurrent snapshot.
+    /// Limits concurrent Snapshot calls. Each call holds one permit.
     pub snapshots: Arc<Semaphore>,
     pub peers: Peers,
     pub guard: Guard,
@@ -61,10 +61,11 @@ impl MaintenanceService {
         errors
     }
 
-    /// Runs on a blocking thread, because hashing reads the whole key space.
+    /// Hashes the key space at `revision`. The work runs on a blocking thread, because it reads the whole key space.
     async fn hash_at(&self, revision: i64) -> Result<HashKv, Status> {
         let reader = self.reader.clone();
-        // The receiver is dropped with this future, when the caller leaves.
+        // If the caller cancels, this future and `_waiting` are dropped. That closes the channel, which stops the
+        // hashing.
         let (caller, _waiting) = oneshot::channel::<()>();
         let hashed = long_work::hash(move || reader.hash_kv_while(revision, &|| !caller.is_closed())).await?;
         Ok(hashed.map_err(read_error_status)?.expect("the caller still waits"))
@@ -135,7 +136,7 @@ impl Maintenance for MaintenanceService {
         }
     }
 
-    /// Hashes only the key space. The store has no file that could be compared with etcd's.
+    /// Hashes only the key space. The store has no database file that could be compared with etcd's.
     async fn hash(&self, _request: Request<pb::HashRequest>) -> Result<Response<pb::HashResponse>, Status> {
         let timer = self.metrics.hash_seconds.start_timer();
         let hash = self.hash_at(0).await?.hash;
@@ -185,8 +186,8 @@ impl Maintenance for MaintenanceService {
         Ok(Response::new(pb::MoveLeaderResponse::default()))
     }
 
-    /// Records the target version of a downgrade, which the status of each member then shows. The data stay unchanged:
-    /// etcd takes over from a snapshot.
+    /// Validates, enables or cancels a downgrade. Enabling only records the target version, which each member's status
+    /// then shows. The data is not converted, because etcd takes over from a snapshot.
     async fn downgrade(
         &self,
         request: Request<pb::DowngradeRequest>,
@@ -219,7 +220,8 @@ impl Maintenance for MaintenanceService {
     }
 }
 
-/// Only the major and the minor version count. As in etcd, they must be numbers with dots.
+/// Normalizes a downgrade version to `MAJOR.MINOR.0`, ignoring any patch version. As in etcd, the input must be numbers
+/// separated by dots.
 fn downgrade_target(version: &str) -> Result<String, Status> {
     let numbers: Option<Vec<u64>> = version.split('.').map(|number| number.parse().ok()).collect();
     match numbers.as_deref() {

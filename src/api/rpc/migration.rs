@@ -1,4 +1,5 @@
-//! The service behind `decklog move`, and the requests that a mixed cluster refuses.
+//! The migration service that `decklog move` calls, and the checks that reject unsafe requests in a mixed cluster, in
+//! which members may run either etcd or Decklog.
 
 use bytes::Bytes;
 use tonic::{Request, Response, Status};
@@ -49,8 +50,10 @@ impl Move for ClusterService {
     }
 }
 
+/// Rejects an operation while the cluster is mixed. `what` describes the operation in the error message.
+///
 /// # Errors
-/// While the cluster is mixed.
+/// If the cluster is mixed.
 pub(super) fn refuse_while_mixed(consensus: &Handle, what: &str) -> Result<(), Status> {
     if consensus.progress().mixed().is_none() {
         return Ok(());
@@ -59,16 +62,17 @@ pub(super) fn refuse_while_mixed(consensus: &Handle, what: &str) -> Result<(), S
     Err(Status::failed_precondition(text))
 }
 
-/// See `keys_only_has_leases`.
+/// Returns whether a range with `keys_only` must include the lease of each key. etcd before 3.7 includes it, and all
+/// members of a mixed cluster should respond alike.
 pub(super) fn keys_only_includes_leases(consensus: &Handle) -> bool {
     keys_only_has_leases(consensus.progress().mixed().as_deref())
 }
 
-/// Checks the grant of a permission. etcd accepts an unknown type, and it changes only the first of the permissions
-/// that begin with the same key.
+/// Rejects permission grants that etcd would apply differently from Decklog. etcd accepts an unknown permission type,
+/// and it can only update the first of a role's permissions that have the same start key.
 ///
 /// # Errors
-/// While the cluster is mixed.
+/// If the cluster is mixed and the grant is one of those two kinds.
 pub(super) async fn check_grant(
     consensus: &Handle,
     auth: &Auth,
@@ -92,10 +96,10 @@ pub(super) async fn check_grant(
     }
 }
 
-/// Checks a transaction that writes. Two shapes harm the members of etcd.
+/// Rejects the two kinds of write transaction that crash etcd members or make their data diverge.
 ///
 /// # Errors
-/// While the cluster is mixed.
+/// If the cluster is mixed and `harmful_shape` finds such an operation in either branch.
 pub(super) fn check_txn(consensus: &Handle, txn: &pb::TxnRequest) -> Result<(), Status> {
     for branch in [&txn.success, &txn.failure] {
         if let Some(shape) = harmful_shape(branch, &mut None) {
@@ -105,17 +109,20 @@ pub(super) fn check_txn(consensus: &Handle, txn: &pb::TxnRequest) -> Result<(), 
     Ok(())
 }
 
-/// Earlier operations may have deleted all keys from `deleted_from` on.
+/// Describes the first operation in a transaction branch that is unsafe for etcd members, or returns `None`.
+/// `deleted_from` tracks the lowest start key among the earlier deletions that have no upper bound.
 fn harmful_shape<'a>(
     branch: &'a [pb::RequestOp],
     deleted_from: &mut Option<&'a Bytes>,
 ) -> Option<&'static str> {
     branch.iter().find_map(|operation| match operation.request.as_ref()? {
-        // Only the member with the client checks the revision. The others write even if it refuses.
+        // In etcd, only the member that serves the client checks the revision of a read. If that member rejects the
+        // transaction, the other members still apply its writes.
         Operation::RequestRange(range) => {
             (range.revision != 0).then_some("a transaction that writes and reads an old revision")
         }
-        // etcd crashes if the put keeps the value or the lease, and a compaction at this revision loses the put.
+        // A put after an unbounded deletion of its key is unsafe: etcd crashes if the put keeps the old value or lease,
+        // and a compaction at this revision loses the put.
         Operation::RequestPut(put) => deleted_from
             .is_some_and(|from| *from <= put.key)
             .then_some("a transaction that deletes a key and puts it again"),

@@ -1,4 +1,4 @@
-//! MoveLeader: transfers the leadership to a member that the client names.
+//! The MoveLeader RPC, which transfers leadership to the member that the client specifies.
 
 use std::time::Duration;
 
@@ -12,10 +12,11 @@ use crate::state::members::Members;
 /// Pause between two checks for the new leader.
 const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Returns when `target` leads. As in etcd, the wait has no timeout of its own.
+/// Transfers leadership to `target`, and waits until it is the leader. As in etcd, only the caller's deadline limits
+/// the wait.
 ///
 /// # Errors
-/// When this member is not the leader, or `target` is not a voter that is fit to lead.
+/// If this member is not the leader, or `target` is not a voter or is degraded by a disk fault.
 pub async fn move_leader(consensus: &Handle, members: &Members, target: MemberId) -> Result<(), Status> {
     if !consensus.status().is_leader {
         return Err(ClientError::NotLeader.into());

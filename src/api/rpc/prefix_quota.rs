@@ -1,5 +1,6 @@
-//! Refuses writes that would take a prefix over its quota. The member that receives a write decides before it proposes,
-//! so the log and `apply` know nothing of these quotas. The price is that writes in flight can exceed a limit.
+//! Rejects writes that would take a key prefix over its quota. The member that receives a write checks it before
+//! proposing, so the raft log and `apply` are unaware of prefix quotas. As a consequence, concurrent writes can
+//! together exceed a limit.
 
 use std::collections::BTreeMap;
 
@@ -16,23 +17,27 @@ use crate::wire::KeyValue;
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::request_op::Request as Operation;
 
-/// A value may always grow by this much. Kubernetes adds fields to an object before it can delete it.
+/// A write may always grow an existing value by this many bytes, because Kubernetes adds fields to an object before it
+/// can delete it.
 const FREE_GROWTH_BYTES: usize = 1 << 10;
-/// Some deletions of the v2 API also write this small key. It counts as existing, so that they pass.
+/// A small key that some v2 API deletions also write. Quota checks treat it as already existing, so that those
+/// deletions succeed at a full quota.
 pub(crate) const V2_DELETION_MARKER: &str = "/v2/deletion";
-/// Clients choose the names of children, and an error must fit into the headers of a response.
+/// The maximum length of a prefix in errors and warnings. Clients choose the names of child prefixes, and an error must
+/// fit in the response headers.
 const MAX_SHOWN_BYTES: usize = 200;
 const WARNING_PERCENT: u64 = 80;
 
 static NEARLY_FULL: RecentWarnings<Vec<u8>> = RecentWarnings::new();
 static FULL: RecentWarnings<Vec<u8>> = RecentWarnings::new();
 
-/// What a write adds to each quota, in the unit of its limit. Quotas to which it adds nothing are absent.
+/// How much a write adds to each quota, in the unit of that quota's limit. Quotas to which the write adds nothing have
+/// no entry.
 type QuotaGrowth<'a> = BTreeMap<(&'a [u8], QuotaLimit), u64>;
 
 impl KvService {
-    /// Checks the prefix quotas, and then the store's quota. In the other order, a write that its prefix refuses could
-    /// still raise NOSPACE for everybody.
+    /// Checks the prefix quotas, and then the storage quota. In the opposite order, a write that its prefix quota
+    /// rejects could still raise the NOSPACE alarm for all clients.
     pub(super) async fn check_all_quotas(&self, quotas: &PrefixQuotas, kind: &Kind) -> Result<(), Status> {
         let cost = match kind {
             Kind::Put(put) => validate::put_cost(put),
@@ -41,7 +46,8 @@ impl KvService {
         };
         let check = || exceeded_quota(&self.reader.snapshot(), quotas, kind);
         if check().is_some() {
-            // A lagging member may not know yet that the key exists, or that a deletion has made room.
+            // Catch up and check again before rejecting. A lagging member may not have seen yet that the key exists, or
+            // that a deletion has freed space.
             self.barrier(false).await?;
             if let Some((prefix, quota)) = check() {
                 self.metrics.internal().prefix_quota_refusals.inc();
@@ -58,7 +64,8 @@ impl KvService {
     }
 }
 
-/// The first quota that a write would exceed, with its prefix cut for messages. Warns of those that it nearly fills.
+/// Returns the first quota that a write would exceed, with its prefix truncated for messages. Logs a warning for quotas
+/// that the write nearly fills.
 fn exceeded_quota<'a>(
     snapshot: &Snapshot,
     quotas: &'a PrefixQuotas,
@@ -112,7 +119,8 @@ fn growth_by_put<'a>(
     limits.filter_map(|(prefix, limit)| Some(((prefix, limit), added(limit.unit)?))).collect()
 }
 
-/// Only `apply` knows which branch will run, so each quota counts the larger one. Deletions earn no credit.
+/// Returns how much a transaction adds to each quota. Only `apply` knows which branch will run, so each quota is
+/// charged for the larger branch. Deletions are not subtracted.
 fn growth_by_txn<'a>(
     snapshot: &Snapshot,
     quotas: &'a PrefixQuotas,

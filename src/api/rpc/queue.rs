@@ -1,13 +1,14 @@
-//! The queues of locks and elections. Each client has a key below the name of the queue, attached to a lease. The
-//! oldest key is first. The keys have the format of etcd's clients, which can join the same queues.
+//! The wait queues behind the lock and election services. Each client has a key under the queue's name, attached to a
+//! lease. The key with the lowest create revision is first in the queue. The keys have the same format as those of
+//! etcd's client libraries, which can therefore join the same queues.
 //!
-//! A call that is given up deletes its key. A slow member may do that long after the client has repeated the call
-//! elsewhere, and has got the lock. Three rules keep such a late deletion from hitting a holder:
+//! A cancelled call deletes its key. A slow member may do so long after the client has retried the call on another
+//! member and acquired the lock. Three rules prevent such a late deletion from removing the holder's key:
 //!
 //! - Every call writes its key when it joins, and deletes the key only if nobody has written it since.
-//! - A call that finds its key in the queue may be that of the holder. So it deletes the key only if it has seen an older
-//!   one after its write.
-//! - A call whose key another call has written writes it again before it succeeds.
+//! - If a call finds that its key already exists, its client may already hold the lock. The call therefore deletes the
+//!   key only if it has seen an older key in the queue after its own write.
+//! - If another call has overwritten a call's key, the call writes the key again before it succeeds.
 
 use std::future::poll_fn;
 use std::time::Duration;
@@ -36,9 +37,9 @@ use crate::wire::etcdserverpb::lease_server::Lease;
 use crate::wire::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::wire::etcdserverpb::request_op::Request as Operation;
 
-/// TTL of the lease for a client that brings none. The server does not renew it.
+/// The TTL of the lease that is granted to a client that supplies no lease. The server does not renew that lease.
 const LEASE_SECONDS: i64 = 60;
-/// The pause before a failed deletion is repeated.
+/// The pause before retrying a failed deletion of a queue key.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The queues of the lock and election services. Cheap to clone.
@@ -51,7 +52,8 @@ pub struct WaitQueues {
     pub extensions: Extensions,
 }
 
-/// A client's place in the queue. Dropping it deletes its key, because the client has gone. `keep` prevents that.
+/// A client's entry in a queue. Dropping the ticket means that the call was cancelled or has failed, and deletes the
+/// key, unless `keep` was called.
 pub struct Ticket {
     queue: WaitQueues,
     pub key: Bytes,
@@ -59,14 +61,14 @@ pub struct Ticket {
     /// Create revision of the key.
     pub create_revision: i64,
     pub header: Option<pb::ResponseHeader>,
-    /// The revision at which this call last wrote or found the key.
+    /// The key's mod revision when this call last wrote or read it.
     mod_revision: i64,
-    /// The key stays when this is dropped.
+    /// If set, dropping the ticket does not delete the key.
     is_kept: bool,
 }
 
 impl Ticket {
-    /// Leaves the place to the client, which later deletes the key or lets the lease expire.
+    /// Hands the key over to the client, which later deletes it or lets its lease expire.
     pub fn keep(mut self) -> Bytes {
         self.is_kept = true;
         self.key.clone()
@@ -75,7 +77,7 @@ impl Ticket {
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        // The runtime is gone when the server stops. The place then ends with its lease.
+        // During shutdown there may be no runtime. The key then remains until its lease expires.
         if !self.is_kept
             && let Ok(runtime) = Handle::try_current()
         {
@@ -92,7 +94,8 @@ fn expired() -> Status {
     Status::unknown("the session has expired")
 }
 
-/// A write takes effect even if its call is cancelled meanwhile. Its task then drops the ticket.
+/// Runs a write in its own task, because the write takes effect even if its call is cancelled. In that case the task
+/// drops the resulting ticket, which cleans up the key.
 async fn run_uncancellable(
     write: impl Future<Output = Result<Option<Ticket>, Status>> + Send + 'static,
 ) -> Result<Option<Ticket>, Status> {
@@ -107,7 +110,7 @@ fn is_unchanged(key: &Bytes, mod_revision: i64) -> pb::Compare {
     }
 }
 
-/// Compares the create revision of a key. 0 means that the key does not exist.
+/// Returns a comparison for the create revision of a key. A revision of 0 tests that the key does not exist.
 fn has_create_revision(key: &Bytes, create_revision: i64) -> pb::Compare {
     pb::Compare {
         key: key.clone(),
@@ -119,7 +122,7 @@ fn has_create_revision(key: &Bytes, create_revision: i64) -> pb::Compare {
 }
 
 impl WaitQueues {
-    /// Creates a queue that acts for the caller of this request.
+    /// Splits a request into its message and a copy of the queues that acts on behalf of the request's caller.
     pub fn for_request<M>(&self, request: Request<M>) -> (Self, M) {
         let (_, extensions, message) = request.into_parts();
         (Self { extensions, ..self.clone() }, message)
@@ -129,7 +132,7 @@ impl WaitQueues {
         Request::from_parts(MetadataMap::new(), self.extensions.clone(), message)
     }
 
-    /// The lease of a request. Without one, the caller gets a new lease, so that the key does not stay for ever.
+    /// Returns `lease`, or grants a new lease if it is 0, so that the queue key does not remain forever.
     async fn lease_or_grant(&self, lease: i64) -> Result<i64, Status> {
         if lease != 0 {
             return Ok(lease);
@@ -139,7 +142,7 @@ impl WaitQueues {
         Ok(self.lease.lease_grant(self.request(grant)).await?.into_inner().id)
     }
 
-    /// Creates a place, or finds the existing one of this lease.
+    /// Joins a queue by creating the key for this lease, or by taking over that key if it already exists.
     ///
     /// # Errors
     /// See LeaseGrant and Txn.
@@ -147,11 +150,12 @@ impl WaitQueues {
         let lease = self.lease_or_grant(lease).await?;
         let key: Bytes = [name, b"/", format!("{lease:x}").as_bytes()].concat().into();
         let put = pb::PutRequest { key, value, lease, ..pb::PutRequest::default() };
-        // Another call with this lease may change the key between these steps. They then begin again.
+        // Retry if another call with the same lease changes the key between the steps below.
         loop {
             let mut ticket = run_uncancellable(self.clone().create_or_find(put.clone())).await?;
-            // This is a step of its own, so that a call that was given up during a stall does not take it. It would
-            // disarm the deletion of a call that still waits.
+            // Taking over an existing key is a separate task, so that a call that was cancelled during a stalled first
+            // step never starts it. The write would change the key's mod revision, and another call that is still
+            // waiting could then no longer delete the key when it is cancelled.
             if let Some(found) = ticket.take_if(|ticket| ticket.is_kept) {
                 ticket = run_uncancellable(self.clone().take_over(name.to_vec(), found, put.clone())).await?;
             }
@@ -183,7 +187,8 @@ impl WaitQueues {
         }))
     }
 
-    /// Writes the key that an earlier call has left. `None` if it has changed since it was found.
+    /// Rewrites a key that an earlier call with the same lease created. Returns `None` if the key has changed since it
+    /// was read.
     async fn take_over(
         self,
         name: Vec<u8>,
@@ -206,7 +211,7 @@ impl WaitQueues {
     /// Waits until no older key is in the queue.
     ///
     /// # Errors
-    /// When the server stops, or the lease of the place has expired.
+    /// If the server stops, or the lease of the ticket has expired.
     pub async fn wait(&self, name: &[u8], ticket: &Ticket) -> Result<pb::ResponseHeader, Status> {
         loop {
             let found = self.find_predecessor(name, ticket).await?;
@@ -226,15 +231,17 @@ impl WaitQueues {
         Ok(self.kv.headers.at(found.revision))
     }
 
-    /// Deletes the key of a call that was given up, unless it has changed since `written`. A place that stayed would
-    /// block the queue for as long as the client renews its lease, so a member that cannot write keeps trying. Such a
-    /// member adds no places, so these tasks are no more than its waiting calls were.
+    /// Deletes the key of a cancelled call, unless the key has changed since revision `written`.
+    ///
+    /// A leftover key would block the queue for as long as the client renews its lease, so a member that cannot write
+    /// keeps retrying. Such a member cannot add keys either, so the number of these tasks is bounded by the number of
+    /// calls that were waiting on it.
     async fn abandon(self, key: Bytes, lease: LeaseId, written: i64) {
         let is_unchanged = is_unchanged(&key, written);
         let delete = Operation::RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() });
         while let Err(status) = self.apply_if(is_unchanged.clone(), delete.clone()).await {
             tracing::debug!(%status, "cannot delete the key of a lock or election");
-            // These codes are about the caller's token or rights.
+            // Stop retrying at shutdown, and after errors about the caller's token or permissions.
             let is_final = matches!(
                 status.code(),
                 Code::Unauthenticated | Code::PermissionDenied | Code::InvalidArgument
@@ -246,7 +253,7 @@ impl WaitQueues {
         }
     }
 
-    /// Deletes the key of a place, unless the key has been recreated.
+    /// Deletes a queue key, unless the key has been recreated since `create_revision`.
     ///
     /// # Errors
     /// See Txn.
@@ -255,7 +262,7 @@ impl WaitQueues {
         self.apply_if(has_create_revision(&key, create_revision), Operation::RequestDeleteRange(delete)).await
     }
 
-    /// Changes the value of a place, unless its key has been recreated.
+    /// Sets the value of a queue key, unless the key has been recreated since `create_revision`.
     ///
     /// # Errors
     /// See LeaseGrant and Txn.
@@ -275,7 +282,7 @@ impl WaitQueues {
         Ok(self.kv.txn(self.request(request)).await?.into_inner())
     }
 
-    /// The first place in the queue.
+    /// Reads the first key in the queue, which is the one with the lowest create revision.
     ///
     /// # Errors
     /// See Range.
@@ -289,7 +296,7 @@ impl WaitQueues {
         Ok(RangeResult { revision: Revision(header.unwrap_or_default().revision), count, more, pairs: kvs })
     }
 
-    /// Watches a key. A key that ends with `/` means all keys in a queue.
+    /// Watches a key. A key that ends with `/` is treated as a prefix, and covers all keys in a queue.
     ///
     /// # Errors
     /// When the server stops.
@@ -312,15 +319,15 @@ impl WaitQueues {
     }
 }
 
-/// A watcher with its own stream.
+/// A single watcher on a dedicated watch stream.
 pub struct KeyWatcher {
-    /// Dropping it closes the stream.
+    /// Never used, but dropping this sender would close the watch stream.
     _requests: StreamRequests,
     responses: StreamResponses,
 }
 
 impl KeyWatcher {
-    /// The next events. An empty list means that the watcher has ended, for example after a compaction.
+    /// Waits for the next events. An empty list means that the watcher was cancelled, for example by a compaction.
     ///
     /// # Errors
     /// When the server stops, or has no memory for the watcher.
@@ -345,7 +352,7 @@ impl KeyWatcher {
     }
 }
 
-/// The first pair of a response, if any.
+/// Decodes the first key-value pair of a range result, or returns `None` if the result is empty.
 ///
 /// # Errors
 /// When the pair cannot be decoded.
@@ -354,7 +361,7 @@ pub fn pair(result: &RangeResult) -> Result<Option<KeyValue>, Status> {
     pair.transpose().map_err(|error| Status::internal(error.to_string()))
 }
 
-/// A request for the oldest or the newest key of a queue.
+/// Builds a range request for the oldest (`Ascend`) or the newest (`Descend`) key in a queue.
 fn by_age(name: &[u8], order: SortOrder) -> pb::RangeRequest {
     let key: Bytes = [name, b"/"].concat().into();
     pb::RangeRequest {
@@ -367,7 +374,7 @@ fn by_age(name: &[u8], order: SortOrder) -> pb::RangeRequest {
     }
 }
 
-/// The range end for a prefix that ends with `/`. The byte after `/` is `0`.
+/// Returns the range end for a prefix that ends with `/`. In ASCII, the character after `/` is `0`.
 fn prefix_end(prefix: &Bytes) -> Bytes {
     [&prefix[..prefix.len() - 1], b"0"].concat().into()
 }

@@ -12,7 +12,7 @@ use crate::state::mvcc::Reader;
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::alarm_request::AlarmAction;
 
-/// The quota check of requests. Cheap to clone.
+/// Checks requests against the storage quota. Cheap to clone.
 #[derive(Clone)]
 pub struct Quota {
     pub reader: Reader,
@@ -24,8 +24,8 @@ pub struct Quota {
 }
 
 impl Quota {
-    /// Refuses a request that would exceed the quota, after raising the alarm. A request that costs nothing always
-    /// passes, such as a deletion or a read.
+    /// Raises the NOSPACE alarm and rejects the request if `cost` more bytes would reach the quota. A request with a
+    /// cost of 0, such as a deletion or a read, always passes.
     ///
     /// # Errors
     /// etcd's "database space exceeded".

@@ -1,4 +1,5 @@
-//! KV.RangeStream: sends a range in several messages. Each one waits for its memory before it is read.
+//! The KV.RangeStream RPC, which sends a range in several messages (chunks). Each chunk waits for a memory permit
+//! before it is read from the store.
 
 use std::pin::Pin;
 
@@ -17,14 +18,14 @@ use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::wire::usage::Traffic;
 
-/// Pairs in the first message.
+/// The number of key-value pairs in the first message of a stream.
 const FIRST_CHUNK_PAIRS: usize = 10;
-/// Messages that are queued for the client.
+/// The maximum number of messages that are queued for the client.
 const MAX_QUEUED_CHUNKS: usize = 2;
-/// The most memory that a message asks for before it is read.
+/// The maximum memory that is reserved for a message before its pairs are read.
 const MAX_EXPECTED_BYTES: usize = 2 << 20;
 
-/// A message, and its memory until the connection takes it.
+/// A message, with the permit that accounts for its memory until the connection takes the message.
 type Chunk = Result<(pb::RangeStreamResponse, Permit), Status>;
 pub type RangeChunks = Pin<Box<dyn Stream<Item = Result<pb::RangeStreamResponse, Status>> + Send>>;
 
@@ -48,7 +49,7 @@ pub(super) fn check_streamable(request: &pb::RangeRequest) -> Result<(), Status>
     Ok(())
 }
 
-/// Reads the range in a task of its own.
+/// Spawns a task that reads the range, and returns the stream of its messages.
 pub(super) fn start(kv: KvService, extensions: Extensions, request: pb::RangeRequest) -> RangeChunks {
     let (sender, receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
     tokio::spawn(async move {
@@ -63,8 +64,8 @@ pub(super) fn start(kv: KvService, extensions: Extensions, request: pb::RangeReq
     Box::pin(ReceiverStream::new(receiver).map(|chunk| chunk.map(|(message, _permit)| message)))
 }
 
-/// Sends the pairs in several messages, whose size adapts to the request limit. The last message also has the header,
-/// the count and `more`. All messages merged are the response of Range.
+/// Sends the key-value pairs in several messages, whose size adapts to the request size limit. The last message also
+/// carries the header, the count and `more`. Merging all messages gives the response that Range would return.
 async fn send_range(
     kv: &KvService,
     extensions: &Extensions,
@@ -73,7 +74,7 @@ async fn send_range(
 ) -> Result<(), Status> {
     let (account, key) = (Account::of(extensions), request.key.clone());
     let (limit, count_only, max_bytes) = (request.limit, request.count_only, kv.max_request_bytes);
-    // In any order but that of the keys, all pairs are read at once, as for a sort by value.
+    // Sorting by anything other than the key loads all pairs at once, so estimate the cost as for a sort by value.
     let is_sorted = request.sort_target() != SortTarget::Key;
     let sort_target = if is_sorted { SortTarget::Value } else { SortTarget::Key }.into();
     let cost =
@@ -117,7 +118,8 @@ async fn send_range(
     }
 }
 
-/// Doubles the number of pairs after a message below half the limit. Halves it after one at the limit or above.
+/// Returns the number of pairs for the next message. It doubles if the last message was below half of `max_bytes`, and
+/// halves if that message reached `max_bytes`.
 fn next_size(pairs: usize, bytes: usize, max_bytes: usize) -> usize {
     if bytes.saturating_mul(2) < max_bytes {
         pairs.saturating_mul(2)

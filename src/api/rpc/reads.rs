@@ -1,5 +1,6 @@
-//! Runs a read within the memory budget, and chooses its thread. A read waits before it takes its snapshot. The pairs
-//! of its answer are read at once if memory is free, and otherwise while they are sent.
+//! Runs reads within the memory budget, and chooses the thread for each. A read that must wait for memory takes its
+//! snapshot only afterwards. The key-value pairs of a response are loaded immediately if memory is available, and
+//! otherwise part by part while the response is being sent.
 
 use tonic::Status;
 
@@ -10,19 +11,20 @@ use crate::state::mvcc::{self, LazyPairs, MayLoad, RangeOutput, ReadCost, Reader
 use crate::telemetry::phases::CallPhase;
 use crate::wire::{OutgoingMessage, Reply};
 
-/// A read of more keys waits for its connection's turn.
+/// A read that examines more keys than this first yields to the other connections on its thread.
 const MAX_SMALL_KEYS: u64 = 32;
-/// Larger ranges run on a blocking thread, so that they do not delay other connections. A page of 500 keys runs inline,
-/// even if some more keys must be counted.
+/// A read that examines more keys than this runs on a blocking thread, so that it does not delay other connections. The
+/// limit lets a page of 500 keys run inline, even if a few more keys must be counted.
 const MAX_INLINE_KEYS: u64 = 600;
-/// The assumed size of a pair, until the keys are selected.
+/// The assumed size of a key-value pair, used to reserve memory before the keys have been selected.
 const USUAL_PAIR_BYTES: usize = 1 << 10;
-/// The memory for one part of an answer that is read while it is sent.
+/// The memory for one part of a response whose pairs are read while it is being sent.
 const PART_BYTES: usize = 2 << 20;
-/// The largest part of an answer whose pairs are scattered over the store.
+/// The maximum part size for a response whose pairs are scattered across the store. Such a response uses larger parts,
+/// because small ones would load the same blocks repeatedly.
 const MAX_SCATTERED_BYTES: usize = 256 << 20;
 
-/// Answers from a snapshot.
+/// A closure that builds a response from a snapshot.
 pub(super) trait SnapshotRead:
     FnOnce(&Reader, Snapshot, MayLoad<'_>) -> Result<RangeOutput, mvcc::Error> + Send + 'static
 {
@@ -33,13 +35,14 @@ impl<F> SnapshotRead for F where
 {
 }
 
-/// Runs a read. It gets `snapshot`, or a newer one after a wait.
+/// Runs `read` and returns its encoded response. A small read runs immediately on `snapshot`. Any other read may have
+/// to wait, and then gets a newer snapshot.
 pub(super) async fn respond(
     (reader, account): (&Reader, &Account),
     (snapshot, cost): (Snapshot, ReadCost),
     read: impl SnapshotRead,
 ) -> Result<Reply, Status> {
-    // The other futures are boxed, because they would enlarge those of all calls.
+    // The futures for large and lazy reads are boxed, because they would otherwise enlarge the future of every call.
     if cost.keys > MAX_SMALL_KEYS || cost.has_sorts() || cost.reads_leases {
         drop(snapshot);
         return Box::pin(respond_large(reader.clone(), account, cost, read)).await;
@@ -75,19 +78,22 @@ async fn respond_large(
     }
 }
 
-/// Completes the cost of a read that sorts by value.
+/// Adds the memory that sorting by value needs to the cost of a read. Computing it examines all keys of the sorted
+/// ranges.
 pub(super) async fn add_sort_cost(account: &Account, cost: ReadCost) -> Result<ReadCost, Status> {
     if cost.has_sorts() { run(account, cost.keys, move || Ok(cost.count_sorts())).await } else { Ok(cost) }
 }
 
-/// The number of keys that `run` should assume for a read of pairs. In a store that the memory cannot cache, they come
-/// from the disk, and all connections of the thread would wait for it.
+/// Returns the key count to pass to `run` for a read that loads `keys` pairs. If the store is too large to be cached in
+/// memory, all but small reads are weighted so that they run on a blocking thread. Inline, their disk reads would stall
+/// all connections on the thread.
 pub(super) fn weight(reader: &Reader, keys: u64) -> u64 {
     let exceeds_memory = || memory::limit().is_some_and(|bytes| reader.sizes().in_use > bytes as u64 / 2);
     if keys > MAX_SMALL_KEYS && exceeds_memory() { keys.max(MAX_INLINE_KEYS + 1) } else { keys }
 }
 
-/// Runs work that examines this number of keys: inline, in the connection's turn, or on a blocking thread.
+/// Runs `work`, which examines `keys` keys. Small work runs inline, medium work runs inline after yielding to other
+/// connections, and large work runs on a blocking thread.
 pub(super) async fn run<T: Send + 'static>(
     account: &Account,
     keys: u64,
@@ -100,7 +106,8 @@ pub(super) async fn run<T: Send + 'static>(
     work().map_err(read_error_status)
 }
 
-/// A reply in pieces keeps its memory. A whole one is charged when the connection takes it.
+/// Attaches the permit to a streamed reply, which holds it while being sent. For an unstreamed reply the permit is
+/// released, because the connection charges that reply when it takes it.
 pub(super) fn with_permit(mut reply: Reply, mut permit: Permit) -> Reply {
     if let Reply::Streamed(message) = &mut reply {
         permit.overdraw(message.unsent_bytes());
@@ -109,7 +116,8 @@ pub(super) fn with_permit(mut reply: Reply, mut permit: Permit) -> Reply {
     reply
 }
 
-/// Begins a response whose other pairs are read while it is sent. Most read errors appear here, before any byte is sent.
+/// Starts a response whose remaining pairs are read while it is being sent. The first part is read now, so that most
+/// read errors surface before any byte is sent.
 async fn start_lazy(
     mut message: OutgoingMessage,
     mut lazy: Box<LazyPairs>,
@@ -122,7 +130,8 @@ async fn start_lazy(
         lazy.set_part_bytes(sizes.find(|bytes| permit.try_resize(location_bytes + bytes)).unwrap_or(0));
     }
     let bytes = location_bytes + lazy.max_part_bytes();
-    // A permit is empty during a wait, so only a small index may wait.
+    // The list of pair locations is already allocated, and a permit covers nothing while it waits. So wait only if the
+    // list is small, and overdraw the budget otherwise.
     if location_bytes <= SMALL_BYTES {
         permit.resize(bytes).await?
     } else {

@@ -1,4 +1,5 @@
-//! The service behind `decklog resize`. It stores the wanted size, and the leader's job acts on it.
+//! The service that `decklog resize` calls. It only stores the desired cluster size, and a background job on the leader
+//! acts on that size.
 
 use tonic::{Request, Response, Status};
 

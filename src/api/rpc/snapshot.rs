@@ -1,5 +1,5 @@
-//! Maintenance.Snapshot: sends the state of this member as an etcd database file, in blobs. The last blob is the
-//! SHA-256 digest of the file.
+//! The Maintenance.Snapshot RPC, which streams this member's state as an etcd database file, split into blobs. The last
+//! blob is the SHA-256 digest of the file.
 
 use std::time::Duration;
 
@@ -14,21 +14,23 @@ use crate::state::etcd_files::{Export, STORAGE_VERSION};
 use crate::state::snapshot::{Error, SnapshotSource};
 use crate::wire::etcdserverpb::SnapshotResponse;
 
-/// The size that etcd uses.
+/// The size of a snapshot blob, as in etcd.
 const BLOB_BYTES: usize = 32 << 10;
-/// Blobs that are queued for the client.
+/// The maximum number of blobs that are queued for the client.
 const MAX_QUEUED_BLOBS: usize = 16;
-/// Concurrent snapshots. Each one uses a thread, and keeps deleted data in the store until it ends.
+/// The maximum number of concurrent snapshots. Each uses a thread, and keeps deleted data in the store until it
+/// finishes.
 pub const MAX_SNAPSHOTS: usize = 16;
-/// Timeout for a client that reads nothing.
+/// A snapshot is aborted if its client reads nothing for this long.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(300);
 
 type Blob = Result<SnapshotResponse, Status>;
 
-/// Reads on a blocking thread, at the speed of the client.
+/// Streams a snapshot from a blocking thread, at the pace at which the client reads it.
 pub fn stream(source: SnapshotSource, permit: OwnedSemaphorePermit) -> ReceiverStream<Blob> {
     let (sender, blobs) = mpsc::channel(MAX_QUEUED_BLOBS + 1);
-    // A client that reads nothing still gets the error, and the thread need not wait for it again.
+    // Reserve a queue slot for an error. A client that has stopped reading then still gets the error, and the thread
+    // does not have to wait for that client again.
     let error_slot = sender.clone().try_reserve_owned().expect("the queue is new");
     tokio::task::spawn_blocking(move || {
         let client = Client { sender, timeout: CLIENT_TIMEOUT };
@@ -70,7 +72,7 @@ fn send(export: &Export, client: &Client) -> Result<(), Error> {
 
 struct Blobs<'a> {
     partial: BytesMut,
-    /// Bytes that have not been sent.
+    /// The number of bytes of the database file that have not been sent yet.
     remaining: u64,
     digest: Context,
     client: &'a Client,

@@ -1,4 +1,5 @@
-//! The service that tells who fills the store and who loads this member, and the counting of that load.
+//! The services that report space by prefix, load by prefix and client, and prefix quotas. This module also counts the
+//! requests for the load report.
 
 use bytes::Bytes;
 use http::Extensions;
@@ -30,7 +31,7 @@ impl Usage for KvService {
         let spans = self.guard.auth.now().readable(&identity).map_err(ClientError::from)?;
         let account = Account::of(&extensions);
         let _permit = account.take(Lane::Responses, limit * MAX_NAME_BYTES).await?;
-        // A connection has one scan at a time, because each may read the whole index.
+        // A connection runs one scan at a time, because each scan may read the whole index.
         let _scan_guard = account.lock_scan().await;
         let (reader, headers) = (self.reader.clone(), self.headers.clone());
         let scan = move || {
@@ -55,7 +56,7 @@ impl Usage for KvService {
             let (users, recent) = (auth.now(), counter.recent());
             let may_read = |counted: &[u8]| {
                 let ((key, end), zero) = (prefix::span(counted), Bytes::from_static(&[0]));
-                // No key is empty, so a permission for all keys begins at the byte 0.
+                // Keys cannot be empty, so a permission for all keys starts at the key `\0`.
                 users.check(&identity, (&key).max(&zero), end.as_ref().unwrap_or(&zero), Access::Read).is_ok()
             };
             let mut prefixes = recent.prefixes(&prefix, may_read);
@@ -92,7 +93,8 @@ fn row_limit(limit: i64, default: usize) -> usize {
     usize::try_from(limit).ok().filter(|limit| *limit > 0).unwrap_or(default).min(MAX_ROWS)
 }
 
-/// Only calls that were permitted are counted, so a stranger cannot put names into the report.
+/// Load counting. Only authorized calls are counted, so an unauthorized client cannot inject key names into the load
+/// report.
 impl KvService {
     pub(super) async fn count_read(&self, extensions: &Extensions, key: &[u8], read_bytes: usize) {
         self.count(
@@ -126,7 +128,8 @@ impl KvService {
     }
 }
 
-/// The key for which a whole transaction counts.
+/// Returns the key to which the load of a whole transaction is attributed: that of its first operation, or else of its
+/// first comparison.
 pub(super) fn first_key(txn: &pb::TxnRequest) -> Option<&Bytes> {
     let mut operations = txn.success.iter().chain(&txn.failure);
     let of_operation = operations.find_map(|operation| match operation.request.as_ref()? {

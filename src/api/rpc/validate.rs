@@ -1,4 +1,4 @@
-//! Request checks that need no state, in etcd's order, and the quota cost of requests.
+//! Stateless request validation, performed in the same order as in etcd, and the quota cost of requests.
 
 mod changed;
 
@@ -14,9 +14,9 @@ use changed::ChangedKeys;
 const PUT_COST: u64 = 256;
 /// Quota cost of a lease grant in bytes.
 pub const GRANT_COST: u64 = 64;
-/// Maximum depth of nested transactions. protobuf limits the depth of a client's request and of a log entry. The log
-/// entry is two messages deeper than the request. An entry beyond protobuf's limit could not be decoded, and no member
-/// could start.
+/// The maximum depth of nested transactions. The protobuf decoder has a recursion limit, and a raft entry nests two
+/// messages deeper than the client's request. Without a stricter limit here, an accepted request could produce an entry
+/// that cannot be decoded, and then no member could start.
 const MAX_NESTED_TXNS: usize = 40;
 
 /// # Errors
@@ -124,7 +124,7 @@ pub fn put_cost(request: &pb::PutRequest) -> u64 {
     PUT_COST + (request.key.len() + request.value.len()) as u64
 }
 
-/// Quota cost of the more expensive branch, in bytes.
+/// Returns the quota cost of a transaction in bytes, which is that of its more expensive branch.
 pub fn txn_cost(request: &pb::TxnRequest) -> u64 {
     let branch = |operations: &[pb::RequestOp]| -> u64 {
         operations
@@ -173,7 +173,7 @@ mod tests {
         assert_eq!(check(vec![put_op("a"), put_op("a")]), duplicate);
         assert_eq!(check(vec![put_op("b"), delete_op("a", "c")]), duplicate);
         assert_eq!(check(vec![put_op("c"), delete_op("b", "")]), Ok(()));
-        // The end `\0` means "no end", but is treated as the smallest key.
+        // The range end `\0` means "no upper bound", but as in etcd, this check treats it as the smallest key.
         assert_eq!(check(vec![put_op("c"), delete_op("a", "c"), delete_op("b", "\0")]), Ok(()));
         assert_eq!(check(vec![delete_op("a", "c"), delete_op("b", "\0")]), Ok(()));
         assert_eq!(check(vec![txn_op(vec![put_op("a")], vec![put_op("a")])]), Ok(()));
@@ -189,7 +189,7 @@ mod tests {
         assert_eq!(check(vec![putting, deleting]), Ok(()));
     }
 
-    /// Comparing every put with every deletion would take 5 billion steps, and block a front thread for 10 s.
+    /// Comparing every put with every deletion would take 5 billion steps, and block a front-end thread for 10 s.
     #[test]
     fn a_wide_transaction_is_checked_quickly() {
         const WIDTH: u32 = 42;

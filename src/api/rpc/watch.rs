@@ -1,4 +1,5 @@
-//! The watch service. One stream has the requests and responses of many watchers.
+//! The watch service. One stream multiplexes the requests and responses of many watchers. This module passes the
+//! requests to the hub, which owns all of a member's watchers, and encodes the hub's responses.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -33,14 +34,15 @@ use crate::wire::{EncodedEvent, WatchPiece};
 pub struct WatchService {
     pub hub: HubHandle,
     pub headers: Headers,
-    /// Maximum size of a response for watchers that want fragments. Larger responses are split.
+    /// The maximum size of a response for watchers that request fragmentation. Larger responses are split.
     pub max_fragment_bytes: usize,
     pub metrics: Metrics,
     pub guard: Guard,
 }
 
 impl WatchService {
-    /// Opens a stream. This is not a method of tonic's trait, because the responses are encoded here.
+    /// Opens a watch stream. This method does not implement tonic's trait, because the stream encodes its own
+    /// responses.
     ///
     /// # Errors
     /// When the server stops.
@@ -65,7 +67,8 @@ impl WatchService {
             metrics.clone(),
         );
         tokio::spawn(async move {
-            // A request may wait for a response to be taken, which never happens after the client has gone.
+            // Stop forwarding once the response stream is dropped. Forwarding may be blocked until the client reads a
+            // response, which never happens after a disconnect.
             tokio::select! {
                 _ = responses_closed => {}
                 () = forward => {}
@@ -85,8 +88,9 @@ impl WatchService {
     }
 }
 
-/// Passes requests to the hub. A client may close its side of the stream early. As in etcd, its watchers then live
-/// until the responses are dropped. An unreadable request ends the responses with its error.
+/// Forwards a client's watch requests to the hub. If the client closes its side of the stream, its watchers stay active
+/// until the response stream is dropped, as in etcd. If a request cannot be read, the response stream fails with that
+/// error.
 async fn forward_requests(
     mut incoming: Streaming<pb::WatchRequest>,
     requests: StreamRequests,
@@ -101,14 +105,14 @@ async fn forward_requests(
             Ok(None) => return std::future::pending().await,
             Err(status) => {
                 count_stream_failure(&metrics, "watch", &status);
-                // The send fails only if the responses have been dropped.
+                // The send fails only if the response stream has been dropped.
                 return drop(request_error.send(status));
             }
         };
         let sent = match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
                 let create = to_create(create);
-                // As in the hub, an empty key means the smallest key.
+                // For the permission check, treat an empty key as the smallest key, as the hub does.
                 let key = if create.key.is_empty() { Bytes::from_static(&[0]) } else { create.key.clone() };
                 let allowed = guard.check_read(&extensions, &key, &create.range_end).await;
                 if let Some(audited) = AuditedCall::of(&extensions) {
@@ -153,7 +157,7 @@ fn to_create(request: pb::WatchCreateRequest) -> WatchCreate {
     }
 }
 
-/// The encoded responses of a stream.
+/// The encoded responses of a watch stream.
 pub struct WatchResponses {
     responses: StreamResponses,
     headers: Headers,
@@ -161,14 +165,15 @@ pub struct WatchResponses {
     metrics: Metrics,
     /// Fragments of a split response that are not encoded yet.
     fragments: VecDeque<pb::WatchResponse>,
-    /// The error of an unreadable request. It is read after the hub has closed the stream.
+    /// Receives the error if a client request could not be read. Checked after the hub has closed the stream.
     request_error: oneshot::Receiver<Status>,
-    /// Dropped with the responses, which also ends the request task.
+    /// Dropping this sender stops the task that forwards the client's requests.
     _open: oneshot::Sender<Infallible>,
 }
 
 impl WatchResponses {
-    /// The available responses, as whole messages. An error ends the stream.
+    /// Polls for the next chunk, which holds the available responses as complete encoded messages. An error terminates
+    /// the stream.
     pub fn poll_piece(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         let mut chunk = WatchPiece::default();
         while !chunk.is_full() {
@@ -186,8 +191,8 @@ impl WatchResponses {
                     }
                 }
                 Poll::Ready(None) if chunk.is_empty() => {
-                    // After a failed disk, the hub may stop before the front end ends its calls. etcd's client resumes
-                    // a watch at another member only if the stream ends with an error.
+                    // After a disk failure, the hub may stop before the front end cancels its calls. Always end the
+                    // stream with an error, because only then does etcd's client resume the watch on another member.
                     let status =
                         self.request_error.try_recv().unwrap_or_else(|_| ClientError::Stopped.into());
                     return Poll::Ready(Some(Err(status)));
@@ -271,17 +276,19 @@ impl From<ClientError> for WatchRefusal {
     }
 }
 
-/// As in etcd, a negative start revision gets the text of the gRPC error.
+/// Returns the `cancel_reason` for a rejected watcher. As in etcd, a negative start revision gets the message of the
+/// gRPC error `Compacted`.
 fn reason_text(reason: WatchRefusal) -> String {
     match reason {
         WatchRefusal::NegativeStart => ClientError::Compacted.text().to_owned(),
         WatchRefusal::EmptyRange | WatchRefusal::DuplicateId => reason.to_string(),
-        // The format of a gRPC error in Go.
+        // This is how Go formats a gRPC error, and therefore what etcd sends.
         WatchRefusal::NotAllowed { code, text } => format!("rpc error: code = {code:?} desc = {text}"),
     }
 }
 
-/// Splits events into groups below `max_bytes`. A larger event gets its own group.
+/// Splits events into groups that are each smaller than `max_bytes`. An event that exceeds the limit gets a group of
+/// its own.
 fn event_groups(events: impl IntoIterator<Item = EncodedEvent>, max_bytes: usize) -> Vec<Vec<EncodedEvent>> {
     let (mut event_groups, mut bytes) = (vec![Vec::new()], 0);
     for event in events {

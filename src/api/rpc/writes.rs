@@ -1,5 +1,6 @@
-//! Admits a write to the log. It waits for memory, and for its turn if `apply` has to examine many keys for it. All
-//! writes and lease renewals wait for `apply`, so such wide writes are proposed one at a time.
+//! Admission control for writes. A write waits for memory before it is proposed. A write is *wide* if `apply` must
+//! examine many keys for it, and *narrow* otherwise. All writes and lease renewals wait for `apply`, so wide writes are
+//! proposed one at a time.
 
 use std::cell::LazyCell;
 
@@ -14,13 +15,14 @@ use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::compare::CompareTarget;
 use crate::wire::etcdserverpb::request_op::Request as Operation;
 
-/// The memory of a proposal without its keys and values. It also limits their number.
+/// The memory that is charged for a proposal in addition to its keys and values. This charge also limits the number of
+/// proposals in flight.
 pub(super) const PROPOSAL_BYTES: usize = 4 << 10;
-/// A key or value is copied into the command, the entry and the pair.
+/// The number of copies of each written key and value: in the command, the raft entry and the stored pair.
 const COPIES: usize = 3;
-/// The most that `apply` reads for the ranges of a transaction.
+/// The maximum number of bytes that `apply` reads for the range operations of a transaction.
 const RANGES_BYTES: usize = 256 << 10;
-/// A write that examines more keys is wide.
+/// A write that compares or deletes more keys than this is *wide*. Wide writes are proposed one at a time.
 const MAX_NARROW_KEYS: u64 = 1000;
 /// Reading a value takes as long as examining this many keys.
 const KEYS_PER_VALUE: u64 = 16;
@@ -28,9 +30,10 @@ const KEYS_PER_VALUE: u64 = 16;
 /// The cost of a write in `apply`.
 #[derive(Default)]
 struct WriteCost {
-    /// Keys and values of puts.
+    /// The total size of the keys and values that the write puts.
     bytes: usize,
-    /// `apply` may copy pairs for the answer. It shares a single pair with the store.
+    /// Whether a range may return several pairs, which `apply` may have to copy into the response. A single pair is
+    /// shared with the store instead.
     copies_pairs: bool,
     deleted_keys: u64,
     compared_keys: u64,
@@ -76,7 +79,8 @@ impl WriteCost {
         }
     }
 
-    /// A large request has taken the memory for its copies before it was read.
+    /// Returns the memory to reserve for the write. The copies of a large request are excluded, because their memory
+    /// was reserved before the request was read.
     fn memory(&self) -> usize {
         let copies = if self.bytes <= SMALL_BYTES { COPIES * self.bytes } else { 0 };
         PROPOSAL_BYTES + copies + if self.copies_pairs { RANGES_BYTES } else { 0 }
@@ -87,7 +91,7 @@ fn may_have_several_pairs(range: &pb::RangeRequest) -> bool {
     !range.range_end.is_empty() && !range.count_only && range.limit != 1
 }
 
-/// The kind of a write, with the memory that it needs.
+/// Whether a write examines few keys (narrow) or many (wide), with the bytes of memory that it needs.
 pub(super) enum Admission {
     Narrow(usize),
     Wide(usize),
@@ -99,7 +103,8 @@ pub(super) fn admission(command: &Command, reader: &Reader) -> Admission {
     if is_wide { Admission::Wide(cost.memory()) } else { Admission::Narrow(cost.memory()) }
 }
 
-/// Proposes a wide write in its turn. The returned permit covers the outcome.
+/// Proposes a write that examines many keys, once no other such write is in flight on this member. The returned permit
+/// accounts for the memory of the outcome.
 pub(super) async fn propose_wide(
     consensus: Handle,
     account: &Account,
@@ -108,7 +113,8 @@ pub(super) async fn propose_wide(
 ) -> Result<(Outcome, Permit), Status> {
     let exclusive = account.lock_wide_write().await;
     let permit = account.take(Lane::Writes, bytes).await?;
-    // The task keeps the turn if the client cancels the call.
+    // Propose in a separate task, which holds the lock until the proposal completes, even if the client cancels the
+    // call.
     let proposed = tokio::spawn(async move {
         let _exclusive = exclusive;
         Ok((consensus.propose(command).await.map_err(ClientError::from)?, permit))

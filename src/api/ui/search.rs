@@ -1,5 +1,6 @@
-//! One step of the search for a part of a name: the comparison, and the limits. A member offers it the keys of its
-//! index. `decklog ui` offers it the keys of etcd's ranges.
+//! The console's substring search on key names. Each request runs one bounded step of the search, and this module
+//! implements the matching and the limits of a step. The caller *offers* the candidate keys: a member takes them from
+//! its index, and `decklog ui` from range requests to etcd.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +9,8 @@ use tonic::Status;
 
 use crate::wire::console::{SearchRequest, SearchResponse};
 
-/// The key that reaches a limit of bytes still counts, so that each step makes progress.
+/// The maximum total size of the matching keys of one step. The key that crosses a byte limit is still included, so
+/// that every step makes progress.
 pub(crate) const MAX_FOUND_BYTES: usize = 256 << 10;
 const MAX_OFFERED_BYTES: usize = 16 << 20;
 const MAX_OFFERED_KEYS: usize = 100_000;
@@ -19,7 +21,7 @@ const MAX_LIMIT: usize = 1000;
 
 pub(crate) struct NameSearch {
     part: String,
-    /// The buffer for the name that is compared.
+    /// A reusable buffer for the key name that is being compared.
     name: String,
     limit: usize,
     started: Instant,
@@ -48,7 +50,7 @@ impl NameSearch {
         })
     }
 
-    /// Whether another key may be offered.
+    /// Returns whether this step is still below its key and byte limits, so that another key may be offered.
     pub(crate) fn has_capacity(&self) -> bool {
         self.response.keys.len() < self.limit
             && self.found_bytes < MAX_FOUND_BYTES
@@ -56,12 +58,13 @@ impl NameSearch {
             && self.offered_bytes < MAX_OFFERED_BYTES
     }
 
-    /// Whether more keys may be fetched. The first one always may.
+    /// Returns whether this step has time left to fetch more keys. The first key may always be fetched.
     pub(crate) fn has_time(&self) -> bool {
         self.offered_keys == 0 || self.started.elapsed() < MAX_TIME
     }
 
-    /// A deleted key is never found, but it counts as work.
+    /// Adds `key` to the results if it contains the search string. A deleted key never matches, but counts towards the
+    /// limit on offered keys.
     pub(crate) fn offer(&mut self, key: &[u8], exists: bool) {
         self.offered_keys += 1;
         if !exists {
@@ -77,13 +80,14 @@ impl NameSearch {
         }
     }
 
-    /// `next` is where the keys continue that were not offered.
+    /// Finishes this step. `next` is the key at which the following step resumes, or `None` if the search is complete.
     pub(crate) fn finish(self, next: Option<&[u8]>) -> SearchResponse {
         SearchResponse { next: next.map(Bytes::copy_from_slice).unwrap_or_default(), ..self.response }
     }
 }
 
-/// One character for each byte. The standard library searches in linear time, but only in text.
+/// Maps each byte to one character, with ASCII letters in lowercase. The standard library has a linear-time substring
+/// search only for strings, not for bytes.
 fn lowercase_chars(bytes: &[u8]) -> impl Iterator<Item = char> {
     bytes.iter().map(|byte| char::from(byte.to_ascii_lowercase()))
 }

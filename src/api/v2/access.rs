@@ -1,6 +1,9 @@
-//! The user of a request, and its rights. These are v3's rights for the keys of the node.
-//! A write also reads and creates the parents of its node, which the user need not own. So the v3 calls run as root,
-//! but with the auth revision of the login. `apply` refuses them if users or roles have changed since.
+//! Authenticates the user of a v2 request and checks its permissions, which are the v3 permissions on the keys that
+//! store the node.
+//!
+//! A write also reads and creates the parents of its node, for which the user needs no permission. The v3 calls
+//! therefore run as root, but with the auth revision of the user's login, so `apply` rejects them if users or roles
+//! have changed since.
 
 use std::sync::Arc;
 
@@ -20,17 +23,18 @@ use crate::client_error::ClientError;
 use crate::state::auth::{Access, Identity, ROOT, UserDirectory};
 use crate::telemetry::audit::AuditedCall;
 
-/// A caller that has logged in. Its identity is empty while authentication is off.
+/// An authenticated v2 caller. Its identity is empty while authentication is disabled.
 pub(super) struct V2User {
     identity: Identity,
     users: Arc<UserDirectory>,
-    /// It names the real user in the audit lines of the v3 calls.
+    /// Attached to the v3 calls that run as root, so that their audit log lines show the real user.
     audited: Option<AuditedCall>,
-    /// It is charged for waits, and for the v3 calls that write.
+    /// The connection's memory account, which is charged for waits and for v3 writes.
     pub account: Account,
 }
 
-/// The kinds of node that a user may read or change at one path.
+/// Whether a user may access a path if it is a file, and if it is a directory. The two are stored under different v3
+/// keys.
 #[derive(Clone, Copy)]
 pub(super) struct NodePermissions {
     file: bool,
@@ -38,7 +42,7 @@ pub(super) struct NodePermissions {
 }
 
 impl V2Api {
-    /// As in etcd, a password overrides the client certificate.
+    /// Authenticates the caller of a v2 request. As in etcd, a password takes precedence over the client certificate.
     pub(super) async fn log_in(&self, head: &Parts, caller: &Caller) -> Result<V2User, Status> {
         let (guard, audited) = (&self.auth.guard, AuditedCall::of(&head.extensions).cloned());
         let (users, account) = (guard.auth.now(), Account::of(&head.extensions).clone());
@@ -53,7 +57,7 @@ impl V2Api {
             None => (guard.certificate_user(caller).ok_or(ClientError::UserEmpty)?.to_owned(), None),
         };
         audited.iter().for_each(|audited| audited.claim_user(&user));
-        // A lagging member would accept an old password.
+        // Catch up first, because a lagging member would still accept an old password.
         self.barrier().await?;
         let users = guard.auth.now();
         let known = users.user(&user).ok_or(ClientError::AuthFailed)?;
@@ -67,7 +71,7 @@ impl V2Api {
         Ok(V2User { identity: Identity { user, revision: users.revision() }, users, audited, account })
     }
 
-    /// The user for the server's own work.
+    /// Returns a root user for the server's internal requests.
     pub(super) fn internal_user(&self) -> V2User {
         let users = self.auth.guard.auth.now();
         V2User {
@@ -88,7 +92,8 @@ impl V2User {
         self.permissions(path, &[Access::Read])
     }
 
-    /// The answer to a change shows the previous value, so it needs both rights.
+    /// Checks the permissions for changing a node. The response shows the previous value, so the user needs both read
+    /// and write access.
     pub fn may_change(&self, path: &NodePath) -> Result<NodePermissions, V2Error> {
         self.permissions(path, &[Access::Read, Access::Write])
     }
@@ -108,7 +113,7 @@ impl V2User {
         }
     }
 
-    /// A v3 request with the user's own rights.
+    /// Builds a v3 request that runs with the user's own permissions.
     pub fn request<M>(&self, message: M) -> Request<M> {
         let mut request = Request::new(message);
         request.extensions_mut().insert(self.identity.clone());
@@ -116,7 +121,7 @@ impl V2User {
         request
     }
 
-    /// A v3 request with all rights. The caller has checked those of the user.
+    /// Builds a v3 request that runs as root. The caller must already have checked the user's permissions.
     pub fn root_request<M>(&self, message: M) -> Request<M> {
         let mut request = self.request(message);
         request.extensions_mut().insert(Identity { user: ROOT.to_owned(), revision: self.identity.revision });
@@ -137,7 +142,7 @@ impl NodePermissions {
     }
 }
 
-/// The user and the password of HTTP's Basic scheme.
+/// Parses the user name and password from an HTTP Basic `Authorization` header.
 fn parse_basic_auth(header: &[u8]) -> Option<(String, String)> {
     let (_, encoded) =
         header.split_at_checked(6).filter(|(scheme, _)| scheme.eq_ignore_ascii_case(b"basic "))?;

@@ -1,4 +1,4 @@
-//! The errors of `/v2/keys`, with etcd's codes, texts and HTTP statuses.
+//! The errors of `/v2/keys`, with etcd's error codes, messages and HTTP statuses.
 
 use http::{Response, StatusCode};
 use serde::Serialize;
@@ -8,7 +8,7 @@ use super::{V2Body, json, line};
 use crate::base::prefix_quota;
 use crate::client_error::ClientError;
 
-/// The kind of an error. Its number is the `errorCode`.
+/// The kind of a v2 error. The discriminant is etcd's `errorCode`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum V2Fault {
     KeyNotFound = 100,
@@ -34,7 +34,7 @@ pub(super) enum V2Fault {
 pub(super) struct V2Error {
     fault: V2Fault,
     cause: String,
-    /// The revision at which the error was found; 0 for an error that needs no data.
+    /// The revision at which the error was detected, or 0 if the error does not depend on the data.
     index: i64,
 }
 
@@ -73,7 +73,7 @@ impl V2Fault {
 }
 
 impl V2Error {
-    /// Whether a v3 service has returned this error.
+    /// Returns whether this v2 error was converted from the given v3 error.
     pub fn is(&self, error: ClientError) -> bool {
         self.cause == error.text()
     }
@@ -101,10 +101,10 @@ impl V2Error {
     }
 }
 
-/// etcd's text for every refusal of a user.
+/// etcd's v2 message for every authentication or permission failure.
 pub(super) const INSUFFICIENT_CREDENTIALS: &str = "Insufficient credentials";
 
-/// Whether a v3 service has refused the user.
+/// Returns whether a v3 service rejected the caller's credentials or permissions.
 pub(super) fn is_auth_error(status: &Status) -> bool {
     let auth_errors = [
         ClientError::UserEmpty,
@@ -119,7 +119,7 @@ impl From<Status> for V2Error {
     fn from(status: Status) -> Self {
         match status.code() {
             _ if is_auth_error(&status) => V2Fault::Unauthorized.of(INSUFFICIENT_CREDENTIALS),
-            // Clients would repeat a request after `Internal`.
+            // Do not report an invalid argument as `Internal`, because clients retry after that error.
             Code::InvalidArgument => V2Fault::InvalidField.of(status.message()),
             _ => V2Fault::Internal.of(status.message()),
         }

@@ -1,5 +1,6 @@
-//! The TTL of directories. A lease deletes only its own keys. So such a directory has a timer with the lease, and an
-//! entry without one. Each member deletes the directories whose entry has lost its timer.
+//! Expiry of v2 directories that have a TTL. A lease deletes only the keys that are attached to it, not a whole
+//! subtree. Each such directory therefore has two extra keys: a *timer*, which is attached to the lease, and an
+//! *entry*, which is not. Every member periodically deletes the directories that still have an entry but no timer.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -19,7 +20,7 @@ const ENTRIES: &str = "/v2/expiring";
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_DELETIONS_IN_FLIGHT: usize = 64;
 
-/// The operations that end a directory with a lease. With the lease 0 it stays for ever.
+/// Returns the operations that make a directory expire with `lease`. If `lease` is 0, they remove the directory's TTL.
 pub(super) fn set_timer(path: &NodePath, lease: i64) -> [pb::RequestOp; 2] {
     let (timer, entry) = (path.subtree(TIMERS).0, path.subtree(ENTRIES).0);
     if lease == 0 {
@@ -34,7 +35,7 @@ pub(super) fn delete_directory(path: &NodePath) -> Vec<pb::RequestOp> {
 }
 
 impl V2Api {
-    /// Runs until it is dropped.
+    /// Periodically deletes expired directories, until the future is dropped.
     pub async fn expire_directories(self) {
         let mut ticks = tokio::time::interval(CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -67,7 +68,8 @@ impl V2Api {
             .await
     }
 
-    /// Reads the index directly, because the KV service would count each check as the load of a client.
+    /// Returns whether two ranges hold the same number of keys. Reads the index directly, because the KV service would
+    /// count each check as client load.
     fn have_equal_counts(&self, ranges: [pb::RangeRequest; 2]) -> Result<bool, V2Error> {
         let snapshot = self.kv.reader.snapshot();
         let [first, second] = ranges.map(|range| {
@@ -77,12 +79,14 @@ impl V2Api {
         Ok(first? == second?)
     }
 
-    /// The directory and its entry were written at `revision`. The compares protect one that was refreshed since.
+    /// Deletes an expired directory whose key and expiry entry were written at `revision`. The comparisons protect a
+    /// directory that has been refreshed since.
     async fn expire(&self, path: NodePath, revision: i64) -> Result<(), V2Error> {
         let (user, entry) = (self.internal_user(), path.subtree(ENTRIES).0);
         let compares = vec![is_absent(path.subtree(TIMERS).0), modified_at(path.dir_key(), revision)];
         if !self.txn(&user, compares, delete_directory(&path)).await?.succeeded {
-            // The entry is still there if a v3 client has changed the directory.
+            // If a v3 client has modified the directory key, the directory stays, but its stale expiry entry must still
+            // be deleted.
             self.txn(&user, vec![modified_at(entry.clone(), revision)], vec![delete(entry)]).await?;
         }
         Ok(())

@@ -1,4 +1,5 @@
-//! `/v2/members`, `/v2/machines` and `/v2/stats/self`. As in v3, every user may read them, and root changes members.
+//! The endpoints `/v2/members`, `/v2/machines` and `/v2/stats/self`. As in v3, any user may read them, but changing
+//! members requires the root role.
 
 use http::request::Parts;
 use http::{Method, Response, StatusCode};

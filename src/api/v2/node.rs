@@ -1,6 +1,7 @@
-//! Files and directories, and their form in the v3 store.
-//! The file `/a/b` is the key `/v2/keys/a/b`, and the directory `/a` is the key `/v2/keys/a/`.
-//! Every write keeps two rules: each node has its parent, and no path is both a file and a directory.
+//! The nodes of the v2 API (files and directories), and how they are stored as v3 keys. The file `/a/b` is the key
+//! `/v2/keys/a/b`, and the directory `/a` is the key `/v2/keys/a/`.
+//!
+//! Every write maintains two invariants: the parent of each node exists, and no path is both a file and a directory.
 
 use std::fmt;
 
@@ -11,13 +12,14 @@ use serde::{Deserialize, Serialize};
 use super::error::{V2Error, V2Fault};
 use crate::wire::KeyValue;
 
-/// The prefix of nodes, in URLs and in the store.
+/// The prefix of all v2 nodes, both in URLs and in the store.
 pub(super) const KEYS: &str = "/v2/keys";
-/// A lookup reads two keys for each level, and a transaction has 128 operations by default.
+/// The maximum depth of a path. A lookup reads two keys per level in one transaction, which is limited to 128
+/// operations by default.
 const MAX_DEPTH: usize = 60;
 const MAX_PATH_BYTES: usize = 4096;
 
-/// A path such as `/a/b`. The root is empty.
+/// The normalized path of a node, such as `/a/b`. The root is the empty string.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub(super) struct NodePath(String);
 
@@ -32,7 +34,8 @@ impl NodePath {
         Ok(path)
     }
 
-    /// The path of a key below `prefix`, and whether it is a directory. `None` for a key that no v2 request writes.
+    /// Parses a v3 key under `prefix` into a path and whether it is a directory. Returns `None` for a key that no v2
+    /// request would write.
     pub fn of_key(prefix: &str, key: &[u8]) -> Option<(Self, bool)> {
         let text = std::str::from_utf8(key).ok()?.strip_prefix(prefix)?;
         let name = text.strip_suffix('/').unwrap_or(text);
@@ -52,7 +55,7 @@ impl NodePath {
         Self(self.0.rsplit_once('/').unwrap_or_default().0.to_owned())
     }
 
-    /// The paths from the top down to this one, without the root.
+    /// Returns the ancestors of this path from the top down, followed by the path itself. The root is omitted.
     pub fn levels(&self) -> impl Iterator<Item = Self> {
         let ends = self.0.match_indices('/').map(|(end, _)| end).chain([self.0.len()]);
         ends.skip(1).map(|end| Self(self.0[..end].to_owned()))
@@ -62,7 +65,8 @@ impl NodePath {
         self.0.strip_prefix(&directory.0).is_some_and(|rest| rest.starts_with('/'))
     }
 
-    /// Whether this is below the directory, and no name between them is hidden.
+    /// Returns whether this path is below `directory` and not hidden from it. A path is hidden if any of its names
+    /// below `directory` starts with `_`.
     pub fn is_visible_in(&self, directory: &Self) -> bool {
         self.is_below(directory) && !self.0[directory.0.len()..].contains("/_")
     }
@@ -79,7 +83,8 @@ impl NodePath {
         if is_dir { self.dir_key() } else { self.file_key() }
     }
 
-    /// The range of a directory and all below it. The byte after `/` is `0`.
+    /// Returns the key range, under `prefix`, of this directory and everything below it. In ASCII, the character after
+    /// `/` is `0`.
     pub fn subtree(&self, prefix: &str) -> (Bytes, Bytes) {
         (format!("{prefix}{self}/").into(), format!("{prefix}{self}0").into())
     }
@@ -105,25 +110,26 @@ pub(super) enum NodeAction {
     Expire,
 }
 
-/// The v3 value of a node, as JSON.
+/// The contents of a node, which are stored as JSON in its v3 value.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct StoredNode {
-    /// The request that wrote it, for waiting clients.
+    /// The action that wrote the node, which is reported to waiting clients.
     pub action: NodeAction,
     pub value: String,
-    /// `None` if this write has created the node.
+    /// The index at which the node was created, or `None` if this write created it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub created: Option<i64>,
-    /// Unix time. It is only shown: a lease ends the node.
+    /// The expiry as Unix time in milliseconds. It is only for display, because a lease expires the node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires_millis: Option<i64>,
-    /// The write is no event: a refresh, or a parent that was missing.
+    /// Whether the write produces no event for waiting clients, as for a TTL refresh or an implicitly created parent.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_silent: bool,
 }
 
 impl StoredNode {
-    /// Any other value comes from a v3 client, and is shown as it is.
+    /// Decodes a v3 value. A value that is not a JSON node was written by a v3 client, and is shown unchanged as the
+    /// node's value.
     pub fn of(value: &[u8]) -> Self {
         let plain = |_| Self { value: String::from_utf8_lossy(value).into_owned(), ..Self::default() };
         serde_json::from_slice(value).unwrap_or_else(plain)
@@ -134,7 +140,7 @@ impl StoredNode {
     }
 }
 
-/// A node as clients get it.
+/// A node as it appears in responses.
 #[derive(Clone, Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct TreeNode {
@@ -156,7 +162,8 @@ pub(super) struct TreeNode {
     pub created_index: i64,
 }
 
-/// As in Go, a fraction has no trailing zeros. The format has four digits for the year.
+/// Formats a time as RFC 3339. As in Go, the fraction has no trailing zeros. Returns `None` if the year does not fit in
+/// four digits.
 fn rfc_3339(unix_millis: i64) -> Option<String> {
     let date =
         DateTime::from_timestamp_millis(unix_millis).filter(|date| (0..=9999).contains(&date.year()))?;
@@ -184,13 +191,14 @@ impl TreeNode {
         Some(Self::new(key, dir, StoredNode::of(&pair.value), pair.mod_revision))
     }
 
-    /// The action of a deletion that has left no note of its own.
+    /// Returns the action to report for this node's deletion if no deletion marker records one: `expire` if the node
+    /// has a TTL, and `delete` otherwise.
     pub fn default_deletion_action(&self) -> NodeAction {
         if self.expiration.is_some() { NodeAction::Expire } else { NodeAction::Delete }
     }
 }
 
-/// The answer to a request, or an event for a waiting client.
+/// The response to a v2 key request, or an event for a waiting client.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct NodeEvent {

@@ -1,4 +1,4 @@
-//! Finds nodes and lists directories.
+//! Looks up v2 nodes and lists directories.
 
 use std::iter::Peekable;
 
@@ -14,18 +14,19 @@ use crate::client_error::ClientError;
 use crate::wire::etcdserverpb as pb;
 
 const PAGE_KEYS: i64 = 256;
-/// A listing is in memory as a whole.
+/// The maximum size of a directory listing, which is held in memory as a whole.
 const MAX_LISTING_BYTES: usize = 256 << 20;
-/// A longer listing waits for the memory of the longest one: its nodes, and their text, which grows by doubling.
+/// A listing that grows beyond this size reserves `COPIES` times the maximum listing size. That covers its nodes and
+/// their JSON text, whose buffer grows by doubling.
 const MAX_SHORT_BYTES: usize = 256 << 10;
 const COPIES: usize = 3;
 
-/// The end of a walk from the root to a path.
+/// The result of walking from the root to a path.
 pub(super) enum Lookup {
     Found(TreeNode),
-    /// The first level that does not exist.
+    /// The path does not exist. Holds its topmost missing level.
     Missing(NodePath),
-    /// A file where the path needs a directory.
+    /// An ancestor of the path is a file instead of a directory. Holds that file's path.
     BelowFile(NodePath),
 }
 
@@ -40,7 +41,7 @@ impl Lookup {
 }
 
 impl V2Api {
-    /// Looks at a revision, or with 0 at the newest. Also returns the newest revision.
+    /// Looks up a path at `revision`, or at the latest revision if that is 0. Also returns the latest revision.
     pub(super) async fn look_up(
         &self,
         user: &V2User,
@@ -92,7 +93,7 @@ impl V2Api {
         }
     }
 
-    /// The visible nodes of a directory, in the order of their v3 keys.
+    /// Returns the visible nodes below a directory, in the order of their v3 keys.
     async fn list(
         &self,
         user: &V2User,
@@ -123,7 +124,8 @@ impl V2Api {
                 permit.resize(COPIES * max_bytes).await?;
             }
             from = match last.key[dir_key.len()..].iter().position(|byte| *byte == b'/') {
-                // Skips the rest of a subdirectory.
+                // The page ended inside a subdirectory. The listing is not recursive, so skip the rest of that
+                // subdirectory.
                 Some(slash) if !get.is_recursive => {
                     [&last.key[..dir_key.len() + slash], b"0"].concat().into()
                 }
@@ -134,7 +136,8 @@ impl V2Api {
     }
 }
 
-/// Moves the nodes below a directory into it. A node is dropped if a v3 client has deleted its parent.
+/// Builds the tree below `directory` from a flat list of nodes in key order. A node is dropped if a v3 client has
+/// deleted its parent.
 fn attach_children(directory: &mut TreeNode, rest: &mut Peekable<std::vec::IntoIter<TreeNode>>) {
     while let Some(mut node) = rest.next_if(|node| node.key.is_below(&directory.key)) {
         if node.dir {

@@ -1,4 +1,5 @@
-//! The parameters of a request to `/v2/keys`, from its form and its query. They are checked in etcd's order.
+//! Parses the parameters of a `/v2/keys` request from its form body and query string. They are validated in the same
+//! order as in etcd.
 
 use std::borrow::Cow;
 
@@ -11,7 +12,7 @@ use super::node::{NodeAction, NodePath};
 use crate::state::lease::MAX_TTL;
 
 const FORM: &str = "application/x-www-form-urlencoded";
-/// A request has fewer than 20 that mean something.
+/// The maximum number of parameters in a request. Fewer than 20 parameters have a meaning.
 const MAX_PARAMETERS: usize = 1000;
 
 pub(super) enum KeyRequest {
@@ -30,27 +31,28 @@ pub(super) struct NodeGet {
 pub(super) struct NodeWait {
     pub is_recursive: bool,
     pub is_stream: bool,
-    /// The first index of interest; 0 for the next change.
+    /// The `waitIndex`: the first index to report, or 0 to wait for the next change.
     pub since: u64,
 }
 
 pub(super) struct NodeChange {
     pub action: NodeAction,
-    /// The path is that of a directory, and the server names the new node.
+    /// Whether this is a POST that creates an in-order key: the path is a directory, and the server generates the new
+    /// node's name.
     pub is_in_order: bool,
     pub is_dir: bool,
     pub is_recursive: bool,
     pub is_refresh: bool,
     pub omits_nodes: bool,
     pub value: String,
-    /// Seconds.
+    /// The TTL in seconds.
     pub ttl: Option<i64>,
     pub prev_value: Option<String>,
-    /// 0 for any.
+    /// The `prevIndex` that the node must have, or 0 if any index matches.
     pub prev_index: u64,
 }
 
-/// Whether the server accepts a key and its form. For fuzzing.
+/// Returns whether the server accepts a key and a form body. Exported for fuzzing.
 pub fn is_valid(key: &str, form: &[u8]) -> bool {
     let request = Request::put("/").header(CONTENT_TYPE, FORM).body(()).expect("the request is valid");
     NodePath::parse(key).is_ok() && KeyRequest::parse(&request.into_parts().0, form).is_ok()
@@ -62,7 +64,7 @@ impl KeyRequest {
         let prev_index = form.number("prevIndex", V2Fault::IndexNotNumber)?.unwrap_or(0);
         let since = form.number("waitIndex", V2Fault::IndexNotNumber)?.unwrap_or(0);
         let is_recursive = form.flag("recursive")?;
-        // Listings are always sorted.
+        // Validate `sorted` but ignore its value, because listings are always sorted.
         form.flag("sorted")?;
         let (waits, is_dir) = (form.flag("wait")?, form.flag("dir")?);
         let (needs_quorum, is_stream) = (form.flag("quorum")?, form.flag("stream")?);
@@ -115,13 +117,14 @@ impl KeyRequest {
     }
 }
 
-/// The media type of a body, without its parameters.
+/// Returns the media type of a request body in lowercase, without parameters such as the charset.
 pub(super) fn content_type(head: &Parts) -> String {
     let value = head.headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
     value.split(';').next().unwrap_or_default().trim().to_ascii_lowercase()
 }
 
-/// The parameters of the body, then those of the query. The first of each name counts.
+/// The parameters from the body, followed by those from the query string. If a name occurs more than once, the first
+/// value is used.
 struct Form<'a>(Vec<(Cow<'a, str>, Cow<'a, str>)>);
 
 impl<'a> Form<'a> {
@@ -142,7 +145,7 @@ impl<'a> Form<'a> {
     }
 
     fn number(&self, name: &str, fault: V2Fault) -> Result<Option<u64>, V2Error> {
-        // `parse` accepts a plus sign, and Go does not.
+        // Rust's `parse` accepts a leading plus sign, but Go's parser, which etcd uses, does not.
         let parse = |text: &str| text.parse().ok().filter(|_| !text.starts_with('+'));
         let invalid = || fault.of(format!("invalid value for {name:?}"));
         self.get(name).map(|text| parse(text).ok_or_else(invalid)).transpose()
@@ -164,7 +167,8 @@ impl<'a> Form<'a> {
         self.get(name).map_or(Ok(false), parse)
     }
 
-    /// A flag that may be absent. etcd's error has no quotes here.
+    /// Parses a boolean parameter, or returns `None` if it is absent. For these parameters, etcd's error message does
+    /// not quote the name.
     fn optional_flag(&self, name: &str) -> Result<Option<bool>, V2Error> {
         let parse =
             |text| boolean(text).ok_or_else(|| V2Fault::InvalidField.of(format!("invalid value for {name}")));
@@ -180,7 +184,7 @@ fn boolean(text: &str) -> Option<bool> {
     }
 }
 
-/// Refuses the forms that Go refuses. `form_urlencoded` accepts all.
+/// Rejects semicolons and invalid percent escapes, as Go's form parser does. `form_urlencoded` would accept them.
 fn check_escapes(text: &[u8]) -> Result<(), V2Error> {
     if text.contains(&b';') {
         return Err(V2Fault::InvalidForm.of("invalid semicolon separator in query"));

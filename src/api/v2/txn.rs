@@ -1,4 +1,4 @@
-//! The parts of v3 transactions, and their results.
+//! Helpers that build and run the v3 transactions behind v2 requests.
 
 use bytes::Bytes;
 use tonic::Request;
@@ -18,14 +18,15 @@ use crate::wire::{EncodedKeyValue, KeyValue};
 pub(super) struct TxnResult {
     pub succeeded: bool,
     pub index: i64,
-    /// The pairs that it has read, replaced or deleted one by one.
+    /// The key-value pairs that the transaction read, overwrote or deleted individually. Pairs removed by a range
+    /// deletion are not included.
     pub pairs: Vec<KeyValue>,
-    /// The number of keys in each range that it has read.
+    /// The number of keys in each range that the transaction read.
     pub counts: Vec<i64>,
 }
 
 impl V2Api {
-    /// The caller has checked the rights of the user.
+    /// Runs a v3 transaction as root. The caller must already have checked the user's permissions.
     pub(super) async fn txn(
         &self,
         user: &V2User,
@@ -58,7 +59,7 @@ impl V2Api {
         })
     }
 
-    /// Reads ranges from this member's state.
+    /// Reads ranges serializably, from this member's local state.
     pub(super) async fn read(
         &self,
         user: &V2User,
@@ -68,7 +69,8 @@ impl V2Api {
             |range| operation(Operation::RequestRange(pb::RangeRequest { serializable: true, ..range }));
         let success = ranges.into_iter().map(local).collect();
         let mut request = user.root_request(pb::TxnRequest { success, ..pb::TxnRequest::default() });
-        // A listing holds the connection's memory for answers, so its pages would wait for the listing itself.
+        // Use the unlimited internal account. A directory listing holds the connection's memory for responses, so
+        // reading its pages on that account would deadlock.
         request.extensions_mut().insert(Account::internal().clone());
         self.run_txn(request).await
     }
@@ -78,7 +80,7 @@ pub(super) fn decode(pair: &EncodedKeyValue) -> Result<KeyValue, V2Error> {
     pair.decode().map_err(|error| V2Fault::Internal.of(error))
 }
 
-/// The revision 0 is the newest.
+/// Builds a request for one key at `revision`, where 0 means the latest revision.
 pub(super) fn key_at(key: Bytes, revision: i64) -> pb::RangeRequest {
     pb::RangeRequest { key, revision, ..pb::RangeRequest::default() }
 }
@@ -87,7 +89,7 @@ pub(super) fn range((key, range_end): (Bytes, Bytes)) -> pb::RangeRequest {
     pb::RangeRequest { key, range_end, ..pb::RangeRequest::default() }
 }
 
-/// The first key behind this one.
+/// Returns the smallest key that sorts after `key`.
 pub(super) fn after(key: &[u8]) -> Bytes {
     [key, &[0]].concat().into()
 }

@@ -1,4 +1,4 @@
-//! `wait=true`: a v3 watcher whose changes become v2 events, at most one for each revision.
+//! Serves `wait=true` requests with a v3 watcher. Its changes are converted to v2 events, at most one per revision.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -25,11 +25,11 @@ struct Waiter {
     path: NodePath,
     wait: NodeWait,
     permissions: NodePermissions,
-    /// Dropping it ends the watcher.
+    /// Never used, but dropping this sender would close the watch stream.
     _requests: StreamRequests,
     responses: StreamResponses,
     _permit: Permit,
-    /// Changes of whole revisions that concern the client.
+    /// The received changes that concern this client and have not been reported yet. Always holds complete revisions.
     changes: VecDeque<Change>,
 }
 
@@ -42,7 +42,7 @@ struct Change {
 }
 
 impl V2Api {
-    /// Returns the present index, and the lines of the events.
+    /// Starts a wait. Returns the current index and a stream with one JSON line per event.
     pub(super) async fn wait(
         self: Arc<Self>,
         user: &V2User,
@@ -77,7 +77,7 @@ impl V2Api {
         };
         let lines = stream::unfold(Some(waiter), |waiter| async move {
             let mut waiter = waiter?;
-            // As in etcd, the body just ends. The client asks again, and then gets the error.
+            // As in etcd, an error just ends the response body. The client then repeats its request and gets the error.
             let event = waiter
                 .next()
                 .await
@@ -88,8 +88,11 @@ impl V2Api {
         Ok((index, lines.boxed()))
     }
 
-    /// The revision at which a wait for the changes from `since` on begins. It may skip compacted revisions if its
-    /// node was the same in all of them. That is unknown for the children of a directory, and for a missing node.
+    /// Returns the revision at which to start watching for the changes from index `since` on.
+    ///
+    /// If `since` has been compacted, the wait can still skip ahead, provided that its node did not change in the
+    /// compacted revisions. That cannot be determined for the children of a directory or for a missing node, so those
+    /// waits fail.
     async fn start_revision(
         &self,
         path: &NodePath,
@@ -98,7 +101,8 @@ impl V2Api {
     ) -> Result<i64, V2Error> {
         loop {
             let compacted = self.kv.reader.compacted().0;
-            // An event also needs the revision before its own.
+            // `since` must be above the compaction revision, because building an event also reads the preceding
+            // revision.
             if since > compacted {
                 return Ok(since);
             }
@@ -110,14 +114,15 @@ impl V2Api {
                     let cause = format!("the requested history has been cleared [{}/{since}]", compacted + 1);
                     return Err(V2Fault::IndexCleared.at(index, cause));
                 }
-                // Another compaction has come between.
+                // Another compaction has happened in the meantime, so retry.
                 Err(error) if error.is(ClientError::Compacted) => {}
                 Err(error) => return Err(error),
             }
         }
     }
 
-    /// The event of a revision that has deleted `path`, perhaps with a directory above it.
+    /// Builds the event for revision `index`, which deleted `path`. If an ancestor directory was deleted with it, the
+    /// event reports that directory.
     async fn deletion(&self, path: &NodePath, index: i64) -> Result<NodeEvent, V2Error> {
         let user = self.internal_user();
         let top = match self.look_up(&user, path, index).await?.0 {
@@ -142,7 +147,8 @@ impl Waiter {
             };
             let count = self.changes.iter().take_while(|change| change.pair.mod_revision == index).count();
             let changes: Vec<_> = self.changes.drain(..count).collect();
-            // The node itself is the last put, behind its parents. A deleted directory comes before its children.
+            // Within a revision, the written node is the last put, after any parents that were created for it. If there
+            // are only deletions, a directory comes before its children.
             let Some(put) = changes.iter().rfind(|change| !change.is_deletion) else {
                 return self.api.deletion(&changes[0].path, index).await;
             };
@@ -169,7 +175,8 @@ impl Waiter {
         }
     }
 
-    /// The watched range also has neighbours such as `/a-b` for `/a`.
+    /// Queues a v3 event if it concerns this wait. Filtering is needed because the watched range also covers siblings,
+    /// such as `/a-b` for `/a`.
     fn add(&mut self, event: &EncodedEvent) -> Result<(), V2Error> {
         let event = event.decode().map_err(|error| V2Fault::Internal.of(error))?;
         let pair = decode(&event.kv.unwrap_or_default())?;

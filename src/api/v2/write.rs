@@ -1,5 +1,5 @@
-//! Writes and deletions. Each looks up its path, then runs one transaction whose compares confirm what it has seen.
-//! After a failed compare it begins again.
+//! Writes and deletions of v2 nodes. Each looks up its path, and then runs one transaction whose comparisons verify
+//! that the lookup is still valid. If a comparison fails, the operation starts over.
 
 use bytes::Bytes;
 
@@ -16,16 +16,18 @@ use crate::client_error::ClientError;
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::lease_server::Lease;
 
-/// Each in-order key also writes this one. So names rise in the order of the writes.
+/// A key that is written together with every in-order key. Comparing its revision ensures that the generated names
+/// increase in the order of the writes.
 const SEQUENCE: &str = "/v2/sequence";
-/// The action of a deletion, at its revision. It is written only if `TreeNode::usual_end` would be wrong.
+/// A key that records the action of a deletion, in the same revision. It is written only if the action differs from the
+/// one that waiting clients would infer from the deleted node.
 pub(super) const DELETION_MARKER: &str = crate::api::rpc::V2_DELETION_MARKER;
 
-/// A write that is possible in the state that was looked up.
+/// The transaction for a write that is valid in the state that the lookup saw.
 #[derive(Default)]
 struct Plan {
     compares: Vec<pb::Compare>,
-    /// The operations on other keys than that of the node.
+    /// The operations on keys other than the node's own.
     operations: Vec<pb::RequestOp>,
     is_dir: bool,
     stored: StoredNode,
@@ -53,7 +55,7 @@ impl V2Api {
         retried.unwrap_or_else(|_elapsed| Err(ClientError::Timeout.into()))
     }
 
-    /// `None` if another writer was faster.
+    /// Makes one attempt at a change. Returns `None` if it lost a race with another writer and must be retried.
     async fn attempt(
         &self,
         user: &V2User,
@@ -69,7 +71,7 @@ impl V2Api {
         };
         let permissions = user.may_change(&path)?;
         let (found, index) = self.look_up(user, &path, 0).await?;
-        // Another writer may have taken the name since it was chosen.
+        // Another writer may have taken the generated name since it was chosen.
         if change.is_in_order && index >= next_index && matches!(found, Lookup::Found(_)) {
             return Ok(None);
         }
@@ -112,10 +114,11 @@ impl V2Api {
         if is_dir {
             operations.extend(set_timer(&path, lease));
         }
-        // After another error the write may still happen, so its lease must stay.
+        // After an error that is not matched below, the write may still be applied, so its lease must not be revoked.
         let result = match self.txn(user, compares, operations).await {
             Err(error) if error.is(ClientError::LeaseNotFound) => return Ok(None),
-            // Otherwise a writer that its prefix refuses could still fill the store, with leases.
+            // Revoke the lease. If it stayed, a writer that is over its prefix quota could still fill the store with
+            // leases.
             Err(error) if error.is_prefix_refusal() => {
                 self.revoke_unused_lease(user, lease);
                 return Err(error);
@@ -174,7 +177,8 @@ impl V2Api {
         result.pairs.iter().for_each(|pair| self.revoke_unused_lease(user, pair.lease));
     }
 
-    /// Revokes a lease that has no key. Otherwise each refresh would leave one behind until its TTL ends.
+    /// Revokes a lease in the background if no key is attached to it. Without this, every refresh would leave a lease
+    /// behind until its TTL runs out.
     fn revoke_unused_lease(&self, user: &V2User, id: i64) {
         if id == 0 || !self.lease.leases.keys(LeaseId(id)).is_empty() {
             return;
@@ -203,7 +207,7 @@ fn plan(
     let value = if replaces && is_dir { String::new() } else { change.value.clone() };
     let stored = StoredNode { action, value, is_silent: is_refresh, ..StoredNode::default() };
     let mut plan = Plan { is_dir, stored, ..Plan::default() };
-    // A plain `set` does not depend on the old file, so writers of one key never repeat.
+    // A plain `set` does not depend on the old file, so concurrent writers of one key never have to retry.
     let is_blind = action == NodeAction::Set && !is_dir && !is_refresh;
     let old = match found {
         Lookup::Missing(first) if replaces && !is_refresh => {
@@ -242,13 +246,13 @@ fn plan(
     Ok(plan)
 }
 
-/// The compares for a path that is no directory, and whose parent is one.
+/// Returns comparisons that hold if `path` is not a directory and its parent is one.
 fn is_not_directory(path: &NodePath) -> Vec<pb::Compare> {
     let parent = Some(path.parent()).filter(|parent| !parent.is_root());
     parent.map(|parent| exists(parent.dir_key())).into_iter().chain([is_absent(path.dir_key())]).collect()
 }
 
-/// Checks `prevValue` and `prevIndex`.
+/// Checks the `prevValue` and `prevIndex` conditions against the existing node.
 fn compare(old: &TreeNode, change: &NodeChange, index: i64) -> Result<(), V2Error> {
     let Some(value) = &old.value else { return Err(V2Fault::NotFile.at(index, &old.key)) };
     let mut differences = Vec::new();

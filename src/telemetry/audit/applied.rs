@@ -1,4 +1,5 @@
-//! The `applied` lines. They report changes whose caller is on another member, has gone, or is the server itself.
+//! The `applied` lines of the audit log. They report changes whose caller is connected to another member, has
+//! disconnected, or is the server itself.
 
 use prost::Message;
 use serde::Serialize;
@@ -13,19 +14,21 @@ use crate::wire::KeyValue;
 use crate::wire::etcdserverpb::alarm_request::AlarmAction;
 use crate::wire::log::auth_change::Kind as AuthKind;
 
-/// The keys of the v2 API. It proposes as root for all its users.
+/// The key prefix of the v2 API. That API proposes as root for all its users, so `applied` lines omit the user root for
+/// these keys.
 const V2_PREFIX: &str = "/v2/";
 
-/// The changes of the apply thread's current turn.
+/// Collects the changes of the batch that the apply thread is applying, and writes their `applied` lines.
 pub(crate) struct AppliedChanges {
     pub log: AuditLog,
     member_id: MemberId,
-    /// The entries up to here were in the log at the start.
+    /// Entries up to this index were already in the raft log at startup, so their lines are marked as `replayed`.
     replayed_through: LogIndex,
-    /// The command that is being applied, with its entry and the member that proposed it. In etcd's entries that is 0.
+    /// The command that is being applied, with its raft index and the member that proposed it. The proposer is 0 for
+    /// entries in etcd's format.
     command: Option<(LogIndex, MemberId, Command)>,
     changes: Vec<Change>,
-    /// The revision after the last command.
+    /// The store's revision after the last applied command.
     revision: Revision,
 }
 
@@ -36,7 +39,7 @@ struct Change {
     effect: Effect,
 }
 
-/// The fields before the subject.
+/// The fields of an `applied` line that precede the subject (the keys and IDs that the change affects).
 #[derive(Serialize)]
 struct Cause {
     call: &'static str,
@@ -46,12 +49,13 @@ struct Cause {
     via: Option<String>,
 }
 
-/// The fields behind the subject.
+/// The fields of an `applied` line that follow the subject (the keys and IDs that the change affects).
 #[derive(Serialize)]
 struct Effect {
     #[serde(skip_serializing_if = "Option::is_none")]
     revision: Option<i64>,
-    /// The change is older than the line, and may have an earlier line.
+    /// Whether the change was reapplied at startup. It is then older than this line, and an earlier line may already
+    /// report it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     replayed: bool,
 }
@@ -61,17 +65,18 @@ impl AppliedChanges {
         Self { log, member_id, replayed_through, command: None, changes: Vec::new(), revision: Revision(0) }
     }
 
-    /// Begins a turn at the revision of the previous one.
+    /// Starts a batch. `revision` is the store's revision after the previous batch.
     pub fn begin(&mut self, revision: Revision) {
         self.revision = revision;
     }
 
-    /// Keeps a command, because applying consumes it. The copy shares its keys and values.
+    /// Saves a copy of the command that is about to be applied, because applying consumes it. The copy shares the
+    /// buffers of its keys and values.
     pub fn save_command(&mut self, index: LogIndex, proposer: MemberId, command: &Command) {
         self.command = Some((index, proposer, command.clone()));
     }
 
-    /// Takes the result of that command.
+    /// Records the result of the saved command, if the command changed keys or was an administrative change.
     pub fn add(&mut self, result: &CommandResult) {
         let Some((index, proposer, command)) = self.command.take() else { return };
         let (Some(kind), Ok(outcome)) = (&command.kind, result) else { return };
@@ -81,7 +86,8 @@ impl AppliedChanges {
         }
         self.revision = revision.unwrap_or(self.revision);
         let subject = CallSubject::of_outcome(kind, outcome);
-        // Only the leader's own commands are bound to a term.
+        // Only commands that the leader itself issues are bound to a term, so a revocation with a term is a lease
+        // expiry.
         let is_expiry = matches!(kind, Kind::LeaseRevoke(_)) && command.only_in_term != 0;
         let call = if is_expiry { "LeaseExpiry" } else { command::name(&command) };
         let is_v2 = || subject.first_range().is_some_and(|(key, _)| key.starts_with(V2_PREFIX));
@@ -94,14 +100,14 @@ impl AppliedChanges {
         self.changes.push(Change { proposer, cause: Cause { call, user, via }, subject, effect });
     }
 
-    /// Ends the turn. `stored` has its changes of keys, in order.
+    /// Finishes the batch and emits its lines. `stored` holds the batch's key changes in revision order.
     pub fn end(&mut self, stored: &[StoredChange]) {
         for Change { proposer, cause, mut subject, effect } in self.changes.drain(..) {
             let Some(revision) = effect.revision.map(Revision) else {
                 self.log.write(&record("applied", &cause, subject, &effect));
                 continue;
             };
-            // The end of a lease does not name its keys.
+            // A lease revocation does not list the keys that it deletes, so take them from the stored changes.
             if !subject.changes_keys {
                 let first = stored.partition_point(|stored| stored.at.main < revision);
                 let deleted = stored[first..].iter().take_while(|stored| stored.at.main == revision);
@@ -120,7 +126,7 @@ impl AppliedChanges {
     }
 }
 
-/// The revision after a command that may change keys.
+/// Returns the store's revision after a command, or `None` if that kind of command cannot change keys.
 pub(super) fn revision_of(outcome: &Outcome) -> Option<Revision> {
     let header = match outcome {
         Outcome::Put(response) => response.header,

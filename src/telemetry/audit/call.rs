@@ -1,5 +1,6 @@
-//! The `call` lines. With an audit log, each request has an `AuditedCall` among its extensions. So the writes that a
-//! lock or the v2 API makes for a client keep that client's name and address.
+//! The `call` lines of the audit log. If the audit log is enabled, each request carries an `AuditedCall` in its
+//! extensions. Writes that a lock or the v2 API makes on a client's behalf are thereby attributed to that client's user
+//! and address.
 
 use std::sync::Arc;
 
@@ -19,7 +20,8 @@ use crate::telemetry::subject::{CallSubject, shortened};
 use crate::wire::etcdserverpb::AlarmRequest;
 use crate::wire::etcdserverpb::alarm_request::AlarmAction;
 
-/// The methods that change nothing. All others are always recorded; so is Snapshot, which hands out all data.
+/// The read-only methods, which are recorded only if reads are audited or the call is denied. Snapshot is deliberately
+/// not listed, because it exports all data.
 const READS: &[&str] = &[
     "Range",
     "RangeStream",
@@ -43,10 +45,11 @@ const READS: &[&str] = &[
     "PrefixQuotas",
     "MemberStatuses",
 ];
-/// The methods for health checks, and streams whose messages are recorded one by one.
+/// The methods that are recorded only when denied: health checks, and streams whose messages are audited individually.
 const ROUTINE: [&str; 4] = ["Check", "List", "Watch", "LeaseKeepAlive"];
 
-/// The calls of a kind that get a line. A refusal gets one at every level.
+/// When a call gets an audit log line: always, only if reads are audited, or only if it is denied. A denied call gets a
+/// line at every level.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AuditLevel {
     Always,
@@ -54,7 +57,7 @@ pub(crate) enum AuditLevel {
     Refusals,
 }
 
-/// The source of a call.
+/// Which call was made, through which API, and by which client.
 #[derive(Serialize)]
 pub(crate) struct CallOrigin {
     /// `grpc`, `json`, `v2`, `http` or `peer`.
@@ -64,33 +67,33 @@ pub(crate) struct CallOrigin {
     /// The Common Name of the client's certificate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub certificate: Option<String>,
-    /// Authentication was on when the call began, and applies to its port.
+    /// Whether authentication was enabled when the call started, and applies to the port on which it arrived.
     #[serde(skip)]
     pub needs_login: bool,
 }
 
-/// A call on its way through the services. Cheap to clone.
+/// The audit state of a call while the services handle it. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct AuditedCall(Arc<Inner>);
 
 struct Inner {
     log: AuditLog,
     origin: CallOrigin,
-    /// Behind a lock, because tasks of the call may outlive it.
+    /// Locked, because tasks that the call spawned share this state and may outlive the call.
     state: Mutex<CallState>,
 }
 
 #[derive(Default)]
 struct CallState {
     user: Option<String>,
-    /// The client has named the user, and its password is not accepted yet.
+    /// Whether `user` is only the name that the client sent, and its password has not been verified yet.
     is_claim: bool,
     subject: Option<CallSubject>,
-    /// The result of the last write, which has a line of its own. `Unknown` while it is open.
+    /// The result of the call's latest write, which gets its own line. `Unknown` while that write is in flight.
     write: Option<AuditResult>,
 }
 
-/// The fields of a line before its subject.
+/// The fields of a `call` line that precede the subject (the keys and IDs that the call refers to).
 #[derive(Serialize)]
 struct Sender<'a> {
     #[serde(flatten)]
@@ -101,7 +104,7 @@ struct Sender<'a> {
     claimed_user: Option<String>,
 }
 
-/// The fields of a line behind its subject.
+/// The fields of a `call` line that follow the subject (the keys and IDs that the call refers to).
 #[derive(Serialize)]
 struct Effect<'a> {
     #[serde(flatten)]
@@ -110,7 +113,7 @@ struct Effect<'a> {
     revision: Option<i64>,
 }
 
-/// A proposed change of keys. If it is dropped before its end, its outcome is recorded as unknown.
+/// Audits one proposed write. If it is dropped before `end` is called, the result is recorded as unknown.
 pub(crate) struct AuditedWrite(Option<Box<OpenWrite>>);
 
 struct OpenWrite {
@@ -120,7 +123,8 @@ struct OpenWrite {
 }
 
 impl AuditLevel {
-    /// The level of a gRPC method. A request that was not read counts as a write.
+    /// Returns the audit level of a gRPC method. A Txn or Alarm call whose request `message` was not read counts as a
+    /// write.
     pub fn of(method: &str, message: Option<&Bytes>) -> Self {
         let is_read = match (method, message) {
             _ if ROUTINE.contains(&method) => return Self::Refusals,
@@ -139,19 +143,19 @@ impl AuditedCall {
         Self(Arc::new(Inner { log: log.clone(), origin, state: Mutex::default() }))
     }
 
-    /// `None` without an audit log, and for the server's own requests.
+    /// Returns the audit state of a request, or `None` if the audit log is disabled or the request is internal.
     #[inline]
     pub fn of(extensions: &Extensions) -> Option<&Self> {
         extensions.get()
     }
 
-    /// Names the user that a password, a token or a certificate has proven.
+    /// Records the user who has been authenticated by a password, token or certificate.
     pub fn set_user(&self, user: &str) {
         let mut state = self.0.state.lock();
         (state.user, state.is_claim) = (user_name(user), false);
     }
 
-    /// Names the user of a login that has not succeeded yet. Any client can send any name.
+    /// Records the user name of a login that has not been verified yet. Any client can send any name.
     pub fn claim_user(&self, user: &str) {
         let mut state = self.0.state.lock();
         (state.user, state.is_claim) = (user_name(user), true);
@@ -161,16 +165,17 @@ impl AuditedCall {
         self.0.state.lock().user.is_some()
     }
 
-    /// Names the subject of a call whose request the dispatcher does not read.
+    /// Sets the subject (the keys and IDs to log) for a call whose request the dispatcher does not read.
     pub fn set_subject(&self, subject: CallSubject) {
         self.0.state.lock().subject = Some(subject);
     }
 
-    /// Whether the call needs a line, in addition to those of its writes.
+    /// Returns whether the call needs a line of its own, in addition to the lines of its writes.
     pub fn needs_line(&self, ending: CallEnding<'_>, level: impl FnOnce() -> AuditLevel) -> bool {
         let write = self.0.state.lock().write;
         match (write, ending.result) {
-            // A call may fail after its write: a lock whose lease expires, or a proclamation that is too late.
+            // The write has its own line. Add another only if the call failed after the write succeeded, for example
+            // because a lock's lease expired or a proclamation came too late.
             (Some(write), result) => {
                 write == AuditResult::Ok && matches!(result, AuditResult::Denied | AuditResult::Failed)
             }
@@ -183,14 +188,14 @@ impl AuditedCall {
         }
     }
 
-    /// Records the end of a call or of a message in a stream, if it needs a line.
+    /// Writes a line for a finished call or stream message, if its result and `level` require one.
     pub fn record(&self, level: AuditLevel, ending: CallEnding<'_>, subject: impl FnOnce() -> CallSubject) {
         if self.needs_line(ending, || level) {
             self.write_line(ending, subject());
         }
     }
 
-    /// Writes the line. A subject that a service has named replaces this one.
+    /// Writes the call's line. A subject that was stored with `set_subject` takes precedence over `subject`.
     pub fn write_line(&self, ending: CallEnding<'_>, subject: CallSubject) {
         let named = self.0.state.lock().subject.clone();
         self.write(ending, named.unwrap_or(subject), None);
@@ -205,7 +210,7 @@ impl AuditedCall {
         let has_login = user.is_some() && !is_claim;
         let (user, claimed_user) =
             if is_claim && ending.result != AuditResult::Denied { (None, user) } else { (user, None) };
-        // A request does nothing before its password is accepted.
+        // A request has no effect until its password is accepted, so report `failed` instead of `unknown`.
         if is_claim && ending.result == AuditResult::Unknown {
             ending.result = AuditResult::Failed;
         }
@@ -227,7 +232,7 @@ impl AuditedCall {
 }
 
 impl AuditedWrite {
-    /// Call this just before the command is proposed.
+    /// Starts auditing a write. Call this just before the command is proposed.
     #[inline]
     pub fn begin(extensions: &Extensions, command: &Command) -> Self {
         Self(AuditedCall::of(extensions).and_then(|call| OpenWrite::begin(call, command)))

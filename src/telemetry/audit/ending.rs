@@ -1,4 +1,4 @@
-//! The result of a call, in the four words of the audit log.
+//! Classifies how a call ended into the audit log's four results: `ok`, `denied`, `failed` and `unknown`.
 
 use http::StatusCode;
 use serde::Serialize;
@@ -7,10 +7,12 @@ use tonic::{Code, Status};
 use crate::client_error::ClientError;
 use crate::telemetry::subject::shortened;
 
-/// Errors that refuse a user, under gRPC codes that other errors have, too.
+/// The authentication errors that must be recognized by their message, because they share their gRPC code with other
+/// errors.
 const AUTH_ERRORS: [ClientError; 3] =
     [ClientError::UserEmpty, ClientError::AuthFailed, ClientError::AuthOldRevision];
 
+/// How a call ended: the `result` and `error` fields of its audit log line.
 #[derive(Clone, Copy, Serialize)]
 pub(crate) struct CallEnding<'a> {
     pub(super) result: AuditResult,
@@ -26,13 +28,13 @@ pub(super) enum AuditResult {
     Denied,
     /// The call had no effect.
     Failed,
-    /// The call may have had its effect, or may still have it.
+    /// The call may have taken effect, or may still do so.
     Unknown,
 }
 
 impl<'a> CallEnding<'a> {
     pub const OK: Self = Self { result: AuditResult::Ok, error: None };
-    /// The client has gone, or its deadline has passed.
+    /// The client disconnected, or its deadline passed.
     pub const CANCELLED: Self = Self { result: AuditResult::Unknown, error: Some("context canceled") };
 
     pub fn of_error(status: &'a Status) -> Self {
@@ -47,7 +49,8 @@ impl<'a> CallEnding<'a> {
         Self { result, error: Some(shortened(status.message())) }
     }
 
-    /// Only the status is used, because the errors of the v2 API quote values.
+    /// Classifies an HTTP response. Only the status code is logged, because the v2 API's error messages can quote
+    /// values.
     pub fn of_http(status: StatusCode) -> Self {
         let result = match status {
             _ if status.is_success() => return Self::OK,
@@ -58,7 +61,7 @@ impl<'a> CallEnding<'a> {
         Self { result, error: status.canonical_reason() }
     }
 
-    /// A refusal before the request was looked at.
+    /// Returns the result for a call that was denied before its request was examined.
     pub fn denied(why: &'a str) -> Self {
         Self { result: AuditResult::Denied, error: Some(shortened(why)) }
     }

@@ -1,26 +1,26 @@
-//! Limits the lines of calls that have no login and change nothing. Otherwise a stranger could fill the disk, or push
-//! the real lines out of the rotated files. A `gap` line counts the calls that are left out.
+//! Rate-limits the audit log lines of unauthenticated calls that change nothing. Without a limit, anyone could fill the
+//! disk, or push important lines out of the rotated files. A `gap` line counts the omitted calls.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// About a thousand lines may come at once.
+/// The burst size of the rate limit, which is about a thousand lines.
 const BURST_BYTES: u32 = 256 << 10;
-/// After that, each byte takes this long: about 5 MiB in a day.
+/// The time in which the rate limit regains one byte. This allows about 5 MiB per day.
 const BYTE_TIME: Duration = Duration::from_millis(16);
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
-/// The calls of further hosts are only in the sum.
+/// The number of hosts that a `gap` line lists. Calls from further hosts are only included in the total.
 const MAX_HOSTS: usize = 8;
 
 #[derive(Default)]
 pub(super) struct RefusalLimit {
-    /// The time at which the whole burst is available again.
+    /// The time at which the full burst will be available again.
     refilled_at: Option<Instant>,
     reported_at: Option<Instant>,
     skipped: SkippedCalls,
 }
 
-/// The calls without a line, since the last report.
+/// The calls whose lines were omitted since the last `gap` line.
 #[derive(Default)]
 pub(super) struct SkippedCalls {
     pub calls: u64,
@@ -28,7 +28,7 @@ pub(super) struct SkippedCalls {
 }
 
 impl RefusalLimit {
-    /// Whether a line of this length may be written.
+    /// Returns whether a line of `bytes` bytes fits within the rate limit, and charges the limit if so.
     pub fn admit(&mut self, bytes: usize, now: Instant) -> bool {
         let cost = BYTE_TIME * u32::try_from(bytes).unwrap_or(u32::MAX);
         let refilled_at = self.refilled_at.map_or(now, |refilled_at| refilled_at.max(now)) + cost;
@@ -39,7 +39,7 @@ impl RefusalLimit {
         fits
     }
 
-    /// Counts a call that gets no line.
+    /// Counts a call whose line is omitted.
     pub fn skip(&mut self, address: &str) {
         let host = address.rsplit_once(':').map_or(address, |(host, _port)| host);
         let SkippedCalls { calls, hosts } = &mut self.skipped;
@@ -49,7 +49,8 @@ impl RefusalLimit {
         }
     }
 
-    /// The first skipped call is reported at once, so that the file shows the gap also after a crash.
+    /// Takes the skipped calls for a `gap` line, at most once per `REPORT_INTERVAL`. The first skipped call is reported
+    /// immediately, so that the file shows the gap even after a crash.
     pub fn take_if_due(&mut self, now: Instant) -> Option<SkippedCalls> {
         if self.reported_at.is_some_and(|reported_at| now < reported_at + REPORT_INTERVAL) {
             return None;

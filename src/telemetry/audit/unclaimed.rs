@@ -1,20 +1,22 @@
-//! Decides which line reports a revision. The apply thread offers a line for each one. The caller of a write knows
-//! more, and claims its revision if it learns the outcome. An offered line waits for all writes that may still claim it.
+//! Decides whether a `call` line or an `applied` line reports a revision. The apply thread *offers* an `applied` line
+//! for the revision. The task that serves the write knows more about the caller, so if it learns the outcome, it writes
+//! a `call` line and *claims* the revision. An offered line is held until no write in flight can claim it.
 
 use std::collections::{BTreeSet, VecDeque};
 
 use crate::base::ids::Revision;
 
-/// With more behind it, the oldest line stops waiting. A revision may then have two lines. The oldest does not count, or
-/// a large write would always get two, and the second could overflow the queue.
+/// If more than this many bytes of lines are held behind the oldest line, that line is written without waiting for a
+/// claim. Its revision may then get two lines. The oldest line's own size is not counted, or a large write would always
+/// get two lines, and the second could overflow the queue.
 const MAX_HELD_BYTES: usize = 4 << 20;
 
 #[derive(Default)]
 pub(super) struct Unclaimed {
     next_ticket: u64,
-    /// The tickets of writes without an end.
+    /// The tickets (sequence numbers) of the writes in flight.
     open: BTreeSet<u64>,
-    /// In the order of their revisions.
+    /// The offered lines that are waiting for a possible claim, in revision order.
     held: VecDeque<Offer>,
     held_bytes: usize,
     claimed: BTreeSet<Revision>,
@@ -23,19 +25,20 @@ pub(super) struct Unclaimed {
 struct Offer {
     revision: Revision,
     line: String,
-    /// Writes from this ticket on began after the change.
+    /// Writes with this ticket or a higher one started after the change, and so cannot claim it.
     later_ticket: u64,
 }
 
 impl Unclaimed {
-    /// Returns the ticket of a write that is about to be proposed.
+    /// Registers a write that is about to be proposed, and returns its ticket.
     pub fn begin(&mut self) -> u64 {
         self.open.insert(self.next_ticket);
         self.next_ticket += 1;
         self.next_ticket - 1
     }
 
-    /// Ends a write. `write` gets the lines that nothing can claim any more.
+    /// Unregisters a write, which claims the revision `claim` if that is set. Calls `write` with the held lines that
+    /// can no longer be claimed.
     pub fn end(&mut self, ticket: u64, claim: Option<Revision>, write: impl FnMut(&str)) {
         self.open.remove(&ticket);
         self.claimed.extend(claim);
@@ -63,7 +66,7 @@ impl Unclaimed {
             if !is_claimed {
                 write(line);
             }
-            // This also removes claims that came too late.
+            // Remove this revision's claim, and any older claims that arrived after their lines were written.
             while self.claimed.first().is_some_and(|claimed| claimed <= revision) {
                 self.claimed.pop_first();
             }
@@ -82,7 +85,7 @@ mod tests {
     proptest! {
         #![proptest_config(crate::tests::seeds::properties(256))]
 
-        /// Writes begin, are applied, are offered and end in any order. Some end without their outcome.
+        /// Writes start, are applied, are offered and finish in any order. Some finish without learning their outcome.
         #[test]
         fn each_revision_gets_exactly_one_line(steps in proptest::collection::vec((0..5, 0..8usize), 0..200)) {
             let (mut unclaimed, mut lines) = (Unclaimed::default(), Vec::<i64>::new());

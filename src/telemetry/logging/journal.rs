@@ -1,4 +1,4 @@
-//! Writes to systemd's journal, as etcd does: the whole log line is the message.
+//! Writes log lines to systemd's journal. As in etcd, the whole formatted line becomes the entry's message.
 
 use std::io;
 use std::os::unix::net::UnixDatagram;
@@ -12,9 +12,9 @@ pub const SOCKET: &str = "/run/systemd/journal/socket";
 
 pub struct Journal {
     socket: UnixDatagram,
-    /// The name of the program, for `journalctl --identifier`.
+    /// The name of the binary, for `journalctl --identifier`.
     identifier: String,
-    /// Gets the lines that the journal refuses.
+    /// The fallback output for lines that cannot be sent to the journal.
     pub stderr: io::Stderr,
 }
 
@@ -25,7 +25,7 @@ impl Journal {
         UnixDatagram::unbound()?.connect(SOCKET)?;
         let binary = std::env::args_os().next().unwrap_or_default();
         let name = Path::new(&binary).file_name().unwrap_or_default();
-        // A connected socket would stop working when the journal restarts.
+        // Use an unconnected socket, because a connected one would stop working when the journal restarts.
         let socket = UnixDatagram::unbound()?;
         Ok(Self { socket, identifier: escape(&name.to_string_lossy()), stderr: io::stderr() })
     }
@@ -37,9 +37,10 @@ impl Journal {
     }
 }
 
-/// An entry with one field per line. This form is enough, because a log line has no line break except at its end.
+/// Formats a journal entry with one field per line. This simple form suffices, because a log line contains no line
+/// break except at its end.
 fn entry(identifier: &str, origin: Origin, line: &str) -> String {
-    // The priorities of syslog.
+    // Map the level to a syslog priority.
     let priority = match origin.level {
         Level::ERROR => 3,
         Level::WARN => 4,

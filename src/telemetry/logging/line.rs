@@ -1,4 +1,5 @@
-//! Formats a log line: a JSON object with etcd's field names, or text for a console. No value can break the line.
+//! Formats a log line, either as a JSON object with etcd's field names or as text for a console. Values are escaped, so
+//! none can split the line.
 
 use std::borrow::Cow;
 use std::fmt::{self, Write};
@@ -11,9 +12,10 @@ use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 
 use super::queue::LossReport;
 
-/// Room for most lines without a second allocation.
+/// The initial capacity of a line's buffer, which holds most lines without reallocating.
 const USUAL_BYTES: usize = 512;
-/// Modules whose lines show a released name, because users filter on it.
+/// Maps module paths to the paths that they had in earlier releases. Log lines show the released path, because users
+/// filter on it.
 const RELEASED_TARGETS: [(&str, &str); 14] = [
     ("decklog::api::front::not_serving", "decklog::api::front::absence"),
     ("decklog::backup::full_backup", "decklog::archive::base"),
@@ -37,7 +39,7 @@ pub enum LineFormat {
     Console,
 }
 
-/// The place in the code that a line comes from.
+/// The level of a log line, and the source location that emitted it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Origin {
     pub level: Level,
@@ -46,7 +48,7 @@ pub struct Origin {
 }
 
 impl Origin {
-    /// The module as users see it.
+    /// Returns the module path that log lines show, after applying `RELEASED_TARGETS`.
     pub(super) fn target(self) -> Cow<'static, str> {
         let released = RELEASED_TARGETS
             .iter()
@@ -56,11 +58,11 @@ impl Origin {
 }
 
 impl LineFormat {
-    /// The line of an event, with its line break.
+    /// Formats an event as a line, including the trailing newline.
     pub fn event(self, origin: Origin, event: &Event<'_>) -> String {
         let mut line = Line::begin(self, origin);
         if event.metadata().fields().field("message").is_none() {
-            // Readers of etcd's lines rely on `msg`.
+            // Always emit `msg`, because tools that parse etcd's logs rely on that field.
             line.text("message", format_args!(""));
         }
         event.record(&mut line);
@@ -76,18 +78,18 @@ impl LossReport for LineFormat {
         line.end()
     }
 
-    /// The log has no other place to report its own failure.
+    /// Does nothing, because a failing log output has nowhere to report its own failure.
     fn failure(&self, _: &io::Error) {}
 }
 
-/// Escapes control characters, so that a text can neither end its line nor control a terminal.
+/// Escapes control characters, so that a string can neither split its log line nor control a terminal.
 pub fn escape(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     put(&mut Escape { text: &mut escaped, in_json: false }, format_args!("{text}"));
     escaped
 }
 
-/// A line that grows by its fields.
+/// A log line that is being built, field by field.
 struct Line {
     format: LineFormat,
     text: String,
@@ -141,7 +143,7 @@ impl Line {
         self.text.push_str(quote);
     }
 
-    /// A value that needs neither quotes nor escapes.
+    /// Appends a field whose value needs neither quotes nor escaping.
     fn plain(&mut self, field: &str, value: impl fmt::Display) {
         self.name(field);
         put(&mut self.text, format_args!("{value}"));
@@ -154,7 +156,7 @@ impl Visit for Line {
     }
 
     fn record_str(&mut self, field: &Field, value: &str) {
-        // For a console, quotes show where a text ends.
+        // In the console format, quote string fields to show where they end.
         if self.format == LineFormat::Json || field.name() == "message" {
             self.text(field.name(), format_args!("{value}"));
         } else {
@@ -177,7 +179,7 @@ impl Visit for Line {
 
 struct Escape<'a> {
     text: &'a mut String,
-    /// Also escapes quotes and backslashes.
+    /// Whether quotes and backslashes are escaped in addition to control characters.
     in_json: bool,
 }
 
@@ -196,7 +198,7 @@ impl Write for Escape<'_> {
     }
 }
 
-/// Only a value that fails to format itself gives an error. It is cut off there.
+/// Appends a formatted value. An error can only come from the value's own formatting, and leaves the value truncated.
 fn put(text: &mut impl Write, value: fmt::Arguments<'_>) {
     text.write_fmt(value).unwrap_or_default();
 }

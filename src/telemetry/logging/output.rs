@@ -1,4 +1,5 @@
-//! The outputs of the log. Each has its own thread, so an output that is stuck or full does not delay the others.
+//! The destinations for log lines. Each output has its own thread, so one that is stuck or full does not delay the
+//! others.
 
 mod file;
 mod rotation;
@@ -19,7 +20,7 @@ use crate::base::system;
 
 pub use file::{FileAccess, LogFile};
 
-/// The pause after a failed write. A full disk may have space again by then.
+/// The pause before retrying a failed write. A full disk may have free space again by then.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 pub enum LogOutput {
@@ -30,7 +31,7 @@ pub enum LogOutput {
 }
 
 impl LogOutput {
-    /// Starts a thread that writes the lines of the queue, until the process ends.
+    /// Spawns the thread that writes to this output until the process exits, and returns the queue that feeds it.
     ///
     /// # Errors
     /// When the thread cannot be started.
@@ -62,7 +63,8 @@ impl LogOutput {
         }
     }
 
-    /// Follows a rotation. If the old file is deleted, it tries until the new one is open.
+    /// Reopens a log file that has been rotated. If the old file was deleted, retries until the new one is open,
+    /// because lines written to a deleted file would be lost.
     fn wait_for_file(&mut self, queue: &LineQueue) {
         let Self::File(log) = self else { return };
         let mut has_failed = false;
@@ -77,7 +79,7 @@ impl LogOutput {
         }
     }
 
-    /// Tries until the whole line is written.
+    /// Writes a line, retrying until all of it is written.
     fn write(&mut self, line: &str, queue: &LineQueue) {
         let (mut rest, mut has_failed) = (line.as_bytes(), false);
         while !rest.is_empty() {
@@ -93,7 +95,8 @@ impl LogOutput {
                     }
                     queue.fail();
                     queue.pause(RETRY_INTERVAL);
-                    // The old file has the beginning of the line, so the new one gets the whole line.
+                    // If the file was rotated meanwhile, the start of the line is in the old file, so write the whole
+                    // line to the new one.
                     if self.reopen_if_rotated() {
                         rest = line.as_bytes();
                     }
@@ -111,18 +114,18 @@ impl LogOutput {
         }
     }
 
-    /// Follows a rotation of a log file. Returns whether lines go to a new file from now on.
+    /// Reopens a log file that has been rotated. Returns whether lines go to a new file from now on.
     fn reopen_if_rotated(&mut self) -> bool {
         if let Self::File(log) = self { log.reopen_if_rotated().unwrap_or(false) } else { false }
     }
 }
 
-/// Whether a file ends in the middle of a line. A process that ends while the disk is full leaves such a file.
+/// Returns whether a file ends in the middle of a line, as happens if a process exits while the disk is full.
 fn ends_inside_a_line(fd: BorrowedFd<'_>) -> bool {
     let last_byte = || -> io::Result<u8> {
         let mut last = [b'\n'];
         let status = rustix::fs::fstat(fd)?;
-        // The descriptor itself may be write-only.
+        // Read the last byte through a new descriptor, because `fd` may be write-only.
         if rustix::fs::FileType::from_raw_mode(status.st_mode).is_file()
             && status.st_size > 0
             && let Some(path) = system::path_of_open_file(fd)

@@ -1,7 +1,8 @@
-//! The lines that wait for one output. Threads that log add them, and the output's own thread takes them.
+//! The queue of log lines for one output. Logging threads add lines, and the output's own thread, the *writer*, takes
+//! them.
 //!
-//! The queue of tracing-appender is bounded by lines, not bytes. When a disk is full, it leaves half a line, and does
-//! not report missing lines.
+//! The queue of tracing-appender is unsuitable. It is bounded by lines instead of bytes, and when a disk is full, it
+//! leaves a partial line and does not report the missing lines.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -12,38 +13,39 @@ use tracing::Level;
 
 use super::line::Origin;
 
-/// Lines beyond this are dropped.
+/// The capacity of a queue. Lines that do not fit are dropped.
 const MAX_BYTES: usize = 4 << 20;
-/// More room for errors: the last line of a process is one.
+/// Extra capacity that is reserved for errors, such as the line that explains why the process exits.
 const ERROR_BYTES: usize = 64 << 10;
-/// Lines of little value are refused above this, which leaves the rest to the others.
+/// Low-priority lines are refused once the queue holds this many bytes, which leaves the remaining capacity for other
+/// lines.
 const OPTIONAL_BYTES: usize = MAX_BYTES / 4;
-/// An output that needs longer for the lines that it has taken is stuck.
+/// An output counts as stuck if it takes longer than this to write one batch of lines.
 const STUCK_AFTER: Duration = Duration::from_secs(10);
-/// Memory that an empty queue keeps.
+/// The buffer capacity that an empty queue retains.
 const SPARE_BYTES: usize = 64 << 10;
 
-/// Counted for all queues of this process.
+/// The number of lines that all queues of this process have dropped.
 static DROPPED: AtomicU64 = AtomicU64::new(0);
 
-/// How many lines were dropped; one for each output that misses it.
+/// Returns the number of dropped lines. A line counts once for each output that missed it.
 pub fn dropped_lines() -> u64 {
     DROPPED.load(Ordering::Relaxed)
 }
 
-/// Reports the trouble of an output.
+/// Reports an output's dropped lines and write failures.
 pub trait LossReport: Send + Sync {
-    /// The line that takes the place of dropped lines.
+    /// Returns the line that is written in place of `lines` dropped lines.
     fn gap(&self, origin: Origin, lines: u64) -> String;
-    /// The output has begun to fail. Its lines wait until the queue is full.
+    /// Called when the output starts to fail. New lines are still queued until the queue is full.
     fn failure(&self, error: &io::Error);
 }
 
-/// Whole lines in their order.
+/// A batch of complete lines, in order.
 #[derive(Default)]
 pub struct Lines {
     text: String,
-    /// The end of each line in the text.
+    /// The offset in `text` at which each line ends, and that line's origin.
     ends: Vec<(usize, Origin)>,
 }
 
@@ -69,26 +71,28 @@ impl Lines {
 pub struct LineQueue {
     pub(super) report: Box<dyn LossReport>,
     state: Mutex<State>,
-    /// Wakes the writer: there is something to take.
+    /// Wakes the writer thread when there are lines to take.
     filled: Condvar,
-    /// Wakes `finish` when the writer is done or fails, and a writer that pauses when the process ends.
+    /// Wakes `finish` when the writer thread completes a batch or fails. Also wakes a paused writer thread when the
+    /// process exits.
     finishing: Condvar,
-    /// The lines that the writer has taken and not yet written.
+    /// The number of lines that the writer thread has taken but not yet written.
     taken_lines: AtomicUsize,
 }
 
 #[derive(Default)]
 struct State {
     waiting: Lines,
-    /// Lines dropped since the last line that waits.
+    /// The number of lines dropped since the last queued line.
     dropped: u64,
-    /// The length of the longest record that waits. It needs no room, so a record of any length can be written.
+    /// The length of the longest queued record (a group of lines from `push_record`). It does not count against the
+    /// capacity, so a record of any length can be written.
     longest_record: usize,
-    /// The time at which the writer took the lines that it is not done with.
+    /// When the writer thread took its current batch, or `None` if it is idle.
     writing_since: Option<Instant>,
-    /// A write failed since the writer last took lines.
+    /// Whether a write has failed since the writer thread took its current batch.
     is_retrying: bool,
-    /// A write failed since `finish` began.
+    /// Whether a write has failed since `finish` was called.
     failed: bool,
 }
 
@@ -98,8 +102,9 @@ impl LineQueue {
         Self { report, state: Mutex::default(), filled, finishing, taken_lines: AtomicUsize::new(0) }
     }
 
-    /// Never waits for the output. When the queue is full, all lines are dropped until the writer takes those that
-    /// wait. So the log has one gap, and a line there says how many are missing. Errors have some extra room.
+    /// Queues a line without waiting for the output. Once the queue is full, further lines are dropped until the writer
+    /// thread takes the queued ones. The output thus has a single gap, marked by a line that counts the missing lines.
+    /// Errors can use some reserved capacity.
     pub fn push(&self, origin: Origin, line: &str) {
         let mut state = self.state.lock();
         let capacity = match (origin.level, state.dropped) {
@@ -117,7 +122,8 @@ impl LineQueue {
         self.filled.notify_one();
     }
 
-    /// Like `push`, for the lines of one record. It keeps all of them or none.
+    /// Queues the lines of one record without waiting for the output. Either all of them are queued, or all are
+    /// dropped.
     pub fn push_record(&self, origin: Origin, lines: &str) {
         let mut state = self.state.lock();
         let longest = state.longest_record.max(lines.len());
@@ -131,30 +137,31 @@ impl LineQueue {
         self.filled.notify_one();
     }
 
-    /// Whether a line of little value would leave enough room for the others.
+    /// Returns whether a low-priority line would leave enough capacity for other lines.
     pub fn has_spare_capacity(&self) -> bool {
         let state = self.state.lock();
         state.dropped == 0 && state.used_bytes() < OPTIONAL_BYTES
     }
 
-    /// Whether the output fails or is stuck.
+    /// Returns whether the output is failing or stuck.
     pub fn is_failing(&self) -> bool {
         let state = self.state.lock();
         state.is_retrying || state.writing_since.is_some_and(|since| since.elapsed() > STUCK_AFTER)
     }
 
-    /// The lines that would be lost if the process ended now.
+    /// Returns the number of lines that would be lost if the process exited now.
     pub fn unwritten_lines(&self) -> u64 {
         let state = self.state.lock();
         (self.taken_lines.load(Ordering::Relaxed) + state.waiting.ends.len()) as u64 + state.dropped
     }
 
-    /// For the writer: one of the lines that it has taken is written.
+    /// Called by the writer thread after it has written one line of its batch.
     pub fn count_written(&self) {
         self.taken_lines.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// For the writer: replaces the lines that it has written by all that wait. Blocks until there is one.
+    /// Replaces the writer thread's finished batch, `written`, with all queued lines. Blocks until there is at least
+    /// one.
     pub fn take(&self, written: &mut Lines) {
         written.clear();
         let mut state = self.state.lock();
@@ -169,19 +176,19 @@ impl LineQueue {
         std::mem::swap(&mut state.waiting, written);
     }
 
-    /// For the writer: waits before the next try, but not when the process ends.
+    /// Pauses the writer thread before it retries. The pause is cut short when the process starts to exit.
     pub fn pause(&self, time: Duration) {
         self.finishing.wait_for(&mut self.state.lock(), time);
     }
 
-    /// For the writer: the output fails, so a process that ends need not wait for it.
+    /// Called by the writer thread after a failed write, so that an exiting process does not wait for this output.
     pub fn fail(&self) {
         let mut state = self.state.lock();
         (state.failed, state.is_retrying) = (true, true);
         self.finishing.notify_all();
     }
 
-    /// Waits until all lines are written. Gives up when the output fails, and at the deadline.
+    /// Waits until all lines are written, the output fails, or `deadline` passes.
     pub fn finish(&self, deadline: Instant) {
         let mut state = self.state.lock();
         state.failed = false;

@@ -1,4 +1,4 @@
-//! Counters for each RPC. A call looks them up once, by the path of the RPC.
+//! The metrics of each RPC. A call looks them up once, by the RPC's path.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -9,7 +9,7 @@ use tonic::Code;
 
 use crate::wire::RPCS;
 
-/// Which sides of an RPC send a stream.
+/// Whether an RPC streams neither direction, only its responses, or both directions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RpcKind {
     Unary,
@@ -27,7 +27,8 @@ pub struct Rpc {
     pub started: IntCounter,
     pub received: IntCounter,
     pub sent: IntCounter,
-    /// By status code. Created when first counted, because most codes never occur.
+    /// The counters of completed calls, indexed by status code. Each is created on first use, because most codes never
+    /// occur.
     handled: [OnceLock<IntCounter>; CODES],
     all_handled: IntCounterVec,
     labels: [&'static str; 3],
@@ -35,7 +36,7 @@ pub struct Rpc {
 }
 
 impl Rpc {
-    /// Counts a call that has ended.
+    /// Counts a completed call.
     pub fn ended(&self, code: Code, took: Duration) {
         let index = usize::try_from(i32::from(code)).unwrap_or(CODES).min(CODES - 1);
         self.handled(index).inc();
@@ -68,7 +69,7 @@ impl RpcMetrics {
         Self { rpcs }
     }
 
-    /// Also shows the counters that are zero, as etcd does.
+    /// Creates the counters for all status codes, so that they are exported even while they are zero, as in etcd.
     pub(super) fn show_all(&self) {
         for rpc in self.rpcs.values() {
             for index in 0..CODES {
@@ -77,12 +78,12 @@ impl RpcMetrics {
         }
     }
 
-    /// The counters of the RPC with this path; `None` when there is no such RPC.
+    /// Returns the counters of the RPC with this path, or `None` if there is no such RPC.
     pub fn find(&self, path: &str) -> Option<Arc<Rpc>> {
         self.rpcs.get(path).cloned()
     }
 
-    /// Whether a service of this name has any RPC.
+    /// Returns whether a service with this name exists.
     pub fn has_service(&self, service: &str) -> bool {
         methods().any(|(name, _, _)| name == service)
     }
@@ -136,7 +137,7 @@ impl Vectors {
     }
 }
 
-/// Every RPC of `proto/`.
+/// Returns the service, method and kind of every RPC that is defined in `proto/`.
 fn methods() -> impl Iterator<Item = (&'static str, &'static str, RpcKind)> {
     let kind = |client_streams, server_streams| match (client_streams, server_streams) {
         (true, _) => RpcKind::BidiStream,
@@ -154,7 +155,7 @@ fn type_name(kind: RpcKind) -> &'static str {
     }
 }
 
-/// The names that Go's gRPC gives its codes.
+/// Returns the name that Go's gRPC library uses for a status code.
 fn code_name(code: Code) -> &'static str {
     match code {
         Code::Ok => "OK",

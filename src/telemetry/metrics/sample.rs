@@ -1,4 +1,4 @@
-//! Sets the gauges from the state of the stages, whenever the metrics are read.
+//! Samples the gauges from the server's state at each scrape.
 
 mod process;
 
@@ -15,7 +15,8 @@ use crate::state::mvcc::Reader;
 use crate::telemetry::{audit, logging};
 use crate::wire::etcdserverpb::AlarmType;
 
-/// etcd's feature gates with their stages, and whether the server behaves as with the gate. `corruption` sets its two.
+/// etcd's feature gates, each with its stage and whether Decklog behaves as if it were enabled. The two gates for
+/// corruption checks are not listed, because `corruption` sets them.
 const FEATURES: [(&str, &str, bool); 9] = [
     ("AllAlpha", "ALPHA", false),
     ("AllBeta", "BETA", false),
@@ -28,7 +29,7 @@ const FEATURES: [(&str, &str, bool); 9] = [
     ("TxnModeWriteWithSharedBuffer", "BETA", false),
 ];
 
-/// The sources of the gauges. Cheap to clone.
+/// The components from which the gauges are sampled. Cheap to clone.
 #[derive(Clone)]
 pub struct GaugeSources {
     pub member: MemberId,
@@ -36,7 +37,7 @@ pub struct GaugeSources {
     pub reader: Reader,
     pub alarms: Alarms,
     pub watches: HubHandle,
-    /// `None` for no quota, which shows as -1.
+    /// The storage quota. `None` means no quota, and is exported as -1.
     pub quota_bytes: Option<u64>,
     pub auth: Auth,
 }
@@ -143,7 +144,7 @@ fn signed(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
 
-/// Brings a counter to a count that is kept elsewhere.
+/// Advances a counter to `count`, a total that another module maintains.
 fn catch_up(counter: &prometheus::IntCounter, count: u64) {
     counter.inc_by(count.saturating_sub(counter.get()));
 }

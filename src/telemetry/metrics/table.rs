@@ -1,5 +1,5 @@
-//! Every metric with the name, type, labels and buckets that etcd's users know. docs/metrics.md is generated from the
-//! rows of Decklog's own metrics.
+//! The table of all metrics. Those that etcd has use its names, types, labels and buckets. docs/metrics.md is generated
+//! from the rows of Decklog's own metrics.
 
 #[cfg(test)]
 mod tests;
@@ -77,7 +77,7 @@ fn buckets(name: &str, help: &str, (start, factor, count): (f64, f64, usize)) ->
 }
 
 table! {
-    /// The metrics that are not among the library's public fields. New ones belong here.
+    /// The metrics that are not part of the library's public API. Add new metrics here.
     pub(crate) struct InternalMetrics;
     audit_log_failing: Gauge = "decklog_audit_log_failing", "1 while the audit log cannot be written", [], ();
     backup_enabled: Gauge = "decklog_backup_enabled", "1 if continuous backup is enabled on this member", [], ();
@@ -101,7 +101,7 @@ table! {
 }
 
 table! {
-    /// The metrics that the server counts or sets.
+    /// The metrics that are public fields of the library's API.
     pub struct MetricTable;
     backup_failures: Counter = "decklog_backup_failures_total", "Failed attempts to read or write the backup", [], ();
     backup_gaps: Counter = "decklog_backup_gaps_total", "Backup gaps caused or detected by this member", [], ();
@@ -225,7 +225,8 @@ enum Kind {
 
 type Unused = (Kind, &'static str, &'static [&'static str], (f64, f64, usize));
 
-/// Metrics of etcd that never change here: those of bbolt's pages, snapshot files and the v2 store. They stay at zero.
+/// etcd metrics that do not apply to Decklog, because they describe bbolt's pages, snapshot files or the v2 store. They
+/// stay at zero.
 const UNUSED: &[Unused] = &[
     (Kind::Histogram, "etcd_debugging_disk_backend_commit_rebalance_duration_seconds", &[], (0.001, 2.0, 14)),
     (Kind::Histogram, "etcd_debugging_disk_backend_commit_spill_duration_seconds", &[], (0.001, 2.0, 14)),

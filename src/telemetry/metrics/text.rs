@@ -1,10 +1,11 @@
-//! Prometheus' text format. Numbers are written as in Go, because some scrapers compare the bounds of buckets as text.
+//! Renders metrics in Prometheus' text format. Numbers are formatted as in Go, because some scrapers compare bucket
+//! bounds as strings.
 
 use std::fmt::{self, Display, Formatter, Write};
 
 use prometheus::proto::{LabelPair, Metric, MetricFamily, MetricType};
 
-/// The media type of the text.
+/// The media type of Prometheus' text format.
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8; escaping=underscores";
 
 /// Displays metrics in the text format.
@@ -43,7 +44,7 @@ fn write_histogram(text: &mut Formatter<'_>, name: &str, metric: &Metric) -> fmt
     writeln!(text, "{name}_sum{labels} {}\n{name}_count{labels} {}", Number(sum), Number(count as f64))
 }
 
-/// The labels of a line, and the upper bound of a bucket.
+/// The labels of a sample and, for a histogram bucket, its upper bound.
 struct Labels<'a>(&'a [LabelPair], Option<f64>);
 
 impl Display for Labels<'_> {
@@ -70,8 +71,8 @@ impl Display for Labels<'_> {
     }
 }
 
-/// The shortest form that reads back as the same number, as Go's `strconv.FormatFloat(f, 'g', -1, 64)` writes it.
-/// Numbers below 0.0001, and from a million on, have an exponent.
+/// Displays a number in the shortest form that parses back to the same value, like Go's `strconv.FormatFloat(f, 'g',
+/// -1, 64)`. Magnitudes below 0.0001, or of a million and above, use an exponent.
 struct Number(f64);
 
 impl Display for Number {

@@ -5,8 +5,8 @@ use std::collections::btree_map::Entry;
 
 use prometheus::proto::{Bucket, Metric, MetricFamily};
 
-/// One family for each name, and one metric for each set of labels, in order. Gauges are added up as well, because each
-/// is set in only one registry.
+/// Merges metrics into one family per name and one metric per label set, both sorted. Gauges are summed too, which is
+/// correct because each is set in only one registry.
 pub fn total(families: impl Iterator<Item = MetricFamily>) -> Vec<MetricFamily> {
     let mut totals = BTreeMap::new();
     for mut family in families {
@@ -30,7 +30,8 @@ fn labels(metric: &Metric) -> impl Iterator<Item = &str> {
     metric.get_label().iter().map(|label| label.value())
 }
 
-/// A metric has a value of each kind; those that are not its own are zero.
+/// Adds `more` to `total`. Every metric has a counter, a gauge and a histogram value. Those that do not match its type
+/// are zero, so all three can be summed.
 fn add(total: &mut Metric, more: &Metric) {
     let mut counter = total.get_counter().clone();
     counter.set_value(counter.get_value() + more.get_counter().get_value());

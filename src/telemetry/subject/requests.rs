@@ -1,4 +1,4 @@
-//! The subject of each kind of request and command.
+//! Extracts the subject (the keys and IDs to log) from each kind of request and command.
 
 use bytes::Bytes;
 use prost::Message;
@@ -10,11 +10,12 @@ use crate::wire::log::auth_change::Kind as AuthKind;
 use crate::wire::log::member_change::Kind as MemberKind;
 use crate::wire::{console, etcdserverpb as pb, moving, size, usage, v3electionpb, v3lockpb};
 
-/// Further peer URLs of a request are left out.
+/// The maximum number of peer URLs that are logged for a request.
 const MAX_URLS: usize = 16;
 
 impl CallSubject {
-    /// The subject of an encoded request to a method such as `Put`. It is empty if the message is invalid.
+    /// Returns the subject of an encoded request to a method such as `Put`. The subject is empty if the message cannot
+    /// be decoded.
     pub fn of_request(method: &str, message: &Bytes) -> Self {
         Self::of_key_request(method, message)
             .or_else(|| auth_change(method, message).map(|change| Self::of_auth_change(&change)))
@@ -22,7 +23,7 @@ impl CallSubject {
             .unwrap_or_default()
     }
 
-    /// All that a command may do.
+    /// Returns the subject of a command whose outcome is not known. For a transaction, it includes both branches.
     pub fn of_command(kind: &Kind) -> Self {
         let mut subject = Self::default();
         match kind {
@@ -55,7 +56,7 @@ impl CallSubject {
         subject
     }
 
-    /// A lock or an election.
+    /// Returns the subject of a call on the lock or election `name`.
     pub fn of_queue(name: &Bytes) -> Self {
         Self::default().with_range("queue", name, &Bytes::new())
     }
@@ -92,7 +93,7 @@ impl CallSubject {
             "Load" => key("prefix", decode::<usage::LoadRequest>(message)?.prefix),
             "Search" => {
                 let console::SearchRequest { from, to, .. } = decode(message)?;
-                // In a range, the byte 0 is both the lowest key and the lack of an end.
+                // Replace empty bounds with `\0`, which means the lowest key as a start, and no upper bound as an end.
                 let [from, to] = [from, to].map(|bound| bound.max(Bytes::from_static(&[0])));
                 Self::default().with_range("get", &from, &to).with("keys_only", true)
             }

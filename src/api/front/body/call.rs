@@ -1,5 +1,5 @@
-//! The metrics of one call. Each call is counted once, however it ends: answered, refused, timed out, or cancelled by
-//! its client.
+//! Records the metrics of one gRPC call. Each call is counted exactly once, whether it completes, is rejected, times
+//! out, or is cancelled by its client.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -10,14 +10,15 @@ use crate::api::front::in_flight::InFlightGuard;
 use crate::base::budget::Permit;
 use crate::telemetry::metrics::{Metrics, Rpc, RpcKind};
 
-/// An open call. It is counted when this is dropped.
+/// An open gRPC call. Dropping it records the call's status code and duration in the metrics.
 pub struct Call {
     pub metrics: Metrics,
     pub rpc: Arc<Rpc>,
     pub began: Instant,
     /// The gRPC code under which the call is counted.
     code: Code,
-    /// Held while the call is open.
+    /// Counts the call as in flight, so that a graceful shutdown waits for it. Long-lived calls such as Watch are not
+    /// counted.
     _guard: InFlightGuard,
     permit: Option<Permit>,
 }
@@ -25,18 +26,18 @@ pub struct Call {
 impl Call {
     pub fn begin(metrics: Metrics, rpc: Arc<Rpc>, guard: InFlightGuard) -> Self {
         rpc.started.inc();
-        // A client may cancel a stream at any time. A unary call that its client cancels has failed. etcd counts it
-        // under this code, which the usual alerts include.
+        // Choose the code to count if the client cancels the call. Cancelling a stream is normal, but a cancelled unary
+        // call has failed. etcd counts the latter as `Unknown`, which the usual alerts include.
         let code = if rpc.kind == RpcKind::Unary { Code::Unknown } else { Code::Cancelled };
         Self { metrics, rpc, began: Instant::now(), code, _guard: guard, permit: None }
     }
 
-    /// Keeps the memory of the call while it is open.
+    /// Holds the call's memory permit until the call ends.
     pub(crate) fn hold_permit(&mut self, permit: Permit) {
         self.permit = Some(permit);
     }
 
-    /// Notes that the answer begins. If the client leaves from now on, the call counts as cancelled.
+    /// Records that the response has started. If the client disconnects from now on, the call counts as cancelled.
     pub fn is_answered(&mut self) {
         self.code = Code::Cancelled;
     }

@@ -1,5 +1,4 @@
-//! Cancels a call before its client or its service does. The reasons are the server's stop, the loss of the leader, and
-//! the client's deadline.
+//! Cancels an open call when the server shuts down, the leader is lost, or the client's deadline passes.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -12,6 +11,7 @@ use tonic::Status;
 use crate::api::front::end_signal::EndSignal;
 use crate::client_error::ClientError;
 
+/// The conditions under which the server cancels a call: a deadline, and events such as shutdown or leader loss.
 #[derive(Default)]
 pub struct Cancellation {
     events: Vec<(EndSignal, ClientError)>,
@@ -29,12 +29,13 @@ impl Cancellation {
         Self { events: Vec::new(), deadline: deadline.map(|at| Deadline { at, timer: None }) }
     }
 
+    /// Cancels the call with `error` when `event` fires.
     pub fn add(&mut self, event: EndSignal, error: ClientError) {
         self.events.push((event, error));
     }
 
-    /// Waits for `future`, but not longer than the deadline. Events are not checked here: the service of a stream sees
-    /// them in the request body.
+    /// Waits for `future`, or returns an error when the deadline passes. Cancellation events, such as shutdown, are not
+    /// checked here, because a stream's service sees them as the end of the request body.
     pub async fn before<F: Future>(&mut self, mut future: Pin<&mut F>) -> Result<F::Output, Status> {
         poll_fn(|context| match future.as_mut().poll(context) {
             Poll::Ready(outcome) => Poll::Ready(Ok(outcome)),
@@ -43,7 +44,8 @@ impl Cancellation {
         .await
     }
 
-    /// Ready with the client's error when an event has occurred. Cheap otherwise.
+    /// Returns the error for the client once a cancellation event, such as shutdown, has occurred. Polling is cheap
+    /// until then.
     pub fn poll_events(&mut self, context: &mut Context<'_>) -> Poll<Status> {
         let mut events = self.events.iter_mut();
         if let Some(error) =
@@ -51,7 +53,7 @@ impl Cancellation {
         {
             return Poll::Ready(error.into());
         }
-        // A busy stream never waits, so a running timer is checked here, too.
+        // A busy stream never waits and so never reaches `poll_deadline`. Check an already running deadline timer here.
         if self.deadline.as_ref().is_some_and(|deadline| deadline.timer.is_some()) {
             return self.poll_deadline(context);
         }
@@ -67,13 +69,14 @@ impl Cancellation {
         timer.as_mut().poll(context).map(|()| deadline_exceeded())
     }
 
-    /// The client's error if an event has occurred, even if this call has not been woken for it yet.
+    /// Returns the error for the client if a cancellation event has occurred, even if the call's task has not been
+    /// woken for it yet.
     pub fn has_occurred(&self) -> Option<Status> {
         self.events.iter().find(|(event, _)| event.has_occurred()).map(|(_, error)| (*error).into())
     }
 }
 
-/// The error text is that of Go's gRPC.
+/// Returns the error for an expired deadline, with the same text as in grpc-go.
 pub fn deadline_exceeded() -> Status {
     Status::deadline_exceeded("context deadline exceeded")
 }

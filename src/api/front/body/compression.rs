@@ -1,5 +1,5 @@
-//! gzip for gRPC messages. Requests are decompressed before a service reads them, and its answers are compressed.
-//! Services do not see the compression, and calls without it pay nothing.
+//! gzip compression for gRPC messages. Requests are decompressed before a service reads them, and its responses are
+//! compressed afterwards. Services never see compressed data, and uncompressed calls have no overhead.
 
 use std::io::{ErrorKind, Read, Write};
 use std::pin::Pin;
@@ -17,11 +17,11 @@ use tonic::Status;
 use super::{RequestSource, ResponseBody, too_large};
 use crate::wire::PREFIX_BYTES;
 
-/// The header that names the compression of the messages.
+/// The header that specifies how a call's messages are compressed.
 pub const ENCODING: &str = "grpc-encoding";
-/// Larger messages are sent uncompressed, because a whole message is in memory while it is compressed.
+/// Messages above this size are sent uncompressed, because compression needs the whole message in memory.
 const MAX_COMPRESSED_BYTES: usize = 4 << 20;
-/// Longer messages are compressed on another thread than the connection's.
+/// Messages that together exceed this size are compressed on a blocking thread instead of the connection's thread.
 const MAX_INLINE_BYTES: usize = 32 << 10;
 const COMPRESSED: u8 = 1;
 /// The first bytes of gzip data, and the size of its header.
@@ -30,7 +30,7 @@ const HEADER_BYTES: usize = 10;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// Compresses `text`, and appends it to `begin`.
+/// Compresses `text`, and appends the result to `output`.
 pub fn gzip(text: &[u8], output: Vec<u8>) -> Vec<u8> {
     let mut encoder = GzEncoder::new(output, Compression::fast());
     encoder.write_all(text).and_then(|()| encoder.finish()).expect("writing to memory cannot fail")
@@ -41,13 +41,13 @@ pub fn gzip(text: &[u8], output: Vec<u8>) -> Vec<u8> {
 struct Messages(BytesMut);
 
 impl Messages {
-    /// The compression flag and the length of the next message.
+    /// Returns the compression flag and the length of the next message, once its prefix has arrived.
     fn next(&self) -> Option<(u8, usize)> {
         let [flag, length @ ..] = *self.0.first_chunk::<PREFIX_BYTES>()?;
         Some((flag, u32::from_be_bytes(length) as usize))
     }
 
-    /// The next message, if it is complete.
+    /// Removes the next message if it is complete, and returns it with its compression flag.
     fn take(&mut self) -> Option<(u8, Bytes)> {
         let (flag, length) = self.next()?;
         if self.0.len() < PREFIX_BYTES + length {
@@ -58,7 +58,7 @@ impl Messages {
     }
 }
 
-/// A request's body with decompressed messages, each in its own frame.
+/// A request body that decompresses each gRPC message, and yields it as a separate frame.
 pub struct Decompressed {
     inner: RequestSource,
     messages: Messages,
@@ -94,7 +94,8 @@ impl Decompressed {
                     Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
                 },
                 Some(Err(error)) => return Poll::Ready(Some(Err(error))),
-                // The service reports an incomplete message.
+                // If the body ends within a message, pass on the partial message, so that the service reports the
+                // error.
                 None if self.messages.0.is_empty() => return Poll::Ready(None),
                 None => return Poll::Ready(Some(Ok(Frame::data(self.messages.0.split().freeze())))),
             }
@@ -111,7 +112,8 @@ fn framed(flag: u8, message: &[u8]) -> Bytes {
     [&[flag], &length.to_be_bytes()[..], message].concat().into()
 }
 
-/// Decompresses a message and frames it. Stops above the limit. The errors are those of Go's gRPC.
+/// Decompresses a message, and adds the gRPC length prefix. Stops with an error once the output exceeds
+/// `max_message_bytes`. The errors match those of grpc-go.
 pub fn decompress(bytes: &[u8], max_message_bytes: usize) -> Result<Bytes, Status> {
     let header = match bytes.first_chunk::<HEADER_BYTES>() {
         None if bytes.is_empty() => Err("EOF"),
@@ -125,7 +127,7 @@ pub fn decompress(bytes: &[u8], max_message_bytes: usize) -> Result<Bytes, Statu
     MultiGzDecoder::new(bytes).take(limit).read_to_end(&mut message).map_err(|error| {
         let reason = match error.kind() {
             ErrorKind::UnexpectedEof => "unexpected EOF",
-            // flate2 reports a wrong checksum only by this text.
+            // flate2 identifies a checksum mismatch only in the error's text.
             _ if error.to_string().contains("checksum") => "gzip: invalid checksum",
             _ => "flate: corrupt input",
         };
@@ -143,7 +145,7 @@ pub fn decompress(bytes: &[u8], max_message_bytes: usize) -> Result<Bytes, Statu
     Ok(message.into())
 }
 
-/// An answer's body with compressed messages.
+/// A response body that compresses each gRPC message.
 pub struct Compressed {
     inner: ResponseBody,
     messages: Messages,
@@ -153,7 +155,8 @@ pub struct Compressed {
 }
 
 impl Compressed {
-    /// Compresses the messages of an answer. A status in the headers means that there are none.
+    /// Wraps a response so that its messages are compressed. A response with a status in its headers has no messages,
+    /// and is returned unchanged.
     pub fn answer(response: Response<ResponseBody>) -> Response<ResponseBody> {
         if response.headers().contains_key(Status::GRPC_STATUS) {
             return response;
@@ -185,7 +188,8 @@ impl Compressed {
                 return Poll::Ready(Some(Ok(Frame::data(compress(&complete)))));
             }
             if self.messages.0.is_empty() {
-                // A watch may last for months, and would keep the memory of its largest response.
+                // Free the buffer. A watch may last for months, and would otherwise keep the memory of its largest
+                // response.
                 self.messages = Messages::default();
             }
             match ready!(Pin::new(&mut self.inner).poll_frame(context)) {
@@ -202,7 +206,7 @@ impl Compressed {
         self.messages.0.is_empty() && self.compressing.is_none() && self.inner.is_end_stream()
     }
 
-    /// The available bytes of a message that is sent uncompressed.
+    /// Takes the buffered bytes of a message that is too large to compress.
     fn take_plain(&mut self) -> Option<Bytes> {
         if self.plain_bytes == 0 {
             let (_, length) = self.messages.next().filter(|(_, length)| *length > MAX_COMPRESSED_BYTES)?;
@@ -213,7 +217,7 @@ impl Compressed {
         (!plain.is_empty()).then_some(plain)
     }
 
-    /// The complete messages that are to be compressed.
+    /// Takes the complete messages at the front of the buffer that are small enough to compress.
     fn take_compressible(&mut self) -> Vec<Bytes> {
         let mut complete = Vec::new();
         while self.plain_bytes == 0

@@ -1,4 +1,4 @@
-//! The bytes of a call's requests, from a client or from the gateway.
+//! The source of a gRPC call's request bytes: a client connection or the JSON gateway.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -14,20 +14,20 @@ use crate::wire::PREFIX_BYTES;
 
 /// The origin of a request's body.
 pub enum RequestSource {
-    /// The body, and its first bytes after they were examined.
+    /// A gRPC client's request body, and the bytes that `poll_start` has already read from it.
     Client(Incoming, Bytes),
-    /// One framed message from the gateway.
+    /// One length-prefixed message from the JSON gateway.
     Single(Option<Bytes>),
-    /// Framed messages from the gateway.
+    /// A stream of length-prefixed messages from the JSON gateway.
     Stream(BoxStream<'static, Result<Bytes, Status>>),
 }
 
-/// The first message of a request, before it is read.
+/// The size of a request's first message, which is known before the message is read.
 #[derive(Clone, Copy, Default)]
 pub struct MessageStart {
-    /// The length that its prefix states.
+    /// The message length declared in the gRPC prefix.
     pub length: usize,
-    /// The bytes that have arrived.
+    /// The number of body bytes received so far.
     pub received: usize,
 }
 
@@ -36,7 +36,8 @@ impl RequestSource {
         Self::Client(body, Bytes::new())
     }
 
-    /// Waits for the prefix of the first message. Its length is 0 if the body ends before that.
+    /// Waits for the length prefix of the first message. Reports a length of 0 if the body ends before the prefix is
+    /// complete.
     pub fn poll_start(&mut self, context: &mut Context<'_>) -> Poll<MessageStart> {
         let first = match self {
             Self::Client(incoming, first) => {

@@ -1,4 +1,4 @@
-//! Tests of the bodies.
+//! Tests for gRPC request and response bodies.
 
 use proptest::prelude::*;
 use tokio::sync::watch;
@@ -9,7 +9,7 @@ use crate::api::front::in_flight::InFlight;
 use crate::client_error::ClientError;
 use crate::telemetry::metrics::Metrics;
 
-/// A stream that closes with success, because its service sees the server's stop before the response does.
+/// A stream that closes with success, as happens when its service notices the shutdown before the response body does.
 struct ClosedByShutdown(watch::Sender<bool>);
 
 impl Body for ClosedByShutdown {
@@ -27,7 +27,8 @@ impl Body for ClosedByShutdown {
     }
 }
 
-/// etcd's Go client closes a watch for good when its stream closes with success.
+/// Shutdown must close streams with an error, because etcd's Go client closes a watch permanently if its stream ends
+/// with success.
 #[test]
 fn a_stopping_server_closes_streams_with_an_error() {
     let (stop, stopping) = watch::channel(false);
@@ -64,7 +65,8 @@ proptest! {
         prop_assert_eq!(found.iter().map(|counts| counts.largest).max().unwrap_or(0), sizes.iter().copied().max().unwrap_or(0));
     }
 
-    /// For any length prefixes, no sum overflows, and the size of the chunks makes no difference.
+    /// For arbitrary length prefixes, the totals do not overflow and do not depend on how the body is split into
+    /// chunks.
     #[test]
     fn counts_do_not_depend_on_chunk_sizes(
         bytes in proptest::collection::vec(prop_oneof![Just(0u8), Just(0xff), any::<u8>()], 0..200),

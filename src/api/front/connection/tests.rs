@@ -1,4 +1,5 @@
-//! Tests in which hours pass. The clock is tokio's, and advances by itself while all tasks wait.
+//! Tests for idle connections, keepalive pings and eviction. They simulate hours with tokio's paused clock, which
+//! advances whenever all tasks are waiting.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -13,7 +14,8 @@ const HOUR: Duration = Duration::from_secs(3600);
 const REQUEST: &[u8] = b"GET / HTTP/1.1\r\nHost: x\r\n\r\n";
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const SETTINGS: &[u8] = &[0, 0, 0, 4, 0, 0, 0, 0, 0];
-/// `GET http://x/` as the whole of stream 1. Except for the host, the fields come from HPACK's static table.
+/// A HEADERS frame with the complete request `GET http://x/` on stream 1. All fields except the host come from HPACK's
+/// static table.
 const CALL: &[u8] = &[0, 0, 6, 1, 5, 0, 0, 0, 1, 0x82, 0x84, 0x86, 0x41, 1, b'x'];
 const PING: u8 = 6;
 const METRICS: ListenerServices = ListenerServices { grpc: false, http: HttpScope::Metrics, peer: false };
@@ -26,13 +28,13 @@ const OPTIONS: ConnectionOptions = ConnectionOptions {
 /// A client, and the server task of its connection.
 struct TestConnection {
     client: DuplexStream,
-    /// While false, requests wait for their answer.
+    /// While this is false, the server withholds its responses.
     responds: Arc<AtomicBool>,
     task: JoinHandle<Result<(), BoxError>>,
     _stop: watch::Sender<bool>,
 }
 
-/// Serves a connection as the server does, with the same answer to every request.
+/// Serves a connection with the server's own code, but with a handler that returns the same response to every request.
 fn serve_one(slot: ConnectionSlot, options: ConnectionOptions) -> TestConnection {
     let (client, stream) = duplex(1 << 16);
     let (stop, stopping) = watch::channel(false);
@@ -75,7 +77,7 @@ async fn read_response(client: &mut DuplexStream) {
     }
 }
 
-/// The types of the frames that arrive within `time`, or before the connection closes.
+/// Returns the types of the HTTP/2 frames that arrive within `time`, or until the connection closes.
 async fn frames(client: &mut DuplexStream, time: Duration) -> Vec<u8> {
     let mut kinds = Vec::new();
     let reading = async {
@@ -86,12 +88,12 @@ async fn frames(client: &mut DuplexStream, time: Duration) -> Vec<u8> {
             kinds.push(head[3]);
         }
     };
-    // The timeout is expected.
+    // Reading normally ends with the timeout, so ignore the result.
     drop(timeout(time, reading).await);
     kinds
 }
 
-/// Proxies connect in advance, and clients keep idle connections.
+/// Idle connections must stay open, because proxies connect in advance and clients keep connections for reuse.
 #[tokio::test(start_paused = true)]
 async fn a_client_may_be_silent_before_each_request() {
     let mut served = serve_one(free_slot().await, OPTIONS);
@@ -110,7 +112,7 @@ async fn keepalive_pings_follow_the_options() {
         (none, seconds(20), 3 * HOUR, 0),
         (seconds(5), none, 3 * HOUR, 0),
         (seconds(5), seconds(20), seconds(4), 0),
-        // Go's gRPC pings at most once a second.
+        // grpc-go pings at most once a second.
         (Duration::from_millis(1), seconds(20), Duration::from_millis(900), 0),
         (Duration::from_millis(1), seconds(20), seconds(10), 1),
     ] {
@@ -123,15 +125,15 @@ async fn keepalive_pings_follow_the_options() {
     }
 }
 
-/// Takes all slots with connections that are never evicted, except for one that has sent `sent`. Returns whether that
-/// one is evicted.
+/// Opens a connection that sends `sent`, and fills all other slots with connections that are never evicted. Returns
+/// whether the first connection is then evicted to admit a new one.
 async fn is_evicted(sent: &[u8], responds: bool) -> (bool, TestConnection) {
     let connection_limits = ConnectionLimits::new(1000);
     let mut last_warning = None;
     let mut served = serve_one(connection_limits.take(METRICS, &mut last_warning).await, OPTIONS);
     served.responds.store(responds, Ordering::Relaxed);
     served.client.write_all(sent).await.expect("connection is open");
-    // Gives the server time to read that and to answer.
+    // Give the server time to read the request and respond.
     sleep(Duration::from_secs(1)).await;
     let mut others = Vec::new();
     while let Ok(slot) =

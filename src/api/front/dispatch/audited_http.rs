@@ -1,4 +1,4 @@
-//! The audit of the v2 API, of the peer port, and of refused HTTP requests.
+//! Writes audit records for the v2 API, for requests on the peer port, and for rejected HTTP requests.
 
 use http::{Method, Request, StatusCode};
 use tonic::Status;
@@ -11,7 +11,7 @@ use crate::cluster::peers::PeerService;
 use crate::telemetry::audit::{AuditLevel, AuditedCall, CallEnding, CallOrigin};
 use crate::telemetry::subject::{CallSubject, shortened};
 
-/// The requests of other members that change the membership, or that move all data.
+/// The peer requests that are always audited, because they change the membership or transfer all data.
 const PEER_CHANGES: [&str; 5] = [
     "/decklogpeer.Peer/ChangeMembers",
     "/decklogpeer.Peer/Snapshot",
@@ -20,7 +20,8 @@ const PEER_CHANGES: [&str; 5] = [
     "/raft/snapshot",
 ];
 
-/// An open request. If this is dropped before its end, the client has gone.
+/// A request whose audit record is pending. If it is dropped before `end`, the client has disconnected and the request
+/// is recorded as cancelled.
 pub(super) struct AuditedRequest(Option<(AuditedCall, AuditLevel)>);
 
 impl Dispatcher {
@@ -44,7 +45,7 @@ impl Dispatcher {
         AuditedRequest(Some((call, if is_change { AuditLevel::Always } else { AuditLevel::Refusals })))
     }
 
-    /// Records a request that reaches no service.
+    /// Writes an audit record for an HTTP request that was rejected before it reached a service.
     pub(super) fn audit_refusal<B>(&self, request: &Request<B>, caller: &Caller, reason: &str) {
         if let Some(call) = self.begin_http("http", request, caller) {
             call.write_line(CallEnding::denied(reason), CallSubject::default());
@@ -63,7 +64,8 @@ impl Dispatcher {
         }
     }
 
-    /// The query is left out, because it may have values.
+    /// Starts auditing an HTTP request, or returns `None` if there is no audit log. The query string is omitted,
+    /// because it may contain the values of keys.
     fn begin_http<B>(&self, api: &'static str, request: &Request<B>, caller: &Caller) -> Option<AuditedCall> {
         let log = self.observers.audit.as_ref()?;
         let path = path(request).unwrap_or_else(|_redirect| request.uri().path().to_owned());
@@ -72,7 +74,7 @@ impl Dispatcher {
 }
 
 impl AuditedRequest {
-    /// Ends a gRPC call on the peer port.
+    /// Records the result of a gRPC call on the peer port.
     pub fn end_peer_call(&mut self, error: Option<&Status>) {
         self.end(match error {
             None => CallEnding::OK,
@@ -81,7 +83,7 @@ impl AuditedRequest {
         });
     }
 
-    /// Ends a request in etcd's protocol on the peer port.
+    /// Records the result of a request in etcd's peer protocol.
     pub fn end_etcd_request(&mut self, status: StatusCode) {
         self.end(match status {
             StatusCode::FORBIDDEN | StatusCode::GONE => CallEnding::denied("removed member"),

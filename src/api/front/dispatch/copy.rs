@@ -1,4 +1,4 @@
-//! The calls that the temporary copy of `decklog open` answers.
+//! Decides which calls are allowed on the temporary copy of the data that `decklog open` serves.
 
 use bytes::Bytes;
 use prost::Message;
@@ -16,7 +16,8 @@ const NO_ADMINISTRATION: &str =
 const NO_SNAPSHOT: &str = "decklog: a snapshot of this copy would omit authentication data and leases; use \
                            the original file, or decklog restore --to-snapshot";
 
-/// `request` is the message of a unary call, and empty for a stream.
+/// Checks whether a temporary copy may serve a call. `request` is the encoded message of a unary call, or empty for a
+/// stream.
 #[cold]
 pub(super) fn check(access: CopyAccess, effect: Effect, request: Bytes) -> Result<(), Status> {
     let lists_alarms = |alarm: AlarmRequest| alarm.action() == AlarmAction::Get;

@@ -1,5 +1,7 @@
-//! A gRPC call, from its headers to its response. The headers are read and dropped before the call's future is made.
-//! A small future saves CPU. It is copied when it is boxed, and is loaded again after each wait.
+//! Runs a gRPC call, from its request headers to its response.
+//!
+//! The headers are parsed and dropped before the call's future is created, to keep that future small. This saves CPU
+//! time, because the future is copied when it is boxed, and is loaded again after each wait.
 
 use std::future::ready;
 use std::pin::pin;
@@ -32,13 +34,13 @@ use crate::telemetry::metrics::{Metrics, RpcKind};
 use crate::telemetry::phases::CallPhase;
 use crate::wire::Reply;
 
-/// The answer of a service to a call.
+/// A service's successful response to a call.
 pub(super) enum ServiceResponse {
     Message(Reply),
     Stream(Response<tonic::body::Body>),
 }
 
-/// A call whose headers are accepted.
+/// A gRPC call whose headers have passed validation.
 struct OpenCall {
     observation: Observation,
     call: Call,
@@ -97,7 +99,7 @@ impl OpenCall {
 }
 
 impl Dispatcher {
-    /// Answers a gRPC call, from a client or from the gateway.
+    /// Handles a gRPC call from a client or from the JSON gateway.
     pub(super) fn grpc(
         self: Arc<Self>,
         mut request: Request<RequestSource>,
@@ -112,7 +114,8 @@ impl Dispatcher {
         let mut call = Call::begin(self.metrics.clone(), rpc, guard);
         let mut observation = Observation::new(self, caller.clone(), call.began);
         observation.begin(&mut request);
-        // Also with authentication off: a lagging member may learn at the read barrier that it is on.
+        // Keep the token even if authentication is disabled: a lagging member may discover at the read barrier that it
+        // has been enabled.
         observation.token = token_header(request.headers()).cloned();
         let this = &*observation.dispatcher;
         let CallOptions { timeout, is_compressed, requires_leader, version, .. } =
@@ -149,7 +152,8 @@ impl Dispatcher {
         cancellation
     }
 
-    /// `observed` gets the parts of the request as they become known.
+    /// Authorizes a unary call, reads its request and runs its handler. Stores the path and the message in `observed`
+    /// as they become known, for logging, auditing and tracing.
     async fn handle_unary(
         &self,
         (row, handler): (&'static RpcRow, Handler<Services>),
@@ -176,7 +180,7 @@ impl Dispatcher {
         reply
     }
 
-    /// Reads a request that needs memory of its own.
+    /// Acquires memory for a request that is compressed or larger than `TINY_BYTES`, and then reads it.
     async fn admit(
         &self,
         row: &RpcRow,
@@ -197,14 +201,15 @@ impl Dispatcher {
             copy::check(access, row.effect, Bytes::new())?;
         }
         self.services.auth.guard.allow(row.rule, request.extensions()).await?;
-        // The messages are decompressed already.
+        // Hide the encoding from tonic, because the request body has already decompressed the messages.
         request.headers_mut().remove(ENCODING);
         let permit = Account::of(request.extensions()).permit(Lane::Calls);
         request.body_mut().charge_to(permit);
         Ok(handler(&self.services, request).await)
     }
 
-    /// Reads and checks the options in a call's headers, in etcd's order. Then it charges the call.
+    /// Parses and validates the options in a call's headers, in the same order as etcd. Then charges the open call to
+    /// the connection's memory account.
     fn options<'a>(
         &self,
         row: &RpcRow,
@@ -231,7 +236,7 @@ impl Dispatcher {
     }
 }
 
-/// The client's token. gRPC clients send it as `token`, and HTTP clients as `authorization`.
+/// Returns the header with the client's auth token: `token` for gRPC clients, or `authorization` for HTTP clients.
 fn token_header(headers: &HeaderMap) -> Option<&HeaderValue> {
     headers.get("token").or_else(|| headers.get(AUTHORIZATION))
 }
@@ -241,12 +246,13 @@ pub(super) fn token_text(header: &HeaderValue) -> Option<String> {
     Some(token.strip_prefix("Bearer ").unwrap_or(token).to_owned())
 }
 
-/// Whether etcd's Go client has sent a version up to 3.5.
+/// Checks whether the `client-api-version` header, which etcd's Go client sends, is 3.5 or older.
 fn is_before_3_6(version: Option<&HeaderValue>) -> bool {
     version.is_some_and(|version| matches!(version.as_bytes(), [b'3', b'.', b'0'..=b'5']))
 }
 
-/// Ends a call with an error, under the code that its client knows.
+/// Records a call as failed, and returns its error response. Clients older than 3.6 get the status code that etcd 3.5
+/// uses.
 fn fail(call: Call, mut refusal: CallRefusal, is_old_client: bool) -> Response<ResponseBody> {
     if is_old_client {
         refusal.status = with_code_of_etcd_3_5(refusal.status);
@@ -261,7 +267,7 @@ fn refuse(CallRefusal { status, http }: CallRefusal) -> Response<ResponseBody> {
     response
 }
 
-/// The error of Go's gRPC for an unknown path.
+/// Returns the same error as grpc-go for an unknown service or method.
 fn unknown_method_error(path: &str, metrics: &Metrics) -> Status {
     match path.strip_prefix('/').and_then(|path| path.rsplit_once('/')) {
         Some((service, method)) if metrics.rpcs().has_service(service) => {

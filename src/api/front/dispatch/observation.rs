@@ -1,5 +1,5 @@
-//! Observes a gRPC call for the log of slow calls, the audit log and the traces. A fast call without the last two only
-//! keeps its encoded request and reads the clock.
+//! Observes a gRPC call for the slow-call log, the audit log and tracing. If auditing and tracing are off, the only
+//! cost for a fast call is keeping its encoded request and reading the clock.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,7 +22,7 @@ use crate::telemetry::traces::{CallSpan, Traces};
 use crate::wire::etcdserverpb as pb;
 use crate::wire::{PREFIX_BYTES, Reply};
 
-/// The records that a member keeps of its calls. Cheap to clone.
+/// The slow-call log, audit log and trace exporter that record a member's calls. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Observers {
     pub slow_calls: SlowCalls,
@@ -30,7 +30,8 @@ pub(crate) struct Observers {
     pub traces: Option<Traces>,
 }
 
-/// An open call. If this is dropped before its end, the client has gone.
+/// Collects the data to log, audit and trace for one open call. If it is dropped before `end`, the client has
+/// disconnected and the call is recorded as cancelled.
 pub(super) struct Observation {
     pub dispatcher: Arc<Dispatcher>,
     caller: Arc<Caller>,
@@ -45,19 +46,20 @@ pub(super) struct Observation {
 /// The parts of a unary request that are known so far.
 #[derive(Default)]
 pub(super) struct UnaryRequest {
-    /// `None` for a call without an end of its own, which is never slow.
+    /// The method's path. `None` for streams and for long-lived calls such as Lock, which are never logged as slow.
     pub path: Option<&'static str>,
     pub message: Option<Bytes>,
 }
 
-/// Only with an audit log, or for a sampled call.
+/// Additional state for a call that is audited or sampled for tracing.
 struct Details {
     method: String,
     audited: Option<AuditedCall>,
     span: Option<CallSpan>,
 }
 
-/// The response of Range or Txn, without its pairs.
+/// Decodes the header of a Range or Txn response, and the count of a Range response, while skipping the key-value
+/// pairs.
 #[derive(Message)]
 struct ResponseSummary {
     #[prost(message, optional, tag = "1")]
@@ -73,7 +75,7 @@ impl Observation {
         Self { dispatcher, caller, token: None, clock, request, details: None, has_ended: false }
     }
 
-    /// Begins the audit and the span, if these are on.
+    /// Starts the call's audit record and trace span, if auditing or tracing is enabled.
     #[inline]
     pub fn begin(&mut self, request: &mut Request<RequestSource>) {
         let Observers { audit, traces, .. } = &self.dispatcher.observers;
@@ -114,7 +116,7 @@ impl Observation {
 
     #[cold]
     fn record(&mut self, result: Result<&ServiceResponse, &Status>, took: Duration) {
-        // A stream that fails at once has its error in the headers.
+        // A stream that fails immediately has its error in the response headers.
         let stream_status = match result {
             Ok(ServiceResponse::Stream(response)) => Status::from_header_map(response.headers()),
             _ => None,
@@ -191,12 +193,14 @@ impl Observation {
             .unwrap_or_default()
     }
 
-    /// Identifies the caller again. Only an unknown token would need a wait.
+    /// Returns the caller's user name by checking its credentials again. Returns `None` if the check would have to
+    /// wait, which happens only for an unknown token.
     fn user(&self) -> Option<String> {
         let (caller, token) = (self.caller.clone(), self.token.as_ref().and_then(token_text));
         let mut extensions = Extensions::new();
         extensions.insert(CallContext { caller, token, deadline: None });
-        // The guard needs the runtime, which is gone when a stopping server drops its calls.
+        // Checking credentials needs the tokio runtime, which no longer exists when a server drops its calls at
+        // shutdown.
         tokio::runtime::Handle::try_current().ok()?;
         let identity = self.dispatcher.services.auth.guard.identify(&extensions).now_or_never()?;
         identity.ok().map(|identity| identity.user).filter(|user| !user.is_empty())
@@ -212,7 +216,7 @@ impl Drop for Observation {
     }
 }
 
-/// The address of a client, for people.
+/// Formats a client's address for logs and traces.
 pub(super) fn address(caller: &Caller) -> String {
     caller.address.map_or_else(|| "unix socket".to_owned(), |address| address.to_string())
 }
@@ -221,7 +225,8 @@ pub(super) fn method_of(path: &str) -> &str {
     path.rsplit('/').next().unwrap_or(path)
 }
 
-/// Adds the facts that only the response has.
+/// Adds the audit details that are only in the response: the revision that was read, or the ID of a new lease or
+/// member.
 fn with_reply(subject: CallSubject, method: &str, reply: &Reply) -> CallSubject {
     match method {
         "Range" | "Txn" => match decoded::<ResponseSummary>(reply).and_then(|summary| summary.header) {
@@ -239,7 +244,7 @@ fn with_reply(subject: CallSubject, method: &str, reply: &Reply) -> CallSubject 
     }
 }
 
-/// `None` for a long reply, which is encoded while it is sent.
+/// Decodes a reply. Returns `None` for a streamed reply, which is not encoded until it is sent.
 fn decoded<M: Message + Default>(reply: &Reply) -> Option<M> {
     let Reply::Whole(framed) = reply else { return None };
     M::decode(framed.get(PREFIX_BYTES..)?).ok()

@@ -1,4 +1,4 @@
-//! The options in the headers of a call. Invalid ones are refused with the errors of Go's gRPC.
+//! Parses the options in a gRPC call's headers. Invalid options are rejected with the same errors as in grpc-go.
 
 use std::time::Duration;
 
@@ -7,24 +7,26 @@ use tonic::Status;
 
 use crate::api::front::body::{ENCODING, deadline_exceeded};
 
-/// A shorter timeout is over when the server reads it. Clients send one if their deadline has passed before the call.
+/// A timeout below this value has already expired when the server reads it. Clients send such a timeout if their
+/// deadline passed before they made the call.
 const SHORTEST_TIMEOUT: Duration = Duration::from_micros(1);
 
 #[derive(Default)]
 pub struct CallOptions<'a> {
-    /// How long the client waits for the end of the call.
+    /// How long the client waits for the call to finish, from the `grpc-timeout` header.
     pub timeout: Option<Duration>,
-    /// Requests are compressed by gzip, and so are the answers.
+    /// Whether the requests are compressed with gzip, in which case the responses are compressed as well.
     pub is_compressed: bool,
-    /// The call is refused if there is no leader, and cancelled if the leader is lost.
+    /// Whether the call must be rejected if there is no leader, and cancelled if the leader is lost (etcd's `hasleader`
+    /// header).
     pub requires_leader: bool,
-    /// The version of the client.
+    /// The `client-api-version` header.
     pub version: Option<&'a HeaderValue>,
-    /// The size of all headers.
+    /// The total size of all header names and values.
     pub header_bytes: usize,
 }
 
-/// The response to a call that does not run.
+/// The gRPC status and HTTP status code with which a call is rejected.
 pub struct CallRefusal {
     pub status: Status,
     pub http: StatusCode,
@@ -37,10 +39,11 @@ impl From<Status> for CallRefusal {
 }
 
 impl<'a> CallOptions<'a> {
-    /// Reads the headers in one pass. A call has few, so a lookup for each option would cost more.
+    /// Parses the options in a single pass over the headers. A call has few headers, so a lookup for each option would
+    /// be slower.
     ///
     /// # Errors
-    /// If the timeout is over or malformed, or the compression is unknown.
+    /// If the timeout is malformed or has expired, or the compression is unknown.
     pub fn of(headers: &'a HeaderMap) -> Result<Self, CallRefusal> {
         let mut options = Self::default();
         let mut encoding = None;
@@ -70,7 +73,7 @@ impl<'a> CallOptions<'a> {
     }
 }
 
-/// Up to eight digits and a unit.
+/// Parses a `grpc-timeout` header, which consists of up to eight digits and a unit.
 fn read_timeout(value: &HeaderValue) -> Result<Duration, CallRefusal> {
     let text = String::from_utf8_lossy(value.as_bytes());
     let malformed = |reason: String| CallRefusal {
@@ -95,7 +98,7 @@ fn read_timeout(value: &HeaderValue) -> Result<Duration, CallRefusal> {
         "n" => Duration::from_nanos(1),
         _ => return Err(malformed(format!("transport: timeout unit is not recognized: {text:?}"))),
     };
-    // `parse` accepts a plus sign, and Go does not.
+    // Rust's `parse` accepts a leading plus sign, but Go's parser does not.
     let count = if number.starts_with('+') { None } else { number.parse::<u32>().ok() };
     let invalid = || malformed(format!("strconv.ParseUint: parsing {number:?}: invalid syntax"));
     count.map(|count| unit * count).ok_or_else(invalid)
@@ -128,7 +131,7 @@ mod tests {
     proptest! {
         #![proptest_config(crate::tests::seeds::properties(256))]
 
-        /// Only the forms above are accepted, and no text causes a panic.
+        /// A timeout is accepted only if it is one to eight digits followed by a unit, and no input causes a panic.
         #[test]
         fn invalid_timeouts_are_refused(text in "[ -~]{0,12}|[0-9+ -]{0,8}[HMSmuns]") {
             let (digits, unit) = text.split_at(text.len().saturating_sub(1));

@@ -1,5 +1,6 @@
-//! Encodes a JSON request as protobuf while it is parsed. It builds no tree, which could take sixty times the memory of
-//! the text. As in etcd, unknown fields and unknown names of enum values are ignored: clients may have a later version.
+//! Encodes a JSON request as protobuf while parsing it. No JSON tree is built, because it could take sixty times as
+//! much memory as the text. As in etcd, unknown fields and unknown enum value names are ignored, because the client may
+//! be newer than the server.
 
 use std::fmt;
 
@@ -18,10 +19,10 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
         .with_decode_padding_mode(DecodePaddingMode::Indifferent),
 );
 
-/// The encoded message for a JSON object.
+/// Converts a JSON object to an encoded protobuf message of type `kind`.
 ///
 /// # Errors
-/// If the text is not a message of this kind. The error begins with the names that lead to the invalid field.
+/// If the text is not a valid message of that type. The error starts with the path of the invalid field.
 pub fn encode(kind: &MessageDescriptor, text: &[u8]) -> serde_json::Result<Vec<u8>> {
     let mut json = serde_json::Deserializer::from_slice(text);
     let message = json.deserialize_map(Object(kind))?;
@@ -63,7 +64,7 @@ impl<'de> Visitor<'de> for Object<'_> {
     }
 }
 
-/// Appends the value of a field, or one item of its list, to `out`.
+/// A serde visitor that encodes the JSON value of a field, or one item of a repeated field, and appends it to `out`.
 struct FieldValue<'a> {
     field: &'a FieldDescriptor,
     is_item: bool,
@@ -71,7 +72,7 @@ struct FieldValue<'a> {
 }
 
 impl FieldValue<'_> {
-    /// `None` if a list is expected.
+    /// Returns the protobuf type of the expected value, or `None` if a list is expected.
     fn kind(&self) -> Option<Kind> {
         (self.is_item || !self.field.is_list()).then(|| self.field.kind())
     }
@@ -87,7 +88,8 @@ impl FieldValue<'_> {
         self.out.extend_from_slice(bytes);
     }
 
-    /// `number` is `None` if the `given` value is no integer.
+    /// Encodes an integer or enum field after checking its range. `given` describes the JSON value for error messages,
+    /// and `number` is `None` if that value is not an integer.
     fn put_integer<E: Error>(self, number: Option<i128>, given: Unexpected<'_>) -> Result<(), E> {
         let range = match self.kind() {
             Some(Kind::Int64) => i64::MIN.into()..=i64::MAX.into(),
@@ -122,7 +124,7 @@ impl<'de> Visitor<'de> for FieldValue<'_> {
         }
     }
 
-    /// `null` is the same as a missing field.
+    /// Treats `null` as a missing field, but rejects it as a list item.
     fn visit_unit<E: Error>(self) -> Result<(), E> {
         if self.is_item { Err(E::invalid_type(Unexpected::Unit, &self)) } else { Ok(()) }
     }
@@ -179,7 +181,7 @@ impl<'de> Visitor<'de> for FieldValue<'_> {
     }
 }
 
-/// Accepts the alphabet for URLs, too, and the line breaks of the program `base64`.
+/// Decodes base64. Also accepts the URL-safe alphabet, and the line breaks that the `base64` command inserts.
 fn decode_base64<E: Error>(text: &str) -> Result<Vec<u8>, E> {
     let standard = text.bytes().filter_map(|byte| match byte {
         b'\r' | b'\n' => None,
@@ -200,7 +202,8 @@ mod tests {
     use super::super::METHODS;
     use super::*;
 
-    /// An object with every field, but only the first one of a choice.
+    /// Builds a JSON object that sets every field of a message, except that it sets only the first field of each
+    /// `oneof`.
     fn sample(kind: &MessageDescriptor) -> Value {
         let is_first = |field: &FieldDescriptor| {
             field.containing_oneof().is_none_or(|oneof| oneof.fields().next().as_ref() == Some(field))
@@ -219,7 +222,8 @@ mod tests {
         kind.fields().filter(is_first).map(value).collect()
     }
 
-    /// This also finds a new field whose type is not supported.
+    /// Because every field is set, this test also fails if a request gains a field of a type that `encode` does not
+    /// support.
     #[test]
     fn every_request_is_encoded_as_by_prost_reflect() {
         for kind in METHODS.values().map(|method| method.input()) {

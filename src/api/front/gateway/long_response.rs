@@ -1,6 +1,8 @@
-//! Converts a long message to JSON while its bytes arrive, so that it is never in memory as a whole. Runs of short
-//! fields are converted as messages of their own, and their texts are joined. A long field that is a message is entered.
-//! The elements of a list must be adjacent, as this server encodes them.
+//! Converts a long response message to JSON as its bytes arrive, so that the whole message is never in memory.
+//!
+//! Each run of short fields is converted as a message of its own, and the resulting texts are joined. A long field that
+//! is itself a message is converted recursively. The elements of a repeated field must be adjacent, as they are in this
+//! server's encoding.
 
 use bytes::{Buf, BytesMut};
 use prost::encoding::{WireType, decode_key, decode_varint};
@@ -9,21 +11,25 @@ use tonic::Status;
 
 use super::responses::{SHORT_BYTES, json};
 
+/// Incrementally converts one long response message to JSON.
 pub struct LongResponse {
-    /// The messages that have begun and not ended, the outermost first.
+    /// The stack of nested messages that are being converted, outermost first.
     open: Vec<OpenMessage>,
     text: Vec<u8>,
 }
 
 struct OpenMessage {
     descriptor: MessageDescriptor,
-    /// Bytes that are not converted, without those of an open inner message.
+    /// The number of this message's bytes that are still to be converted, excluding those of a nested message in
+    /// progress.
     remaining: usize,
-    /// The number of the last field, and whether it is a list. The text then lacks the end of that list.
+    /// The number of the last converted field, and whether it is repeated. If it is, its JSON array has not been closed
+    /// yet.
     last_field: Option<(u32, bool)>,
 }
 
-/// The beginning of an encoded field.
+/// The header of an encoded protobuf field: its key, and its length if it has one. A varint value counts as part of the
+/// header.
 struct FieldHead {
     number: u32,
     head_bytes: usize,
@@ -31,7 +37,7 @@ struct FieldHead {
 }
 
 impl FieldHead {
-    /// `None` if the bytes end within the head.
+    /// Parses a field header. Returns `None` if `bytes` ends within the header.
     fn of(bytes: &[u8]) -> Option<Self> {
         let mut rest = bytes;
         let (number, wire_type) = decode_key(&mut rest).ok()?;
@@ -58,16 +64,18 @@ impl LongResponse {
         }
     }
 
-    /// Converts some of the bytes, and removes them. The text is empty if more bytes are needed, and at the end.
+    /// Consumes bytes from the front of `buffer`, and returns the next chunk of JSON. The chunk is empty if more input
+    /// is needed or the message is complete.
     ///
     /// # Errors
-    /// The bytes are no message of the type.
+    /// If the bytes are not a valid message of the expected type.
     pub fn convert(&mut self, buffer: &mut BytesMut) -> Result<Vec<u8>, Status> {
         while self.text.len() < SHORT_BYTES && self.step(buffer)? {}
         Ok(std::mem::take(&mut self.text))
     }
 
-    /// Returns `false` if nothing could be converted.
+    /// Converts one run of fields, or opens or closes one nested message. Returns `false` if nothing could be
+    /// converted.
     fn step(&mut self, buffer: &mut BytesMut) -> Result<bool, Status> {
         let Some(message) = self.open.last_mut() else { return Ok(false) };
         if message.remaining == 0 {
@@ -101,7 +109,7 @@ impl LongResponse {
         }
         message.remaining -= length;
         let text = json(message.descriptor.clone(), buffer.split_to(length).freeze())?;
-        // The text is `{"name":VALUE}` or `{"name":[VALUES]}`. An empty field has none.
+        // Extract the values from `{"name":VALUE}` or `{"name":[VALUES]}`. An empty field yields `{}`, and is skipped.
         let brackets = usize::from(field.is_list());
         if let Some(values) = text.get(field.name().len() + 4 + brackets..text.len() - 1 - brackets) {
             message.begin_field(head.number, field.name(), field.is_list(), &mut self.text);
@@ -112,7 +120,7 @@ impl LongResponse {
 }
 
 impl OpenMessage {
-    /// Writes everything between the last value and the next one.
+    /// Writes the JSON that precedes a value: the end of the previous array, a comma and the field name, as needed.
     fn begin_field(&mut self, number: u32, name: &str, is_list: bool, text: &mut Vec<u8>) {
         match self.last_field.replace((number, is_list)) {
             Some((last, true)) if last == number => return text.push(b','),
@@ -124,7 +132,8 @@ impl OpenMessage {
     }
 }
 
-/// The bytes of the first field, and of the next complete and short elements of its list.
+/// Returns the length of the first field plus the following complete elements of the same repeated field that fit
+/// within `SHORT_BYTES`. Returns 0 if the first field is incomplete.
 fn length_of_run(bytes: &[u8], first: &FieldHead) -> usize {
     if first.bytes() > bytes.len() {
         return 0;

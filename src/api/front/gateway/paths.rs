@@ -1,4 +1,4 @@
-//! The paths of etcd's gateway behind `/v3/`, each with its service and method.
+//! The paths of etcd's JSON gateway below `/v3/`, each with its gRPC service and method.
 
 pub const PATHS: &[(&str, &str, &str)] = &[
     ("kv/range", "etcdserverpb.KV", "Range"),
@@ -54,7 +54,7 @@ pub const PATHS: &[(&str, &str, &str)] = &[
     ("election/resign", "v3electionpb.Election", "Resign"),
 ];
 
-/// The paths of Decklog's own services.
+/// The gateway paths of Decklog's additional services, which etcd does not have.
 pub(super) const DECKLOG_PATHS: &[(&str, &str, &str)] = &[
     ("console/members", "decklogconsole.Overview", "MemberStatuses"),
     ("console/quotas", "decklogconsole.Quotas", "PrefixQuotas"),

@@ -1,4 +1,5 @@
-//! The request messages of a call that arrive as JSON: one object after another, in chunks of any size.
+//! Converts a call's JSON requests to gRPC messages. The input is a sequence of JSON objects that arrives in chunks of
+//! any size.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -14,7 +15,7 @@ use super::encoding::encode;
 use super::responses::SHORT_BYTES;
 use crate::wire::put_prefix;
 
-/// Bytes from the client, in a request or over a websocket.
+/// The JSON bytes from the client, sent in an HTTP request body or over a websocket.
 pub type Input = UnsyncBoxBody<Bytes, Box<dyn std::error::Error + Send + Sync>>;
 
 pub struct JsonRequests {
@@ -22,14 +23,14 @@ pub struct JsonRequests {
     buffer: BytesMut,
     scan: Scan,
     has_ended: bool,
-    /// A long message on a thread for long work.
+    /// The conversion of a long message that is running on a blocking thread.
     converting: Option<JoinHandle<Result<Bytes, Status>>>,
     descriptor: MessageDescriptor,
     max_bytes: usize,
 }
 
 impl JsonRequests {
-    /// Reads messages of type `kind`. No JSON object may be longer than `max_bytes`.
+    /// Creates a reader for messages of the type `descriptor`. No JSON object may be longer than `max_bytes`.
     pub fn new(input: Input, descriptor: MessageDescriptor, max_bytes: usize) -> Self {
         Self {
             input,
@@ -42,7 +43,7 @@ impl JsonRequests {
         }
     }
 
-    /// The next message, framed. `None` at the end.
+    /// Returns the next request as a length-prefixed gRPC message, or `None` at the end of the input.
     pub fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         if let Some(converting) = &mut self.converting {
             let message = ready!(Pin::new(converting).poll(context));
@@ -79,7 +80,7 @@ impl JsonRequests {
         }
     }
 
-    /// Converts the first `end` bytes.
+    /// Converts the first `end` bytes of the buffer from JSON to a gRPC message.
     fn poll_message(&mut self, end: usize, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         let (text, descriptor) = (self.buffer.split_to(end), self.descriptor.clone());
         let convert = move || match encode(&descriptor, &text) {
@@ -101,7 +102,7 @@ pub fn framed(message: &[u8]) -> Bytes {
     framed.freeze()
 }
 
-/// Finds the end of the first JSON object. Reads each byte only once.
+/// Finds the end of the first JSON object in a growing buffer, reading each byte only once.
 #[derive(Default)]
 struct Scan {
     at: usize,

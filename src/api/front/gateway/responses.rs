@@ -1,4 +1,4 @@
-//! The answers of a call as JSON. They are read one by one from the body of its gRPC response.
+//! Converts a call's response messages to JSON, reading them one by one from the gRPC response body.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -18,7 +18,8 @@ use crate::api::front::body::ResponseBody;
 use crate::api::front::hang_up::ClientInput;
 use crate::wire::PREFIX_BYTES;
 
-/// Longer requests are converted on a thread for long work, and longer answers piece by piece.
+/// The size up to which the gateway converts a message in one step on the connection's thread. Longer requests are
+/// converted on a blocking thread, and longer unary responses in chunks.
 pub(super) const SHORT_BYTES: usize = 64 << 10;
 
 pub struct JsonResponses {
@@ -32,19 +33,19 @@ impl JsonResponses {
         Self { body, buffer: BytesMut::new(), descriptor }
     }
 
-    /// The next answer as JSON.
+    /// Returns the next response message as JSON.
     ///
     /// # Errors
-    /// The status of the call at its end, which may be `Ok`.
+    /// The call's final status once there are no more messages. The status may be `Ok`.
     pub async fn next(&mut self) -> Result<Vec<u8>, Status> {
         let message = poll_fn(|context| self.poll_next(context)).await?;
         json(self.descriptor.clone(), message)
     }
 
-    /// Whether the first answer is too long to be converted at once.
+    /// Checks whether the first response message is too long to convert in one step.
     ///
     /// # Errors
-    /// The call has failed.
+    /// If the call has failed.
     pub async fn is_long(&mut self) -> Result<bool, Status> {
         loop {
             if let Some(length) = self.next_length() {
@@ -57,7 +58,8 @@ impl JsonResponses {
         }
     }
 
-    /// The JSON of a long answer, which is converted while it is sent. After an error, the text is incomplete.
+    /// Returns a long response as a stream of JSON chunks, which are converted while it is being sent. If an error
+    /// occurs, the stream ends and the JSON is incomplete.
     pub fn into_chunks(mut self) -> BoxStream<'static, Bytes> {
         let mut converter = LongResponse::new(self.descriptor.clone(), self.next_length().unwrap_or(0));
         self.buffer.advance(PREFIX_BYTES);
@@ -67,13 +69,13 @@ impl JsonResponses {
                     Ok(text) if text.is_empty() => {}
                     converted => return Poll::Ready(converted.ok().map(Bytes::from)),
                 }
-                // At the end this reads the trailers, so that the call counts as a success.
+                // After the last chunk, this reads the trailers, so that the call is counted as successful.
                 if ready!(self.poll_fill(context)).is_err() {
                     return Poll::Ready(None);
                 }
             }
         });
-        // The other connections of the thread run between two pieces.
+        // Yield after each chunk, so that the thread's other connections can run.
         chunks.then(|chunk| tokio::task::yield_now().map(|()| chunk)).boxed()
     }
 
@@ -86,10 +88,12 @@ impl JsonResponses {
         }
     }
 
-    /// Adds the next bytes to the buffer. The error is the status of the call at its end, which may be `Ok`.
+    /// Appends the next frame of the response body to the buffer. At the end of the body, returns the call's final
+    /// status as an error, even if it is `Ok`.
     fn poll_fill(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Status>> {
         if self.buffer.is_empty() {
-            // A watch may last for months, and would keep the memory of its largest response.
+            // Free the buffer. A watch may last for months, and would otherwise keep the memory of its largest
+            // response.
             self.buffer = BytesMut::new();
         }
         let frame = match ready!(Pin::new(&mut self.body).poll_frame(context)) {
@@ -113,7 +117,7 @@ impl JsonResponses {
         Some(u32::from_be_bytes(length) as usize)
     }
 
-    /// The next message, if it is complete.
+    /// Removes the next message from the buffer and returns it, if it is complete.
     fn take_message(&mut self) -> Option<Bytes> {
         let length = self.next_length()?;
         if self.buffer.len() < PREFIX_BYTES + length {
@@ -124,7 +128,8 @@ impl JsonResponses {
     }
 }
 
-/// Converts a message. Fields have the names of the `.proto` files, and empty ones are omitted.
+/// Converts an encoded protobuf message to JSON. Fields keep their names from the `.proto` files, and empty fields are
+/// omitted.
 pub(super) fn json(descriptor: MessageDescriptor, message: Bytes) -> Result<Vec<u8>, Status> {
     let internal_error = |error: &dyn std::fmt::Display| Status::internal(error.to_string());
     let message = DynamicMessage::decode(descriptor, message).map_err(|error| internal_error(&error))?;
@@ -135,12 +140,12 @@ pub(super) fn json(descriptor: MessageDescriptor, message: Bytes) -> Result<Vec<
     Ok(text)
 }
 
-/// A stream of answers, one per line.
+/// The responses of a streaming call, as one JSON object per line.
 pub struct JsonLines {
     first: Option<Vec<u8>>,
-    /// `None` after the end.
+    /// The remaining responses, or `None` once the stream has ended.
     responses: Option<JsonResponses>,
-    /// The stream ends when this client hangs up.
+    /// The HTTP/1 connection whose disconnect ends the stream.
     client: Option<ClientInput>,
 }
 

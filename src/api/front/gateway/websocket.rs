@@ -1,5 +1,5 @@
-//! A call over a websocket, for browsers. Each message from the client is a request, and each message to it is an
-//! answer.
+//! Runs a JSON gateway call over a websocket, for browsers. Each websocket message from the client is a request, and
+//! each message to the client is a response.
 
 use std::sync::Arc;
 
@@ -32,15 +32,15 @@ use super::requests::Input;
 use crate::api::front::body::ResponseBody;
 use crate::base::budget::{Account, Lane};
 
-/// Requests that wait until the call takes them.
+/// The maximum number of received requests that wait for the call to read them.
 const MAX_QUEUED_REQUESTS: usize = 16;
 
 type Future = std::pin::Pin<
     Box<dyn std::future::Future<Output = Result<(), Box<dyn std::error::Error + Send + Sync>>> + Send>,
 >;
 
-/// The websocket's future, which the connection runs after its last HTTP answer. Requests that may upgrade the
-/// connection have this among their extensions.
+/// Passes the future that serves a websocket to the connection's task, which runs it after the last HTTP response. It
+/// is stored in the extensions of each request that may upgrade the connection.
 #[derive(Clone, Default)]
 pub struct UpgradeTask(Arc<Mutex<Option<Future>>>);
 
@@ -50,7 +50,7 @@ impl UpgradeTask {
     }
 }
 
-/// Whether a request asks for a websocket, and its connection can be upgraded.
+/// Checks whether a request is a websocket handshake on a connection that can be upgraded.
 pub fn is_upgrade(request: &Request<Incoming>) -> bool {
     let is_websocket = request
         .headers()
@@ -62,7 +62,7 @@ pub fn is_upgrade(request: &Request<Incoming>) -> bool {
 }
 
 impl Gateway {
-    /// Accepts the upgrade to a websocket. The call begins when the connection is upgraded.
+    /// Accepts the upgrade to a websocket. The gRPC call starts once the connection has been upgraded.
     pub(super) fn open_websocket(
         self,
         method: &MethodDescriptor,
@@ -82,7 +82,8 @@ impl Gateway {
             request.headers_mut().insert(AUTHORIZATION, token);
         }
         let upgraded = hyper::upgrade::on(&mut request);
-        // The task is removed from the request, because it would otherwise own itself.
+        // Remove the `UpgradeTask` from the request. The future stored in it owns the request head, so leaving it would
+        // create a reference cycle.
         let upgrade_task = request.extensions_mut().remove::<UpgradeTask>().unwrap_or_default();
         let (method, (head, _)) = (method.clone(), request.into_parts());
         *upgrade_task.0.lock() = Some(Box::pin(self.serve_websocket(method, head, upgraded)));
@@ -115,7 +116,7 @@ impl Gateway {
             let input: Input = StreamBody::new(ReceiverStream::new(input)).boxed_unsync();
             let response = self.call_service(&method, (input, 0), &head).await;
             let mut body = response.unwrap_or_else(|status| super::error_response(&status)).into_body();
-            // The pieces of a long unary answer are the fragments of one message.
+            // A long unary response arrives in chunks, which are sent as the fragments of one websocket message.
             let has_fragments = !method.is_server_streaming() && matches!(body, ResponseBody::Stream(_));
             let (account, mut kind) = (Account::of(&head.extensions), Data::Text);
             let lane = if method.is_server_streaming() { Lane::Events } else { Lane::Responses };
@@ -147,7 +148,8 @@ impl Gateway {
     }
 }
 
-/// The frames of one message. A socket keeps a buffer as large as its largest frame, and a watch may last for months.
+/// Splits one websocket message into frames of limited size. The socket keeps a buffer as large as its largest frame,
+/// and a watch may last for months.
 fn fragments(text: Bytes) -> impl Iterator<Item = Message> {
     const FRAME_BYTES: usize = 64 << 10;
     (0..text.len().max(1)).step_by(FRAME_BYTES).map(move |start| {
@@ -160,8 +162,8 @@ fn fragment(text: Bytes, kind: Data, is_last: bool) -> Message {
     Message::Frame(WebSocketFrame::message(text, OpCode::Data(kind), is_last))
 }
 
-/// The token from `Sec-WebSocket-Protocol: Bearer, TOKEN`. Browsers cannot send an `authorization` header with a
-/// websocket.
+/// Converts `Sec-WebSocket-Protocol: Bearer, TOKEN` to an `authorization` header value. Browsers cannot set that header
+/// on a websocket request.
 fn bearer(headers: &HeaderMap) -> Option<HeaderValue> {
     let protocols = headers.get(SEC_WEBSOCKET_PROTOCOL)?.to_str().ok()?;
     let token = protocols.strip_prefix("Bearer,")?.trim();

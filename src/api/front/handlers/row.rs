@@ -1,4 +1,4 @@
-//! The columns of the table of calls: everything that the front decides about a call by its path.
+//! Defines a row of the gRPC routing table: everything that the front end decides about a call from its path alone.
 
 use futures_util::future::BoxFuture;
 use http::{Request, Response};
@@ -15,25 +15,27 @@ pub(in crate::api::front) struct RpcRow {
     pub rule: Rule,
     pub effect: Effect,
     pub handler: RpcHandler,
-    /// The memory from which the open call is paid.
+    /// The part of the memory budget to which the open call is charged.
     pub lane: Lane,
     pub is_long_lived: bool,
     pub is_for_learners: bool,
 }
 
-/// What a call does. The temporary copy of `decklog open` decides by this whether to answer it.
+/// Classifies what a call does. The temporary copy served by `decklog open` uses this to decide whether to allow the
+/// call.
 #[derive(Clone, Copy)]
 pub(in crate::api::front) enum Effect {
-    /// It changes nothing. A login counts as such, because it tells a client that a copy needs no password.
+    /// The call changes nothing. Authenticate counts as a read, because its response shows a client that a temporary
+    /// copy needs no password.
     Reads,
-    /// It changes keys or leases.
+    /// The call changes keys or leases.
     Writes,
     Administers,
-    /// It hands out the whole state.
+    /// The call exports the whole state, as Snapshot does.
     Exports,
-    /// It reads or writes, depending on its request.
+    /// A Txn call, which reads or writes depending on its operations.
     DependsOnTxn,
-    /// It reads or administers, depending on its request.
+    /// An Alarm call, which is a read or an administrative change depending on its action.
     DependsOnAlarm,
 }
 
@@ -46,7 +48,7 @@ pub(in crate::api::front) enum RpcHandler {
 pub(in crate::api::front) type StreamHandler =
     for<'a> fn(&'a Services, Request<RequestBody>) -> BoxFuture<'a, Response<Body>>;
 
-/// The row of a unary call.
+/// Creates the routing table row for a unary method.
 pub(super) const fn call(
     path: &'static str,
     rule: Rule,
@@ -65,18 +67,21 @@ impl RpcRow {
         Self { path, rule, effect, handler, lane: Lane::Calls, is_long_lived: false, is_for_learners: false }
     }
 
-    /// The call keeps leases or the cluster alive, or tells whether it is. It has memory of its own.
+    /// Marks a method that keeps leases or the cluster alive, or reports the cluster's health. It has a separate share
+    /// of the memory budget.
     pub(super) const fn essential(self) -> Self {
         Self { lane: Lane::Essentials, ..self }
     }
 
-    /// The call waits for other clients, or lasts as long as its client wants. The server's stop does not wait for it.
+    /// Marks a method that waits for other clients, or that lasts as long as its client wants. A graceful shutdown does
+    /// not wait for such calls.
     pub(super) const fn long_lived(self) -> Self {
         Self { is_long_lived: true, ..self }
     }
 
-    /// A learner answers the call. As in etcd, these are its status, snapshots and ranges, of which the KV service
-    /// refuses the linearizable ones. Unlike etcd, a learner also maintains its own store.
+    /// Marks a method that a learner serves. As in etcd, these are status, snapshots and ranges, although the KV
+    /// service rejects linearizable ranges. Unlike in etcd, a learner also serves the methods that maintain its local
+    /// store.
     pub(super) const fn served_by_learners(self) -> Self {
         Self { is_for_learners: true, ..self }
     }

@@ -1,5 +1,5 @@
-//! Serves one streaming method with tonic. A generated server would also compile the code for all other methods of its
-//! service, which the front answers itself.
+//! Serves a single streaming method with tonic. A generated tonic server would also compile code for all other methods
+//! of the service, which the front end handles itself.
 
 use std::task::{Context, Poll};
 
@@ -16,7 +16,7 @@ use crate::wire::MessageCodec;
 
 type OpenFuture<S> = BoxFuture<'static, Result<Response<S>, Status>>;
 
-/// One request, and a stream of responses.
+/// Serves a server-streaming method: one request, and a stream of responses.
 pub(super) fn from_server<T, R, A, S>(
     request: http::Request<RequestBody>,
     service: T,
@@ -32,7 +32,7 @@ where
     Box::pin(async move { grpc::<A, R>().server_streaming(method, request.map(Body::new)).await })
 }
 
-/// A stream of requests, and a stream of responses.
+/// Serves a bidirectional method: a stream of requests, and a stream of responses.
 pub(super) fn both_ways<T, R, A, S>(
     request: http::Request<RequestBody>,
     service: T,
@@ -48,7 +48,8 @@ where
     Box::pin(async move { grpc::<A, R>().streaming(method, request.map(Body::new)).await })
 }
 
-/// `RequestBody` already limits the size of messages, with the error of Go's gRPC.
+/// Creates tonic's gRPC handler without a message size limit. `RequestBody` already enforces the limit, with the same
+/// error as grpc-go.
 fn grpc<A: Message + 'static, R: Message + Default + 'static>() -> Grpc<MessageCodec<A, R>> {
     Grpc::new(MessageCodec::default()).max_decoding_message_size(usize::MAX)
 }

@@ -1,9 +1,10 @@
-//! The encoding of an answer that a client prefers.
+//! Parses `Accept-Encoding` to choose the encoding of a response.
 
 use http::HeaderMap;
 use http::header::ACCEPT_ENCODING;
 
-/// Whether the client prefers gzip to plain text. Names are case-sensitive, as in Prometheus' handler for Go.
+/// Checks whether the client prefers gzip to an uncompressed response. Encoding names are case-sensitive, as in
+/// Prometheus's Go handler.
 pub fn gzip(headers: &HeaderMap) -> bool {
     let quality_of = |name: &str| {
         let lists = headers.get_all(ACCEPT_ENCODING).into_iter().filter_map(|list| list.to_str().ok());

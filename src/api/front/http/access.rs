@@ -1,5 +1,5 @@
-//! Access rules for HTTP. `--cors` lists the allowed origins of pages, and `--host-whitelist` the allowed hosts of
-//! requests.
+//! Access rules for HTTP requests. `--cors` lists the origins of web pages that may send requests, and
+//! `--host-whitelist` lists the allowed `Host` headers.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use super::{HttpResponse, plain};
 
 const ANY: &str = "*";
 
-/// Cheap to clone.
+/// The allowed origins (`--cors`) and hosts (`--host-whitelist`). Cheap to clone.
 #[derive(Clone)]
 pub struct HttpAccess {
     origins: Arc<[String]>,
@@ -28,7 +28,7 @@ impl HttpAccess {
         Self { origins: origins.into(), hosts: hosts.into() }
     }
 
-    /// The origin that browsers may allow for a request with these headers.
+    /// Returns the `Access-Control-Allow-Origin` value for a request, or `None` if its origin is not allowed.
     pub fn origin(&self, request_headers: &HeaderMap) -> Option<HeaderValue> {
         if allows(&self.origins, ANY) {
             return Some(HeaderValue::from_static(ANY));
@@ -37,11 +37,12 @@ impl HttpAccess {
         allows(&self.origins, origin.to_str().ok()?).then(|| origin.clone())
     }
 
-    /// Refuses the pages of other sites, unless `--cors` names them. A member with the console needs this, because
-    /// browsers reach it, perhaps with a client certificate. `*` is the default of the flag, and names no site.
+    /// Rejects a cross-origin request unless `--cors` lists its origin. A member that serves the web console needs
+    /// this, because browsers connect to it, possibly with a client certificate that another site's page could misuse.
+    /// `*` does not allow any origin here, because it is the flag's default.
     ///
     /// # Errors
-    /// The answer to such a page.
+    /// The response that rejects the request.
     pub(crate) fn check_origin<B>(&self, request: &Request<B>) -> Result<(), Box<HttpResponse>> {
         let is_listed =
             |origin: &HeaderValue| self.origins.iter().any(|listed| listed != ANY && listed == origin);
@@ -52,11 +53,12 @@ impl HttpAccess {
         Err(Box::new(plain(StatusCode::FORBIDDEN, text)))
     }
 
-    /// Protects from DNS rebinding, in which a page's own host name leads to this server. With TLS, the certificate
-    /// does not match such a name.
+    /// Checks the request's host against `--host-whitelist`. This prevents DNS rebinding, in which a web page's own
+    /// host name resolves to this server. TLS connections need no check, because the server's certificate would not
+    /// match such a name.
     ///
     /// # Errors
-    /// The answer to a request whose host is not allowed.
+    /// The response that rejects the request.
     pub fn check_host<B>(&self, request: &Request<B>) -> Result<(), Box<HttpResponse>> {
         let host = request.headers().get(HOST).and_then(|host| host.to_str().ok());
         let host = host.or_else(|| request.uri().authority().map(|authority| authority.as_str()));
@@ -73,13 +75,14 @@ impl HttpAccess {
     }
 }
 
-/// The origin of the page that has sent a request, if that is another site. Browsers name it in each request that can
-/// write, or whose answer the page can read.
+/// Returns the `Origin` header of a cross-origin request, or `None` for any other request. Browsers send that header
+/// with every request that can write, or whose response the page can read.
 fn foreign_origin<B>(request: &Request<B>) -> Option<&HeaderValue> {
     let (headers, authority) = (request.headers(), request.uri().authority());
     let origin = headers.get(ORIGIN)?;
     let is_same_origin = match headers.get("sec-fetch-site") {
-        // Browsers send this only over TLS and to loopback. It stays true behind a proxy that changes the host.
+        // Browsers send `Sec-Fetch-Site` only over TLS and to loopback addresses. It remains correct behind a proxy
+        // that rewrites the host.
         Some(site) => site == "same-origin",
         None => {
             let host = headers.get(HOST).and_then(|host| host.to_str().ok());
@@ -91,7 +94,7 @@ fn foreign_origin<B>(request: &Request<B>) -> Option<&HeaderValue> {
     (!is_same_origin).then_some(origin)
 }
 
-/// Lets pages of an origin read an answer.
+/// Adds the CORS headers that let pages from `origin` read a response.
 pub fn allow_origin(origin: Option<HeaderValue>, headers: &mut HeaderMap) {
     let Some(origin) = origin else { return };
     let (names, methods) = ("accept, content-type, authorization", "POST, GET, OPTIONS, PUT, DELETE");

@@ -1,5 +1,5 @@
-//! The path of a request by the rules of Go's `ServeMux`. Percent-encoding is decoded. A path with empty segments or
-//! dots is redirected to the clean path.
+//! Normalizes a request's path as Go's `ServeMux` does. Percent-encoding is decoded, and a path with empty, `.` or `..`
+//! segments is redirected to its clean form.
 
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, HeaderValue, LOCATION};
@@ -25,10 +25,10 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'=')
     .remove(b'@');
 
-/// The decoded path of a request.
+/// Returns the percent-decoded path of a request.
 ///
 /// # Errors
-/// The answer to a malformed path, or the redirect to the clean path.
+/// The response to send instead: an error for a malformed path, or a redirect to the clean path.
 pub fn path<B>(request: &Request<B>) -> Result<String, Box<HttpResponse>> {
     let given = request.uri().path();
     if given == "*" {
@@ -39,11 +39,11 @@ pub fn path<B>(request: &Request<B>) -> Result<String, Box<HttpResponse>> {
     if clean != path && request.method() != Method::CONNECT {
         return Err(redirect(request, &clean).into());
     }
-    // The names of endpoints are text, so a path that is not UTF-8 matches none.
+    // A lossy conversion is safe: all endpoint paths are valid UTF-8, so an invalid path matches none of them.
     Ok(String::from_utf8_lossy(&path).into_owned())
 }
 
-/// Decodes a path. `None` if a percent sign is not followed by two hexadecimal digits.
+/// Percent-decodes a path. Returns `None` if a percent sign is not followed by two hexadecimal digits.
 fn unescaped(path: &str) -> Option<Vec<u8>> {
     let is_escape = |part: &str| part.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
     path.split('%').skip(1).all(is_escape).then(|| percent_decode_str(path).collect())

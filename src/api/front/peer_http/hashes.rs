@@ -1,5 +1,5 @@
-//! Serves `/members/hashkv`, by which other members compare their data with this one's. The answers are etcd's.
-//! Also serves the sums of leases, users and roles.
+//! Serves `/members/hashkv`, which other members use to compare their data with this member's. The responses match
+//! etcd's. Also serves the checksums of leases, users and roles.
 
 use std::time::Duration;
 
@@ -21,9 +21,9 @@ use crate::cluster::corruption::route::{
 use crate::state::mvcc::{self, Reader};
 
 const BODY_TIMEOUT: Duration = Duration::from_secs(5);
-/// A hash reads the whole key space, so the process computes one at a time for its callers.
+/// Allows the process to compute only one hash for peers at a time, because a hash reads the whole key space.
 static RUNNING: Semaphore = Semaphore::const_new(1);
-/// The callers that may wait for their turn. Further ones are refused.
+/// Limits the number of hash requests that are running or waiting. Further requests are rejected.
 static ADMITTED: Semaphore = Semaphore::const_new(16);
 
 pub(crate) fn is_hash_request(request: &Request<Incoming>) -> bool {
@@ -38,7 +38,8 @@ pub(crate) async fn hash_kv(request: Request<Incoming>, service: &MaintenanceSer
     if request.headers().get(CLUSTER_HEADER).is_some_and(|id| !id.is_empty() && *id != id_header(cluster.0)) {
         return plain(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch\n");
     }
-    // One peer with another hash fails etcd's InitialCorruptCheck. etcd and Decklog both skip a peer with this status.
+    // A standby returns no hash, because a single mismatching peer fails etcd's InitialCorruptCheck. Both etcd and
+    // Decklog skip a peer that responds with 404.
     if service.consensus.progress().is_standby() {
         return plain(
             StatusCode::NOT_FOUND,
@@ -77,7 +78,7 @@ async fn hash_of_keys(revision: i64, service: &MaintenanceService) -> HttpRespon
     let running = RUNNING.acquire().await.expect("the semaphore is never closed");
     let (reader, timer) = (service.reader.clone(), service.metrics.hash_revision_seconds.start_timer());
     let hashing = tokio::task::spawn_blocking(move || {
-        // The work continues if the caller hangs up, so it keeps the permits.
+        // The blocking task holds the permits, because it keeps running if the caller disconnects.
         let _held = (admitted, running, timer);
         hash(&reader, revision)
     });
@@ -98,7 +99,8 @@ fn hash(reader: &Reader, revision: i64) -> Result<PeerHash, mvcc::Error> {
     Ok(PeerHash { hash, current })
 }
 
-/// Reads the request as Go does: the case of a name does not matter, and null is zero.
+/// Extracts an integer field from a JSON request as Go does: field names are case-insensitive, and a missing or null
+/// value is zero.
 fn number_in(body: &[u8], field: &str) -> Option<i64> {
     let fields = serde_json::from_slice::<Option<Map<String, Value>>>(body).ok()?.unwrap_or_default();
     match fields.iter().find(|(name, _)| name.eq_ignore_ascii_case(field)) {

@@ -1,10 +1,12 @@
-//! Accepts HTTP/2 requests whose `:authority` is not valid in a URI. They are answered by etcd, but h2 resets their
-//! streams, and has no option against that.
-//! A client sends the same authority with every request, so the first request of a connection decides. If its authority
-//! is valid or missing, the server reads all further bytes straight from the connection. Otherwise, `:authority` is
-//! removed from every request. HTTP/2 does not require it, and gRPC calls do not use it.
-//! Not covered is an invalid authority after a valid one. A proxy may send that if several clients share its
-//! connection.
+//! Makes the server accept HTTP/2 requests whose `:authority` is not valid in a URI. etcd serves such requests, but h2
+//! resets their streams and has no option to allow them.
+//!
+//! A client sends the same authority with every request, so only a connection's first request is checked. If its
+//! authority is valid or missing, the server reads all further bytes directly from the connection. Otherwise,
+//! `:authority` is removed from every request. HTTP/2 does not require it, and gRPC calls do not use it.
+//!
+//! An invalid authority that follows a valid one is not handled. A proxy may send that sequence if several clients
+//! share its connection.
 
 use std::io;
 
@@ -19,34 +21,36 @@ const CONTINUATION: u8 = 9;
 const END_HEADERS: u8 = 4;
 const PADDED: u8 = 8;
 const PRIORITY: u8 = 0x20;
-/// The maximum of frames and bytes in one header block. h2 accepts less, by the limits in `connection.rs`.
+/// The maximum number of frames and bytes in one header block. h2 accepts less than this, given the limits in
+/// `connection.rs`.
 const MAX_BLOCK_FRAMES: usize = 16;
 const MAX_BLOCK_BYTES: usize = 512 << 10;
-/// Buffer capacity that an idle connection keeps.
+/// The buffer capacity that an idle connection may retain.
 const MAX_KEPT_BYTES: usize = 8 << 10;
-/// All bytes that will ever arrive.
+/// A byte count without a limit. As `AuthorityFilter::checked`, it lets all further bytes pass unchecked.
 const UNLIMITED: usize = usize::MAX;
 
-/// Bytes from the client on their way to the server.
+/// Buffers the bytes between an HTTP/2 client and the server, and removes `:authority` fields if the first one is
+/// invalid.
 pub struct AuthorityFilter {
     bytes: Vec<u8>,
-    /// Bytes of the buffer that the server has read.
+    /// The number of buffered bytes that the server has already read.
     read: usize,
-    /// Bytes that the server may read. There may be more than the buffer has, if a frame that needs no check has not
-    /// arrived completely.
+    /// The offset in `bytes` up to which the server may read. It exceeds the buffer's length while a frame that needs
+    /// no check has only partly arrived.
     checked: usize,
-    /// The first request had an authority that h2 refuses.
+    /// Whether the connection's first request had an authority that h2 would reject.
     has_invalid_authority: bool,
     remover: AuthorityRemover,
 }
 
 impl AuthorityFilter {
-    /// A connection that begins with these bytes, and is not changed.
+    /// Creates a filter that replays `bytes`, and changes nothing on the connection.
     pub fn unchecked(bytes: Vec<u8>) -> Self {
         Self { checked: UNLIMITED, ..Self::http2(bytes) }
     }
 
-    /// A connection that begins with HTTP/2's preface.
+    /// Creates a filter for an HTTP/2 connection whose preface has already been read.
     pub fn http2(preface: Vec<u8>) -> Self {
         let checked = preface.len();
         Self {
@@ -58,7 +62,8 @@ impl AuthorityFilter {
         }
     }
 
-    /// The server has read the whole buffer, and may read all further bytes straight from the connection.
+    /// Checks whether the server has read the whole buffer, and may read all further bytes directly from the
+    /// connection.
     pub fn is_finished(&self) -> bool {
         self.checked == UNLIMITED && self.read == self.bytes.len()
     }
@@ -72,7 +77,8 @@ impl AuthorityFilter {
         length > 0
     }
 
-    /// Adds bytes from the client, after the server has read all that it may. No bytes mean the end of the connection.
+    /// Adds bytes received from the client. Call this only once `read` has nothing more to return. An empty slice means
+    /// that the client has closed the connection.
     ///
     /// # Errors
     /// If a header block is too long.
@@ -95,7 +101,7 @@ impl AuthorityFilter {
             }
             match block_length(&self.bytes[self.checked..]) {
                 Some(length) if length <= MAX_BLOCK_BYTES => self.check_block(length),
-                // h2 refuses the block.
+                // Pass the oversized header block through, and let h2 reject it.
                 Some(_) if !self.has_invalid_authority => self.checked = UNLIMITED,
                 Some(_) => {
                     return Err(io::Error::new(io::ErrorKind::InvalidData, "header block is too long"));
@@ -111,7 +117,7 @@ impl AuthorityFilter {
         let Some((frames, has_invalid_authority)) =
             without_authority(&self.bytes[self.checked..end], &mut self.remover)
         else {
-            // h2 closes the connection because of this.
+            // Pass the malformed header block through. h2 will close the connection.
             self.checked = end;
             return;
         };
@@ -126,14 +132,15 @@ impl AuthorityFilter {
     }
 }
 
-/// The length of the frames of the header block at the beginning of `bytes`. If the block is too long, the result is
-/// above `MAX_BLOCK_BYTES`. `None` until all frames have arrived.
+/// Returns the total length of the frames in the header block at the start of `bytes`, or `None` until all of them have
+/// arrived. If the block is too long, the result exceeds `MAX_BLOCK_BYTES`.
 fn block_length(bytes: &[u8]) -> Option<usize> {
     let mut length = 0;
     for _ in 0..MAX_BLOCK_FRAMES {
         let head = FrameHeader::read(&bytes[length..])?;
         if length > 0 && head.kind != CONTINUATION {
-            // h2 closes the connection because of this.
+            // Another frame interrupts the header block. That is a protocol error, for which h2 will close the
+            // connection.
             return Some(length);
         }
         length += FRAME_HEADER_BYTES + head.length;
@@ -150,8 +157,8 @@ fn block_length(bytes: &[u8]) -> Option<usize> {
     Some(UNLIMITED)
 }
 
-/// The frames of a header block without the authority, and whether h2 would refuse the authority. `None` if the frames
-/// are malformed.
+/// Rewrites the frames of a header block without `:authority`, and returns them with whether h2 would have rejected the
+/// authority. Returns `None` if the frames are malformed.
 fn without_authority(frames: &[u8], remover: &mut AuthorityRemover) -> Option<(Vec<u8>, bool)> {
     let mut written = Vec::with_capacity(frames.len());
     let frames = Frame::split(frames)?;
@@ -167,7 +174,7 @@ fn without_authority(frames: &[u8], remover: &mut AuthorityRemover) -> Option<(V
     Some((written, authority.is_some_and(|authority| !authority.is_valid_authority())))
 }
 
-/// The header of a frame.
+/// The 9-byte header of an HTTP/2 frame.
 struct FrameHeader {
     length: usize,
     kind: u8,
@@ -183,7 +190,7 @@ impl FrameHeader {
     }
 }
 
-/// A frame with a part of a header block.
+/// A HEADERS or CONTINUATION frame, which carries one fragment of a header block.
 struct Frame<'a> {
     head: FrameHeader,
     /// The stream priority that the client has sent.
@@ -213,7 +220,7 @@ impl<'a> Frame<'a> {
         Some(Self { head, priority, fragment })
     }
 
-    /// Writes the frame with another fragment, and without padding.
+    /// Writes the frame with `fragment` in place of its original fragment, and without padding.
     fn write(&self, fragment: &[u8], into: &mut Vec<u8>) {
         let length = (self.priority.len() + fragment.len()) as u32;
         into.extend_from_slice(&length.to_be_bytes()[1..]);

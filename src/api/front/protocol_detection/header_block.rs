@@ -1,36 +1,40 @@
-//! Removes `:authority` from HTTP/2's header blocks (HPACK, RFC 7541). All other fields stay as the client has encoded
-//! them, and are neither decoded nor stored.
-//! The removed fields are missing in the server's dynamic table. So the indexes of table entries are adjusted.
+//! Removes `:authority` from HTTP/2 header blocks (HPACK, RFC 7541). All other fields keep the client's encoding, and
+//! are neither decoded nor stored.
+//!
+//! The removed fields are in the client's dynamic table but not in the server's, so indexes into that table are
+//! adjusted.
 
 use std::collections::VecDeque;
 
 use http::uri::Authority;
 
-/// Indexes of fields. `:authority` is the first entry of the static table. The newest entry of the dynamic table
-/// follows the last static one.
+/// The HPACK index of `:authority`, which is the first entry of the static table.
 const AUTHORITY_INDEX: usize = 1;
+/// The HPACK index of the newest entry in the dynamic table, which follows the last static entry.
 const FIRST_DYNAMIC_INDEX: usize = 62;
 const NAME: &[u8] = b":authority";
 const NAME_IN_HUFFMAN_CODE: &[u8] = b"\xb8\x3b\x53\x39\xec\x32\x7d\x7f";
-/// The dynamic table has at most 4096 bytes, and an entry takes 32 bytes more than its text.
+/// The maximum number of `:authority` entries in the client's dynamic table. The table has at most 4096 bytes, and each
+/// entry counts as 32 bytes plus its text.
 const MAX_REMOVED: usize = 4096 / (32 + NAME.len());
 
-/// The representation of a field, by the high bits of its first byte.
+/// The high bits of a field's first byte, which identify its HPACK representation.
 const INDEXED: u8 = 0x80;
 const INCREMENTAL_INDEXING: u8 = 0x40;
 const TABLE_SIZE_UPDATE: u8 = 0x20;
 const NEVER_INDEXED: u8 = 0x10;
 
-/// Tracks the dynamic table of one client through its header blocks.
+/// Removes `:authority` from one connection's header blocks, and tracks the client's HPACK dynamic table across them.
 #[derive(Default)]
 pub struct AuthorityRemover {
-    /// How many fields the client has added to its table.
+    /// How many fields the client has added to its dynamic table.
     added: usize,
-    /// The added fields that were removed here, in order, by their number.
+    /// The sequence numbers of the dynamic table entries that were removed from their header blocks, in ascending
+    /// order.
     removed: VecDeque<usize>,
 }
 
-/// A string as it is encoded in a block.
+/// A string literal in a header block, still in its HPACK encoding.
 #[derive(Clone, Copy, Default)]
 pub struct HpackString<'a> {
     is_huffman_code: bool,
@@ -38,8 +42,8 @@ pub struct HpackString<'a> {
 }
 
 impl AuthorityRemover {
-    /// The connection's next block without its authority, and the authority. The result is never longer than `block`.
-    /// `None` if the block is malformed, and the server could not read it either.
+    /// Returns the connection's next header block without `:authority`, and the removed value. The new block is never
+    /// longer than `block`. Returns `None` if the block is malformed, in which case h2 could not decode it either.
     pub fn remove<'a>(&mut self, block: &'a [u8]) -> Option<(Vec<u8>, Option<HpackString<'a>>)> {
         let (mut output, mut authority) = (Vec::with_capacity(block.len()), None);
         let mut rest = block;
@@ -84,8 +88,9 @@ impl AuthorityRemover {
         self.added += 1;
     }
 
-    /// The server's index for a field that has this index at the client. A removed field gets `AUTHORITY`. Entries that
-    /// the client has evicted make no difference. The oldest are evicted first, and are never referred to again.
+    /// Translates an index in the client's HPACK table to the index in the server's table. A removed field maps to
+    /// `AUTHORITY_INDEX`. Entries that the client has evicted do not affect the result, because the oldest entries are
+    /// evicted first and are never referenced again.
     fn index_at_server(&self, index: usize) -> Option<usize> {
         let Some(newer) = index.checked_sub(FIRST_DYNAMIC_INDEX) else {
             return Some(index);
@@ -111,7 +116,7 @@ impl<'a> HpackString<'a> {
         self.bytes == if self.is_huffman_code { NAME_IN_HUFFMAN_CODE } else { NAME }
     }
 
-    /// Whether h2 accepts the authority.
+    /// Checks whether h2 would accept this string as an `:authority`.
     pub fn is_valid_authority(self) -> bool {
         if self.is_huffman_code {
             decode(self.bytes).is_some_and(|text| Authority::try_from(text).is_ok())
@@ -121,8 +126,8 @@ impl<'a> HpackString<'a> {
     }
 }
 
-/// HPACK's Huffman codes of up to 13 bits: their length, the first code, and the characters in order. All characters of
-/// a valid authority are among them.
+/// HPACK's Huffman codes of up to 13 bits, which cover all characters of a valid authority. Each row has the code
+/// length, the first code of that length, and the characters in code order.
 const CODES: [(u32, usize, &[u8]); 8] = [
     (5, 0x0, b"012aceiost"),
     (6, 0x14, b" %-./3456789=A_bdfghlmnpru"),
@@ -134,7 +139,8 @@ const CODES: [(u32, usize, &[u8]); 8] = [
     (13, 0x1ff8, b"\0$@[]~"),
 ];
 
-/// Decodes a Huffman string. `None` if it has a character that is not valid in an authority.
+/// Decodes an HPACK Huffman string. Returns `None` if it has a code longer than 13 bits, because such characters are
+/// not valid in an authority.
 fn decode(bytes: &[u8]) -> Option<Vec<u8>> {
     let (mut text, mut length, mut code) = (Vec::with_capacity(2 * bytes.len()), 0, 0);
     for bit in bytes.iter().flat_map(|byte| (0..8).rev().map(move |position| byte >> position & 1)) {
@@ -150,7 +156,7 @@ fn decode(bytes: &[u8]) -> Option<Vec<u8>> {
     Some(text)
 }
 
-/// Reads an integer that begins in the low bits of a byte. Like h2, accepts at most five bytes.
+/// Reads an HPACK integer that starts in the low `prefix_bits` of a byte. Accepts at most five bytes, as h2 does.
 fn read_integer(rest: &mut &[u8], prefix_bits: u32) -> Option<usize> {
     let (first, mut tail) = rest.split_first()?;
     let prefix_max = (1 << prefix_bits) - 1;

@@ -1,22 +1,22 @@
-//! The keys that a transaction changes. A lookup takes few steps for any number of operations. A transaction may have a
-//! hundred thousand of them, and its thread also serves other connections.
+//! The sets of keys that a transaction puts and deletes, for detecting duplicate keys. Lookups take logarithmic time,
+//! because a transaction may have a hundred thousand operations and its thread also serves other connections.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-/// The keys that a branch changes.
+/// The keys that one branch of a transaction puts or deletes.
 #[derive(Default)]
 pub struct ChangedKeys {
     pub puts: BTreeSet<Bytes>,
     pub deleted: DeletedKeys,
 }
 
-/// The deleted keys.
+/// The single keys and key ranges that a transaction branch deletes.
 #[derive(Default)]
 pub struct DeletedKeys {
     keys: BTreeSet<Bytes>,
-    /// First key and end of each range. The ranges neither overlap nor touch.
+    /// Maps the start of each deleted range to its exclusive end. The ranges neither overlap nor touch.
     ranges: BTreeMap<Bytes, Bytes>,
 }
 
@@ -32,8 +32,8 @@ impl ChangedKeys {
 }
 
 impl DeletedKeys {
-    /// Adds a deletion with the key and the range end of its request. The end `\0` means "no end", but etcd's check
-    /// treats it as the smallest key. Such a deletion therefore conflicts with no put.
+    /// Adds the key or range of a DeleteRange request. The range end `\0` means "no upper bound", but etcd's duplicate
+    /// check treats it as the smallest key. Such a deletion therefore conflicts with no put.
     pub fn add(&mut self, key: Bytes, range_end: Bytes) {
         if range_end.is_empty() {
             self.keys.insert(key);

@@ -1,4 +1,4 @@
-//! Fragments, and a stream whose hub and reply queue are driven by hand.
+//! Tests of response fragmentation, and of watch streams whose hub and reply queue are driven manually.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -22,9 +22,9 @@ use crate::storage::MemoryStore;
 use crate::storage::wal::WalOptions;
 use crate::wire::MessageDecoder;
 
-/// More than a stream may have open.
+/// More requests than a watch stream may have outstanding.
 const REQUESTS: usize = 100;
-/// The hub's own check for closed streams never comes within a test.
+/// The long progress interval ensures that the hub's periodic check for closed streams never runs during a test.
 const OPTIONS: HubOptions =
     HubOptions { progress_interval: Duration::from_secs(600), limits: HubLimits::DEFAULT };
 
@@ -52,7 +52,7 @@ fn create_requests() -> Streaming<pb::WatchRequest> {
     Streaming::new_request(MessageDecoder::default(), body, None, None)
 }
 
-/// Lets the tasks of this thread and the hub take turns, until none of them has work left.
+/// Runs this thread's tasks and the hub alternately, until neither has work left.
 async fn settle(hub: &mut HubThread) {
     for _ in 0..REQUESTS {
         tokio::task::yield_now().await;
@@ -60,15 +60,15 @@ async fn settle(hub: &mut HubThread) {
     }
 }
 
-/// Prevents this bug: responses that were on their way kept the permits for requests, so the stream and its watchers
-/// stayed.
+/// Regression test. Undelivered responses held the stream's request permits, so the stream and its watchers leaked
+/// after the client disconnected.
 #[tokio::test]
 async fn a_blocked_stream_closes_when_its_client_disconnects() {
     let keyspace = Keyspace::recover(Arc::new(MemoryStore::new())).expect("recovered").keyspace;
     let (mut hub, _changes, handle) = connect(keyspace.reader(), OPTIONS);
     let (service, stats) = (service(handle.clone(), keyspace.reader()), handle.stats());
     let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-    // The queue delivers only when it is polled, so the responses stay on their way until then.
+    // The reply queue delivers only when it is polled, so responses stay undelivered until then.
     let mut reply_queue = pin!(ReplyQueue::run());
     assert_eq!(reply_queue.as_mut().now_or_never(), None);
 
@@ -83,7 +83,8 @@ async fn a_blocked_stream_closes_when_its_client_disconnects() {
     assert_eq!((count(&stats.streams), count(&stats.watchers)), (0, 0), "streams and watchers");
 }
 
-/// Prevents this bug: the stream ended with OK, and clients gave up their watches.
+/// Regression test. When the hub stopped, the stream ended with status OK, so clients abandoned their watches instead
+/// of resuming them.
 #[tokio::test]
 async fn a_stream_ends_with_an_error_when_the_hub_stops() {
     let keyspace = Keyspace::recover(Arc::new(MemoryStore::new())).expect("recovered").keyspace;

@@ -1,4 +1,4 @@
-//! A log file. It follows a rotation by another program, and rotates itself if that is configured.
+//! A log file. It is reopened after an external tool rotates it, and it rotates itself if rotation is configured.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read, Seek, SeekFrom};
@@ -11,17 +11,17 @@ use super::rotation::Rotation;
 use crate::config::RotationConfig;
 
 const OWNER_ONLY: u32 = 0o600;
-/// The pause after a rotation has failed. Lines go to the old file meanwhile.
+/// The pause before retrying a failed rotation. Lines go to the old file in the meantime.
 const ROTATION_PAUSE: Duration = Duration::from_secs(60);
-/// `last_line` reads this many bytes.
+/// The number of bytes that `last_line` reads from the end of the file.
 const TAIL_BYTES: u64 = 4 << 10;
 
-/// The users that may read a file.
+/// Who may read a log file.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum FileAccess {
-    /// An existing file keeps its mode.
+    /// An existing file keeps its permissions.
     Standard,
-    /// Also an existing file is closed to all others.
+    /// Only the owner has access. The permissions of an existing file are restricted accordingly.
     Owner,
 }
 
@@ -38,13 +38,13 @@ pub struct LogFile {
 
 impl LogFile {
     /// # Errors
-    /// When it cannot be opened or made.
+    /// If the file cannot be opened or created.
     pub(crate) fn open(
         path: &Path,
         access: FileAccess,
         rotation: Option<RotationConfig>,
     ) -> io::Result<Self> {
-        // As in etcd, rotation makes the folder, and a new file is private.
+        // As in etcd, enabling rotation creates the directory, and makes new files accessible only to their owner.
         if let Some(dir) = path.parent().filter(|_| rotation.is_some()) {
             fs::create_dir_all(dir)?;
         }
@@ -55,7 +55,8 @@ impl LogFile {
         Ok(Self { path: path.to_owned(), file, access, mode, bytes, rotation, rotation_failed: None })
     }
 
-    /// The last line, or its end if it is long. `None` if the file is empty or cannot be read again.
+    /// Returns the file's last line, or only its end if it exceeds `TAIL_BYTES`. Returns `None` if the file is empty,
+    /// unreadable or not a regular file.
     pub fn last_line(&self) -> Option<String> {
         let metadata = self.file.metadata().ok().filter(fs::Metadata::is_file)?;
         let (mut file, mut tail) = (File::open(&self.path).ok()?, Vec::new());
@@ -68,27 +69,28 @@ impl LogFile {
         self.file.as_fd()
     }
 
-    /// Opens the path again when it names another file, or none, after a rotation. Returns whether it did.
+    /// Reopens the path if, after a rotation, it refers to a different file or to none. Returns whether it was
+    /// reopened.
     ///
     /// # Errors
-    /// The path cannot be opened. Lines still go to the old file.
+    /// If the path cannot be opened. Lines then still go to the old file.
     pub(super) fn reopen_if_rotated(&mut self) -> io::Result<bool> {
         let file_id = |metadata: fs::Metadata| (metadata.dev(), metadata.ino());
         let is_moved = fs::metadata(&self.path).map(file_id).ok() != self.file.metadata().map(file_id).ok();
         if is_moved {
             self.file = open(&self.path, self.access, self.mode)?;
         }
-        // Another program may also have truncated the file.
+        // Refresh the size in any case, because an external tool may have truncated the file.
         self.bytes = self.file.metadata().map_or(0, |metadata| metadata.len());
         Ok(is_moved)
     }
 
-    /// Whether the open file has no name any more. Its lines would be lost without a trace.
+    /// Returns whether the open file has been unlinked. Lines written to it would be silently lost.
     pub(super) fn is_deleted(&self) -> bool {
         self.file.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.nlink() == 0)
     }
 
-    /// Counts a line that will be written. Rotates the file first if it would become too large.
+    /// Accounts for a line that is about to be written, and first rotates the file if the line would make it too large.
     pub(super) fn prepare_write(&mut self, line_bytes: usize) {
         if let Err(error) = self.rotate_before(line_bytes as u64) {
             tracing::warn!(file = %self.path.display(), %error, "cannot rotate a log file");
@@ -104,7 +106,8 @@ impl LogFile {
             && self.rotation_failed.is_none_or(|failed| failed.elapsed() > ROTATION_PAUSE)
         {
             self.mode = rotation.move_aside()?;
-            // After an error the old file is still in use, and must not be compressed.
+            // Return before the cleanup if reopening fails, because the old file is then still in use and must not be
+            // compressed.
             self.reopen_if_rotated()?;
             self.rotation.iter().for_each(Rotation::clean_up);
         }
@@ -113,7 +116,7 @@ impl LogFile {
 }
 
 fn open(path: &Path, access: FileAccess, mode: u32) -> io::Result<File> {
-    // Opening a named pipe waits for a reader, unless it is opened for reading, too.
+    // Open a named pipe for reading as well, because opening it only for writing blocks until there is a reader.
     let is_pipe = fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_fifo());
     let file = File::options().create(true).append(true).read(is_pipe).mode(mode).open(path)?;
     let metadata = file.metadata()?;

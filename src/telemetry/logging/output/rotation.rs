@@ -1,5 +1,6 @@
-//! Moves full log files aside, and compresses or deletes old ones. Names and rules are those of lumberjack, which etcd
-//! uses: `etcd.log` becomes `etcd-2026-01-31T23-59-59.999.log`. The crates for rotation have other names.
+//! Log rotation: renames full log files, and compresses or deletes old ones. File names and retention rules follow
+//! lumberjack, the library that etcd uses: `etcd.log` becomes `etcd-2026-01-31T23-59-59.999.log`. Existing rotation
+//! crates name their files differently.
 
 use std::fs::{self, File};
 use std::io;
@@ -17,25 +18,26 @@ use crate::config::RotationConfig;
 const TIME_FORMAT: &str = "%Y-%m-%dT%H-%M-%S%.3f";
 const COMPRESSED: &str = ".gz";
 
-/// The rotation of one file.
+/// Rotates one log file, and cleans up its old files in the background.
 pub struct Rotation {
     files: OldFiles,
-    /// Wakes the thread that cleans up. Compression takes seconds, and lines must not wait for it.
+    /// Wakes the cleanup thread. Cleanup has its own thread because compression takes seconds, and log lines must not
+    /// wait for it.
     wake: SyncSender<()>,
 }
 
 #[derive(Clone)]
 struct OldFiles {
-    /// The current file.
+    /// The path of the active log file.
     path: PathBuf,
-    /// The parts of a name before and after its time.
+    /// The part of a rotated file's name before the timestamp. `extension` follows the timestamp.
     prefix: String,
     extension: String,
     config: RotationConfig,
 }
 
 impl Rotation {
-    /// Also cleans up after earlier runs.
+    /// Spawns the cleanup thread, which first cleans up the files that earlier runs left.
     pub(super) fn start(path: &Path, config: RotationConfig) -> io::Result<Self> {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let (stem, extension) = name.split_at(name.rfind('.').unwrap_or(name.len()));
@@ -56,7 +58,7 @@ impl Rotation {
         self.files.config.max_bytes
     }
 
-    /// Gives the current file the name of an old one. Returns its mode.
+    /// Renames the active log file to a timestamped name, and returns its permission bits.
     pub(super) fn move_aside(&self) -> io::Result<u32> {
         let metadata = fs::symlink_metadata(&self.files.path)?;
         if !metadata.is_file() {
@@ -70,9 +72,9 @@ impl Rotation {
         Ok(metadata.mode() & 0o777)
     }
 
-    /// Returns at once.
+    /// Wakes the cleanup thread, without waiting for the cleanup.
     pub(super) fn clean_up(&self) {
-        // If the channel is full, the thread will run again anyway.
+        // If the channel is full, a wake-up is already pending.
         self.wake.try_send(()).unwrap_or_default();
     }
 }
@@ -87,7 +89,7 @@ impl OldFiles {
         self.path.with_file_name(format!("{prefix}{}{extension}{suffix}", time.format(TIME_FORMAT)))
     }
 
-    /// The times of the old files, newest first.
+    /// Returns the timestamps of the rotated files, newest first.
     fn times(&self) -> io::Result<Vec<NaiveDateTime>> {
         let mut times = Vec::new();
         for entry in fs::read_dir(self.path.parent().unwrap_or(&self.path))? {
@@ -106,7 +108,7 @@ impl OldFiles {
     fn clean_up(&self) -> io::Result<()> {
         let (RotationConfig { max_days, max_files, compresses, .. }, now) = (self.config, self.now());
         let mut result = Ok(());
-        // The oldest come first, because compression needs the space of the deleted ones.
+        // Process the oldest files first, so that deletions free space before compression needs it.
         for (newer, time) in self.times()?.into_iter().enumerate().rev() {
             let is_old = u64::try_from((now - time).num_days()).is_ok_and(|days| days >= max_days);
             let (plain, compressed) = (self.path_at(time, ""), self.path_at(time, COMPRESSED));
@@ -122,7 +124,8 @@ impl OldFiles {
     }
 }
 
-/// The plain file is deleted last. After a crash, the next start compresses it again.
+/// Compresses a rotated file. The uncompressed file is deleted last, so after a crash the next startup compresses it
+/// again.
 fn compress(plain: &Path, compressed: &Path) -> io::Result<()> {
     let mut source = File::open(plain)?;
     let mode = source.metadata()?.mode() & 0o777;

@@ -1,4 +1,4 @@
-//! Metrics of this process, as the system reports them.
+//! The resource usage of this process, as the operating system reports it.
 
 use super::super::Metrics;
 use super::signed;

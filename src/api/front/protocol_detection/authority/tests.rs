@@ -1,4 +1,4 @@
-//! Tests that h2 reads the same requests as the client has sent, without the authority that it would refuse.
+//! Tests that h2 receives the requests that the client sent, apart from an `:authority` that it would reject.
 
 use std::collections::VecDeque;
 
@@ -23,10 +23,10 @@ const INVALID_AUTHORITIES: [&str; 6] =
     ["", "#initially=[http://h:1]", "a:1,b:2", "/run/x.sock", "größe:1", "a b"];
 const NAMES: [&str; 4] = ["x-one", "x-two", "grpc-timeout", "x-quite-a-long-name-of-a-field"];
 
-/// A client's encoder, which uses every representation of HPACK.
+/// A client-side HPACK encoder that can use every field representation.
 #[derive(Default)]
 struct Encoder {
-    /// The newest field comes first.
+    /// The HPACK dynamic table, newest field first.
     table: VecDeque<(String, String)>,
 }
 
@@ -95,7 +95,7 @@ struct Call {
     trailers: Vec<Field>,
     has_priority: bool,
     padding: Option<u8>,
-    /// The positions at which its header blocks are split into frames.
+    /// The fragment lengths with which the call's header blocks are split into frames.
     cuts: Vec<usize>,
 }
 
@@ -201,8 +201,8 @@ impl Call {
     }
 }
 
-/// The bytes that the server reads if `sent` arrives in pieces. Also returns whether it would read the rest straight
-/// from the connection.
+/// Feeds `sent` through an `AuthorityFilter` in chunks. Returns the bytes that the server reads, and whether the filter
+/// has finished, so that the server would read directly from the connection.
 fn run_filter(sent: &[u8], chunk_lengths: &[usize]) -> io::Result<(Vec<u8>, bool)> {
     let mut authority_filter = AuthorityFilter::http2(PREFACE.to_vec());
     let (mut read, mut rest, mut chunk_lengths) = (Vec::new(), sent, chunk_lengths.iter().cycle());
@@ -223,7 +223,7 @@ fn run_filter(sent: &[u8], chunk_lengths: &[usize]) -> io::Result<(Vec<u8>, bool
     }
 }
 
-/// The calls that h2 reads.
+/// Feeds `sent` to an h2 server, and returns the calls that it receives.
 async fn read_by_h2(sent: &[u8]) -> Result<Vec<ReceivedCall>, h2::Error> {
     let (mut client, server) = tokio::io::duplex(sent.len() + (1 << 20));
     let last = frame(HEADERS, END_HEADERS | END_STREAM, LAST_STREAM, b"\x83\x86\x84");
@@ -257,7 +257,8 @@ fn run<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_time().build().expect("runtime").block_on(future)
 }
 
-/// The first bytes of h2's client, which writes the authority in Huffman code.
+/// Returns the bytes after the preface that h2's client sends for one request. That client Huffman-encodes the
+/// authority.
 async fn request_to(authority: &str) -> Vec<u8> {
     let (client, mut server) = tokio::io::duplex(1 << 20);
     let (mut requests, connection) = h2::client::handshake(client).await.expect("buffer has room");
@@ -282,7 +283,8 @@ fn a_valid_authority_ends_the_filter() {
     }
 }
 
-/// A client may wait for an answer to any of these before it sends a request.
+/// The filter must pass SETTINGS and PING frames on immediately, because a client may wait for their acknowledgement
+/// before it sends a request.
 #[test]
 fn nothing_is_held_back_before_the_first_request() {
     let frames = [frame(SETTINGS, 0, 0, &[0; 60]), frame(PING, 0, 0, &[7; 8])].concat();
@@ -307,8 +309,7 @@ fn an_endless_header_block_is_not_buffered() {
 proptest! {
     #![proptest_config(crate::tests::seeds::properties(256))]
 
-    /// Several calls on one connection. Their fields use the encoder's table at random, and the bytes are split
-    /// anywhere.
+    /// Sends several calls on one connection, with random use of the HPACK dynamic table and random chunk boundaries.
     #[test]
     fn h2_reads_the_same_requests_without_their_authority(
         first in select(&INVALID_AUTHORITIES[..]),
@@ -328,7 +329,7 @@ proptest! {
         prop_assert_eq!(received, numbered().map(|(stream, call)| call.received(stream)).collect::<Vec<_>>());
     }
 
-    /// The result is never longer than the client's bytes, and malformed frames stay as they are.
+    /// The filter's output is never longer than its input, even if the frames are malformed.
     #[test]
     fn filtered_frames_never_grow(
         frames in vec((0u8..12, any::<u8>(), 0u32..5, vec(any::<u8>(), 0..40)), 0..20),
