@@ -1,5 +1,5 @@
-//! Turns flags, variables or a file into one validated `Config`, before the start changes anything. Nothing reads the
-//! environment later.
+//! Turns flags, environment variables or a configuration file into one validated `Config`, before startup changes
+//! anything. The server does not read the environment afterwards.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -63,12 +63,13 @@ pub use url::{BindAddress, Url, UrlError};
 pub struct Config {
     pub name: String,
     pub data_dir: PathBuf,
-    /// Where the raft log is, when it is not in the data directory.
+    /// The WAL directory, if the WAL is not in the data directory.
     pub wal_dir: Option<PathBuf>,
-    /// Convert the data directory if it holds data of etcd.
+    /// Whether to convert the data directory if it holds etcd's data.
     pub take_over: bool,
     pub member: MemberConfig,
-    /// Only for a first start with discovery. The other members are unknown then, and `member` lists this one alone.
+    /// Set only for a member's first startup with discovery. The other members are not known yet, so `member` lists
+    /// only this member.
     pub discovery: Option<Discovery>,
     pub listen: ListenConfig,
     pub client_tls: TlsConfig,
@@ -81,79 +82,84 @@ pub struct Config {
     pub corruption: CorruptionConfig,
     pub progress_notify_interval: Duration,
     pub warn: WarnConfig,
-    /// Also measure how long each RPC takes.
+    /// Whether the metrics include RPC latency (`--metrics=extensive`).
     pub extensive_metrics: bool,
     pub log: LogConfig,
-    /// The socket on which systemd waits for the message that the server is ready.
+    /// The socket on which systemd waits for the readiness notification (`NOTIFY_SOCKET`).
     pub notify_socket: Option<String>,
-    /// Logged at the start, for example for flags without effect and unknown variables.
+    /// Warnings to log at startup, for example about flags without effect and unknown environment variables.
     pub warnings: Vec<String>,
 }
 
-/// This member, and the first members of its cluster.
+/// The settings of this member, and the initial members of its cluster.
 #[derive(Clone, Debug)]
 pub struct MemberConfig {
-    /// Computed from the configuration. A member that joins gets both ids from the cluster instead.
+    /// The member ID computed from the configuration. A joining member gets its member ID and the cluster ID from the
+    /// cluster instead.
     pub id: MemberId,
     pub cluster_id: ClusterId,
-    /// The first members of the cluster. For a member that joins: some of the present members.
+    /// The initial members of the cluster. For a joining member, the list holds some of the current members.
     pub initial: Vec<InitialMember>,
-    /// Join a cluster that exists.
+    /// Whether this member joins an existing cluster (`--initial-cluster-state=existing`).
     pub joins: bool,
-    /// With an empty data directory: replace the member that has the same peer URLs.
+    /// Whether this member, if its data directory is empty, replaces the member that has the same peer URLs.
     pub rejoins: bool,
-    /// A learner asks to be promoted when it is in sync.
+    /// Whether this member, as a learner, requests its own promotion once it has caught up.
     pub promote_when_ready: bool,
-    /// `--standby`. A voter ignores it.
+    /// Whether this member is a permanent learner (`--standby`). The flag has no effect on a member that is already a
+    /// voter.
     pub(crate) is_standby: bool,
-    /// `--avoid-leading`.
+    /// Whether this member transfers leadership to other voters when it can (`--avoid-leading`).
     pub(crate) avoids_leading: bool,
-    /// Set with `--initial-cluster-state=auto`. Then `initial` need not have this member, and both ids are not used.
+    /// Set in auto mode (`--initial-cluster-state=auto`). In that mode, `initial` need not contain this member, and
+    /// `id` and `cluster_id` are unused.
     pub(crate) auto: Option<AutoConfig>,
-    /// Set if the data directory holds a member already, so that `initial` lacks the others that the flag names.
+    /// Set if `--initial-cluster` lists several members, but is ignored because the data directory already holds a
+    /// member. `initial` then contains only this member.
     pub(crate) ignored_list: Option<IgnoredList>,
-    /// `--initial-cluster-token`.
+    /// The value of `--initial-cluster-token`.
     pub(crate) token: String,
     pub(crate) mixes_with_untested_etcd: bool,
-    /// `--unsafe-no-fsync`.
+    /// Whether writes are acknowledged without fsync (`--unsafe-no-fsync`).
     pub(crate) skips_wal_fsync: bool,
     pub(crate) features: FeatureConfig,
-    /// Drop all other members from the cluster. Only for a data directory that already holds a member.
+    /// Whether to remove all other members from the cluster. Applies only if the data directory already holds a member.
     pub force_new_cluster: bool,
     pub max_learners: usize,
-    /// Refuse a change of members that could cost the quorum.
+    /// Whether to reject membership changes that could cause quorum loss.
     pub strict_reconfig_check: bool,
     pub advertise_peer_urls: Vec<Url>,
     pub advertise_client_urls: Vec<Url>,
 }
 
-/// A member that `--initial-cluster` names.
+/// A member listed in `--initial-cluster`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InitialMember {
     pub id: MemberId,
     pub name: String,
-    /// Not parsed: older versions accepted URLs that are refused today.
+    /// The URLs are kept as strings, because older versions accepted URLs that `Url::parse` rejects.
     pub peer_urls: Vec<String>,
 }
 
 #[derive(Clone, Debug)]
 pub struct ListenConfig {
     pub client: Vec<Url>,
-    /// For the other members.
+    /// The URLs on which this member listens for its peers.
     pub peer: Vec<Url>,
-    /// When there are any, they serve HTTP, and the client URLs serve gRPC only.
+    /// URLs that serve only HTTP. If there are any, the `client` URLs serve only gRPC.
     pub client_http: Vec<Url>,
     pub metrics: Vec<Url>,
     pub max_concurrent_streams: u32,
     pub keepalive_interval: Duration,
     pub keepalive_timeout: Duration,
     pub reuse_port: bool,
-    /// The web origins that may send HTTP requests, and the hosts that these may name. `*` allows all.
+    /// The CORS origins that may send HTTP requests. `*` allows any origin.
     pub origins: Vec<String>,
+    /// The host names that HTTP requests without TLS may specify (`--host-whitelist`). `*` allows any host.
     pub hosts: Vec<String>,
-    /// Accept calls as JSON over HTTP.
+    /// Whether to also serve the API as JSON over HTTP (etcd's gRPC gateway).
     pub json: bool,
-    /// Serve the v2 API.
+    /// Whether to serve etcd's v2 API.
     pub v2: bool,
 }
 
@@ -162,9 +168,9 @@ pub struct RaftConfig {
     pub heartbeat: Duration,
     pub election_timeout: Duration,
     pub pre_vote: bool,
-    /// Do not wait for the whole first election timeout after a start.
+    /// Whether to shorten the first election timeout after startup (`--initial-election-tick-advance`).
     pub skip_first_timeout: bool,
-    /// Log entries kept for followers that are behind.
+    /// The number of raft log entries retained for lagging followers.
     pub catch_up_entries: u64,
 }
 
@@ -178,12 +184,13 @@ pub struct LimitConfig {
 
 #[derive(Clone, Copy, Debug)]
 pub struct StorageConfig {
-    /// How long changes are gathered before the store writes them.
+    /// How long the store batches changes before it writes them.
     pub batch_interval: Duration,
-    /// The same, while there are few changes.
+    /// How long the store batches changes under light load.
     pub small_batch_interval: Duration,
-    /// Changes that compaction scans in one slice, and its pause between slices.
+    /// The number of changes that one compaction step scans.
     pub compaction_batch: usize,
+    /// The pause between compaction steps.
     pub compaction_pause: Duration,
 }
 
@@ -196,22 +203,22 @@ pub enum AutoCompaction {
 
 #[derive(Clone, Copy, Debug)]
 pub struct WarnConfig {
-    /// A batch that takes longer to apply is logged.
+    /// The threshold above which a slow apply batch is logged.
     pub apply: Duration,
 }
 
 #[derive(Clone, Debug)]
 pub struct LogConfig {
-    /// debug, info, warn, error, panic or fatal.
+    /// The minimum log level: debug, info, warn, error, dpanic, panic or fatal.
     pub level: String,
     pub json: bool,
-    /// `default` (stderr), `stderr`, `stdout`, `systemd/journal` or paths.
+    /// The log outputs: `default` (stderr), `stderr`, `stdout`, `systemd/journal` or file paths.
     pub outputs: Vec<String>,
 }
 
 impl ListenConfig {
-    /// Checks that clients and members use different addresses. In a cluster, clients are accepted only after the
-    /// members have connected.
+    /// Checks that no client URL binds the same address as a peer URL. A listener cannot be shared, because a cluster
+    /// member accepts clients only after its peers have connected.
     ///
     /// # Errors
     /// `Shared`.
@@ -228,19 +235,20 @@ impl ListenConfig {
 }
 
 impl LogConfig {
-    /// Whether there is any output other than stderr.
+    /// Checks whether there is any log output other than stderr.
     pub fn has_other_outputs(&self) -> bool {
         self.outputs.iter().any(|output| !matches!(output.as_str(), "default" | "stderr"))
     }
 }
 
 impl RaftConfig {
-    /// How long a request waits for its outcome: 5 s and two election timeouts, as in etcd.
+    /// Returns how long a request waits for its outcome: 5 s plus two election timeouts, as in etcd.
     pub fn request_timeout(&self) -> Duration {
         Duration::from_secs(5) + 2 * self.election_timeout
     }
 
-    /// The shortest lease in seconds, as in etcd: one and a half election timeouts in whole heartbeats, rounded up.
+    /// Returns the minimum lease TTL in seconds. As in etcd, it is 1.5 election timeouts, counted in whole heartbeats
+    /// and rounded up to a second.
     pub fn min_lease_ttl(&self) -> i64 {
         let heartbeat = self.heartbeat.as_millis().max(1);
         let millis = self.election_timeout.as_millis() / heartbeat * 3 / 2 * heartbeat;
@@ -248,13 +256,13 @@ impl RaftConfig {
     }
 }
 
-/// The action that the command line asks for.
+/// The action that the command line requests.
 pub enum Invocation {
     Serve(Box<Config>),
     Print(String),
 }
 
-/// Why a configuration is refused, and how to correct it. Nothing has been changed yet.
+/// Why a configuration is rejected, and how to correct it. These errors occur before startup has changed anything.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("'{word}' is not a valid flag; flags begin with --{hint}")]
@@ -322,7 +330,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// Adds the file and the line.
+    /// Wraps this error in one that specifies the configuration file and, if known, the line.
     fn in_file(self, path: &str) -> Self {
         let line = match &self {
             Self::Text { line, .. } => *line,
@@ -347,8 +355,8 @@ impl Error {
     }
 }
 
-/// Turns arguments (without the program's name) and variables into a configuration, or into a text to print.
-/// `is_initialised` says whether a data directory already holds a member.
+/// Turns the arguments (without the binary's name) and environment variables into a configuration, or into a text to
+/// print. `is_initialised` reports whether a data directory already holds a member.
 ///
 /// # Errors
 /// See `Error`.
@@ -360,7 +368,8 @@ pub fn load(
     load_with(args, env, is_initialised, &|name| build::default_data_dir(name, is_initialised))
 }
 
-/// Like `load`. Without `--data-dir`, `default_directory` chooses the directory for the member's name.
+/// Loads the configuration as `load` does, but lets the caller choose the default data directory. If `--data-dir` is
+/// not set, `default_directory` is called with the member's name.
 pub(crate) fn load_with(
     args: Vec<OsString>,
     env: &[(OsString, OsString)],

@@ -1,4 +1,4 @@
-//! Connections: how they are accepted and made, with TLS and without. All network code builds on this module.
+//! Accepts and opens connections, with or without TLS. All network code builds on this module.
 
 pub(crate) mod client;
 mod dial;
@@ -22,7 +22,7 @@ pub use socket::{DetachedSocket, Socket};
 pub use stream::Stream;
 pub use tls::{Tls, WireProtocol};
 
-/// The text of the first cause of an error.
+/// Returns the message of the last error in the `source` chain.
 fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
     std::iter::successors(Some(error), |error| (*error).source()).last().unwrap_or(error).to_string()
 }

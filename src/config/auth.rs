@@ -1,4 +1,4 @@
-//! The flags for tokens and passwords.
+//! Reads the flags for authentication tokens and passwords.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use super::signing::{SIGNING_METHODS, SigningMethod};
 use super::values::Values;
 use super::{Error, NamedFile, duration};
 
-/// The costs that bcrypt accepts. For any other value, etcd uses the default.
+/// The costs that bcrypt accepts. As in etcd, any other `--bcrypt-cost` falls back to the default.
 const COSTS: std::ops::RangeInclusive<u64> = 4..=31;
 const DEFAULT_COST: u32 = 10;
 /// How long a token is valid by default.
@@ -18,10 +18,10 @@ pub struct AuthConfig {
     pub bcrypt_cost: u32,
 }
 
-/// The kind of token that a client gets for its password.
+/// The kind of authentication token that a client gets when it logs in.
 #[derive(Clone, Debug)]
 pub enum TokenConfig {
-    /// The token expires when it is unused for this long.
+    /// etcd's simple token, which expires after it has been unused for `ttl`.
     Simple {
         ttl: Duration,
     },
@@ -84,7 +84,7 @@ fn tokens(values: &Values) -> Result<TokenConfig, Error> {
         let file = || Some(NamedFile { path: value.into(), setting: values.setting(flag) });
         match option {
             "sign-method" => method = SIGNING_METHODS.into_iter().find(|known| known.name == value),
-            // Templates leave unused options empty.
+            // Deployment templates leave unused options empty, so an empty value counts as unset.
             "pub-key" | "priv-key" | "ttl" if value.is_empty() => {}
             "pub-key" => public = file(),
             "priv-key" => private = file(),

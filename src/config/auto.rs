@@ -1,4 +1,5 @@
-//! `--initial-cluster-state=auto`, and the flags that need it.
+//! Reads the flags of auto mode (`--initial-cluster-state=auto`), in which a member bootstraps, joins or rejoins as
+//! needed.
 
 use super::values::Values;
 use super::{Error, ListenConfig, TlsConfig, Url};
@@ -7,22 +8,25 @@ const STATE: &str = "initial-cluster-state";
 const SERVICE: &str = "initial-cluster-service";
 const CONTINUE_ALONE: &str = "continue-alone";
 const RESUME: &str = "resume";
-/// Begins the code of `--resume`, so that YAML never reads it as a number.
+/// The prefix of a `--resume` code. It keeps YAML from parsing the code as a number.
 pub(crate) const RESUME_PREFIX: &str = "split-";
-/// A survivor that is not at its stored URLs needs one of these after its code.
+/// The suffix of a `--continue-alone` code that confirms a real recovery on a survivor whose address has changed. A
+/// survivor that is not at its stored peer URLs needs this suffix or the drill suffix.
 pub(crate) const MOVED_SUFFIX: &str = "-moved";
+/// The suffix of a `--continue-alone` code that marks the recovery as a rehearsal on a copy.
 pub(crate) const DRILL_SUFFIX: &str = "-drill";
 
 #[derive(Clone, Debug)]
 pub(crate) struct AutoConfig {
-    /// The peer URLs of this member, in order.
+    /// This member's peer URLs, sorted.
     pub urls: Vec<String>,
-    /// Set if `--initial-cluster` has other URLs for this member than it advertises. A member with data starts anyway.
+    /// The error text if `--initial-cluster` conflicts with the peer URLs that this member advertises. The error is
+    /// deferred, because a member that has data starts anyway.
     pub url_mismatch: Option<String>,
     pub service: Option<Url>,
-    /// The code of `--continue-alone`.
+    /// The confirmation code given with `--continue-alone`.
     pub recovery_code: Option<String>,
-    /// The number in the code of `--resume`.
+    /// The hexadecimal number in the confirmation code given with `--resume`.
     pub resume: Option<u64>,
 }
 
@@ -30,7 +34,7 @@ pub(super) fn is_enabled(values: &Values) -> bool {
     values.text(STATE).trim().eq_ignore_ascii_case("auto")
 }
 
-/// `None` without `auto`. `own` are the peer URLs of this member.
+/// Reads the flags of auto mode, or returns `None` outside that mode. `local_urls` are this member's peer URLs.
 pub(super) fn build(
     values: &Values,
     local_urls: &[Url],
@@ -62,13 +66,14 @@ pub(super) fn build(
 }
 
 impl super::Config {
-    /// The warning about peer URLs that need no certificate, unless the start has given it already.
+    /// Returns the warning about peer URLs that require no certificate, unless the startup warnings already include it.
     pub(crate) fn open_peer_port_warning(&self) -> Option<String> {
         open_port_warning(&self.listen, &self.peer_tls).filter(|warning| !self.warnings.contains(warning))
     }
 }
 
-/// With `auto`, joining needs no step of an administrator. So only certificates keep strangers out.
+/// Returns a warning if a TCP peer URL does not require a client certificate. In auto mode, a process joins without any
+/// step by an administrator, so only certificates keep unauthorized processes out.
 pub(super) fn open_port_warning(listen: &ListenConfig, tls: &TlsConfig) -> Option<String> {
     let is_open =
         |url: &Url| url.socket_path().is_none() && !(url.is_secure() && tls.requires_client_certificates());

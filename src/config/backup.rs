@@ -1,4 +1,4 @@
-//! The flags of the continuous backup, and the `AWS_*` variables that S3 needs. Reads no file.
+//! Reads the flags of the continuous backup, and the `AWS_*` environment variables for S3. This module reads no files.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -10,42 +10,43 @@ use std::time::Duration;
 use super::values::Values;
 use super::{Error, form};
 
-/// A backup needs a base for each such period, so shorter ones would only make bases.
+/// The minimum `--backup-keep`. Each retention period needs a full backup, so with a shorter period the backup writer
+/// would write nothing but full backups.
 const MIN_RETENTION: Duration = Duration::from_secs(1);
 const LOOKS_REMOTE: &str = "it looks like a remote location: use its mount path or s3://BUCKET/PREFIX. For \
      a local directory with this name, prefix it with ./";
 
-/// Where and how this member saves the changes of its cluster.
+/// Where and how this member backs up its cluster's changes.
 #[derive(Clone, Debug)]
 pub(crate) struct BackupConfig {
     pub location: BackupLocation,
-    /// Describes shell syntax in the path of a directory, such as quotes. The path is used literally, so it probably
-    /// misses the intended volume.
+    /// Describes unexpanded shell syntax, such as quotes, in the path of the backup directory. The path is used
+    /// literally, so it probably misses the intended volume.
     pub shell_syntax: Option<&'static str>,
-    /// How long each moment can be restored.
+    /// How long each restore point is retained.
     pub retention: Duration,
     pub key_file: Option<PathBuf>,
     pub variables: AwsVariables,
 }
 
-/// The place of a backup.
+/// Where a backup is stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum BackupLocation {
     Directory(PathBuf),
-    /// The prefix has no slash at its ends, and may be empty.
+    /// A prefix in an S3 bucket. The prefix has no leading or trailing slash, and may be empty.
     S3 {
         bucket: String,
         prefix: String,
     },
 }
 
-/// The variables that begin with `AWS_`, without empty ones. Some are secret, so `Debug` shows only the names.
+/// The non-empty `AWS_*` environment variables. Some are secrets, so `Debug` prints only their names.
 #[derive(Clone, Default)]
 pub(crate) struct AwsVariables(pub BTreeMap<String, String>);
 
 impl AwsVariables {
     pub fn from_env(env: &[(OsString, OsString)]) -> Self {
-        // A secret that was made from a file often ends with a line break.
+        // Values are trimmed, because a secret that was created from a file often ends with a line break.
         let texts = env.iter().filter_map(|(name, value)| Some((name.to_str()?, value.to_string_lossy())));
         let aws = texts.filter(|(name, value)| name.starts_with("AWS_") && !value.trim().is_empty());
         Self(aws.map(|(name, value)| (name.to_owned(), value.trim().to_owned())).collect())
@@ -64,7 +65,7 @@ impl FromStr for BackupLocation {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         const FORMS: &str = "it must be a directory path or s3://BUCKET/PREFIX";
         let Some((scheme, rest)) = text.trim().split_once("://") else {
-            // A mistyped URL must not become a directory on this machine.
+            // A mistyped S3 URL such as `s3:/bucket` must not become a local directory.
             let is_mistyped = text.trim().to_ascii_lowercase().starts_with("s3:");
             return if is_mistyped || text.is_empty() {
                 Err(FORMS)
@@ -98,7 +99,7 @@ impl fmt::Display for BackupLocation {
     }
 }
 
-/// `None` without `--backup-to`. The caller adds the variables.
+/// Reads the backup flags, or returns `None` without `--backup-to`. The caller fills in the `AWS_*` variables.
 pub(super) fn build(values: &Values) -> Result<Option<BackupConfig>, Error> {
     let (to, keep, key_file) = ("backup-to", "backup-keep", "backup-key-file");
     if !values.is_given(to) {
@@ -111,7 +112,8 @@ pub(super) fn build(values: &Values) -> Result<Option<BackupConfig>, Error> {
         };
     }
     let location = values.text(to).parse().map_err(|what| values.invalid(to, what))?;
-    // A place such as `user@host:/path` or `arn:aws:s3:::bucket` would become a folder beside the data.
+    // A remote location such as `user@host:/path` or `arn:aws:s3:::bucket` would otherwise be taken for a relative
+    // path, and the backup would end up next to the data.
     if let BackupLocation::Directory(path) = &location
         && path.iter().next().is_some_and(|first| first.as_encoded_bytes().contains(&b':'))
     {

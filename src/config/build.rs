@@ -1,4 +1,4 @@
-//! Builds a `Config` from raw values, and checks what they mean.
+//! Builds a `Config` from the raw flag values, and validates their meaning.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -10,20 +10,22 @@ use super::{
 };
 
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
-/// etcd also warns above this.
+/// A storage quota above this size causes a warning. etcd also warns about large quotas.
 const LARGE_QUOTA_BYTES: u64 = 40 << 30;
 const LARGE_REQUEST_BYTES: u64 = 10 << 20;
-/// The intervals for many changes, and for few.
+/// The store's default batch intervals: under normal load, and under light load.
 const DEFAULT_BATCH_INTERVALS: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(1)];
-/// While etcd's two flags have their defaults, bytes limit a slice, and the pause follows the writes of clients. etcd's
-/// pauses alone would take a minute for five minutes of a large cluster.
+/// The compaction batch size while `--compaction-batch-limit` and `--compaction-sleep-interval` have their defaults.
+/// Each compaction step is then limited by bytes, and the pause between steps adapts to client writes. With etcd's
+/// fixed pacing, the pauses alone would take a minute for five minutes of a large cluster's history.
 pub(crate) const UNPACED_COMPACTION_BATCH: usize = 4096;
 const DEFAULT_COMPACTION_BATCH: usize = 1000;
 const DEFAULT_PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
 const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_ELECTION_MILLIS: u64 = 50_000;
 
-/// `is_initialised` says whether a data directory already holds a member. The flags for a first start are ignored then.
+/// Builds the configuration. `is_initialised` reports whether a data directory already holds a member. In that case the
+/// bootstrap and discovery flags are ignored, except in auto mode.
 pub fn build(
     mut values: Values,
     notify_socket: Option<String>,
@@ -39,7 +41,7 @@ pub fn build(
         true => PathBuf::from(values.text("data-dir")),
         false => default_directory(&name),
     };
-    // With `auto`, a member that is removed needs them again.
+    // Auto mode keeps the bootstrap flags even if there is data, because a removed member needs them to rejoin.
     let mut ignored_list = None;
     if is_initialised(&data_dir) && !auto::is_enabled(&values) {
         ignored_list = member::IgnoredList::of(&values);
@@ -93,14 +95,15 @@ pub fn build(
     })
 }
 
-/// A member of etcd that ran without `--data-dir` keeps its directory.
+/// Returns `NAME.decklog`, or `NAME.etcd` if only that directory holds a member. An etcd member that ran without
+/// `--data-dir` thus keeps its directory.
 pub(super) fn default_data_dir(name: &str, is_initialised: &dyn Fn(&Path) -> bool) -> PathBuf {
     let [decklog_dir, etcd_dir] =
         ["decklog", "etcd"].map(|extension| PathBuf::from(format!("{name}.{extension}")));
     if !is_initialised(&decklog_dir) && is_initialised(&etcd_dir) { etcd_dir } else { decklog_dir }
 }
 
-/// One of several words, in upper or lower case.
+/// Returns the entry of `choices` that equals the flag's value, ignoring case.
 pub(super) fn choice(
     values: &Values,
     flag: &'static str,
@@ -250,7 +253,7 @@ fn log(values: &Values) -> Result<LogConfig, Error> {
     let levels = ["debug", "info", "warn", "error", "dpanic", "panic", "fatal"];
     let mut outputs: Vec<String> = Vec::new();
     for output in values.text("log-outputs").split(',').map(str::trim).filter(|output| !output.is_empty()) {
-        // Each output gets a line once.
+        // Skip duplicates, so that no output gets each log line twice.
         if !outputs.iter().any(|known| known == output) {
             outputs.push(output.to_owned());
         }

@@ -1,4 +1,4 @@
-//! Reads arguments by the rules of Go's flag package, and `ETCD_` variables.
+//! Parses the command line by the rules of Go's `flag` package, and reads the `ETCD_*` environment variables.
 
 use std::ffi::OsString;
 
@@ -9,8 +9,8 @@ use super::{Error, Tool, hint};
 
 /// `ETCD_` variables that are not flags.
 const NOT_FLAGS: [&str; 3] = ["ETCD_VERSION", "ETCD_CONFIG_FILE", "ETCD_UNSUPPORTED_ARCH"];
-/// Bitnami's scripts enable authentication with these variables. The server never reads them, so without those scripts
-/// it stays open. They are not refused, because the scripts also pass them on to the server.
+/// Variables with which Bitnami's scripts enable authentication. The server never reads them, so without those scripts
+/// authentication stays disabled. They cause only a warning, because the scripts also pass them on to the server.
 const BITNAMI_PASSWORDS: [&str; 2] = ["ETCD_ROOT_PASSWORD", "ETCD_ROOT_PASSWORD_FILE"];
 
 /// The result of reading the command line.
@@ -19,7 +19,7 @@ pub enum ParsedCommandLine {
     Values(Values),
     File {
         path: String,
-        /// The other flags, and the variables that count next to a file.
+        /// The flags given besides `--config-file`, and the environment variables that override the file.
         others_given: Values,
     },
     Version,
@@ -31,13 +31,14 @@ pub enum ParsedCommandLine {
 pub fn read(args: Vec<OsString>, env: &[(OsString, OsString)]) -> Result<ParsedCommandLine, Error> {
     let mut values = Values::default();
     let mut config_files = Vec::new();
-    // The previous argument, when it is a flag without a value.
+    // The previous argument, if it was a boolean flag without a value. It is used to suggest `--flag=true` after
+    // `--flag true`.
     let mut bare_bool_flag = None;
     let mut args = args.into_iter().map(text).collect::<Result<Vec<_>, _>>()?.into_iter();
     while let Some(arg) = args.next() {
         let body = arg.strip_prefix("--").or_else(|| arg.strip_prefix('-'));
         let body = match body {
-            // `--` ends the flags. etcd has no other arguments.
+            // `--` terminates the flags. etcd takes no positional arguments, so nothing may follow.
             Some("") if arg == "--" => match args.next() {
                 Some(word) => return Err(not_a_flag(word, bare_bool_flag)),
                 None => break,
@@ -62,7 +63,8 @@ pub fn read(args: Vec<OsString>, env: &[(OsString, OsString)]) -> Result<ParsedC
             (None, Some(Kind::Bool)) => "true".to_owned(),
             (None, Some(Kind::Unread)) => String::new(),
             (None, None) if name != "config-file" => return Err(hint::unknown_flag(name)),
-            // After `--backup-to $UNSET`, Go's rules would take the next flag as the value, and so drop that flag.
+            // A known flag is not accepted as a value. After `--backup-to $UNSET`, Go's rules would take the next flag
+            // as the value, and so silently drop that flag.
             (None, _) => {
                 args.next().filter(|next| !is_flag(next)).ok_or_else(|| Error::NeedsValue(name.to_owned()))?
             }
@@ -115,7 +117,8 @@ fn not_a_flag(word: String, bare_bool_flag: Option<Setting>) -> Error {
     Error::NotAFlag { word, hint }
 }
 
-/// Reads the variables of the flags with a wanted name. The others lose to a configuration file, and get a warning.
+/// Sets the flags that `is_wanted` selects from their `ETCD_*` variables. The variables of other flags cause a warning
+/// that the configuration file takes precedence.
 fn add_variables(
     values: &mut Values,
     env: &[(OsString, OsString)],
@@ -140,7 +143,7 @@ fn add_variables(
                 true => ": it does not enable authentication; use --initial-root-password-file for that",
                 false => "",
             };
-            // Its value may be a secret.
+            // The warning omits the variable's value, which may be a secret.
             values.warnings.push(format!("unrecognized environment variable {key}{hint}"));
             continue;
         };

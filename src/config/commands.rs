@@ -1,4 +1,4 @@
-//! The commands of the program other than the server. The help lists them, and `tools` runs them.
+//! The subcommands of the `decklog` binary. The help lists them, and `tools` runs them.
 
 use clap::ValueEnum;
 
@@ -51,7 +51,8 @@ pub(crate) enum Tool {
     Version,
 }
 
-/// The sections of the help. The server itself is listed first in the first one.
+/// The sections of the help, each with its subcommands. `overview` adds the server itself at the top of the first
+/// section.
 const TASKS: [(&str, &[Tool]); 6] = [
     ("Run a server or proxy", &[Tool::Gateway, Tool::GrpcProxy]),
     ("Manage data and members", &[Tool::Ctl, Tool::Ui, Tool::Resize]),
@@ -69,7 +70,7 @@ impl Tool {
         Self::from_str(word, false).ok()
     }
 
-    /// The name and the purpose of each command.
+    /// Returns the name and the one-line description of each subcommand.
     pub(crate) fn all() -> impl Iterator<Item = (String, String)> {
         Self::describe(Self::value_variants())
     }
@@ -80,7 +81,7 @@ impl Tool {
         })
     }
 
-    /// The beginning of the help.
+    /// Returns the first part of the help, which lists the subcommands by task.
     pub(crate) fn overview() -> String {
         let mut text = "Decklog: a replicated key-value server with the etcd v3 API.\n".to_owned();
         let mut server = Some(("[flags]".to_owned(), "start a server".to_owned()));

@@ -1,4 +1,4 @@
-//! The flags and feature gates of the checks by which members compare their data.
+//! Reads the flags and feature gates of the corruption checks, in which members compare hashes of their data.
 
 use std::time::Duration;
 
@@ -7,14 +7,14 @@ use super::{Error, form};
 
 const GATES: &str = "feature-gates";
 
-/// When members compare their data.
+/// When members compare their data to detect corruption.
 #[derive(Clone, Copy, Debug)]
 pub struct CorruptionConfig {
     pub at_start: bool,
-    /// The pause between the leader's comparisons of all data. Zero for none.
+    /// The interval between the leader's checks of all data. Zero disables these checks.
     pub interval: Duration,
     pub after_compactions: bool,
-    /// How often the leader looks for a new compaction.
+    /// How often the leader checks for a new compaction whose hashes it can compare.
     pub compaction_interval: Duration,
 }
 
@@ -47,7 +47,7 @@ pub(super) fn build(values: &mut Values) -> Result<CorruptionConfig, Error> {
     Ok(CorruptionConfig {
         at_start: at_start.or(all_alpha).unwrap_or(false),
         interval: values.duration("corrupt-check-time"),
-        // etcd's default is off.
+        // Unlike in etcd, `CompactHashCheck` is enabled by default.
         after_compactions: after_compactions.or(all_alpha).unwrap_or(true),
         compaction_interval,
     })

@@ -1,10 +1,10 @@
-//! Explains why a configuration file cannot be parsed. Often the parser reports a later line, in its own terms. So
-//! common mistakes are looked for first.
+//! Explains why a configuration file cannot be parsed. The YAML parser often reports a line after the actual mistake,
+//! and uses its own jargon, so this module looks for common mistakes first.
 
 use super::document::DocumentError;
 use super::{flags, hint};
 
-/// Explains an error of the parser.
+/// Turns a YAML parser error into a message for the user.
 pub fn explain(text: &str, error: &serde_saphyr::Error) -> DocumentError {
     let error = error.without_snippet();
     let reported = error.location().and_then(|location| u32::try_from(location.line()).ok());
@@ -16,7 +16,7 @@ pub fn explain(text: &str, error: &serde_saphyr::Error) -> DocumentError {
     })
 }
 
-/// The first common mistake, up to the line after the one that the parser reported.
+/// Returns the first common mistake in `text`, searching up to the line after the one that the parser reported.
 pub fn find_mistake(text: &str, reported: Option<u32>) -> Option<DocumentError> {
     let last = reported.map_or(u32::MAX, |line| line.saturating_add(1));
     let is_json = text.trim_start().starts_with('{');
@@ -54,7 +54,7 @@ fn mistake_after_key(content: &str) -> Option<String> {
     }
 }
 
-/// Finds a key in the reported line that is not indented like the first key.
+/// Returns an error if the reported line has a key that is indented differently from the file's first key.
 fn wrong_column(text: &str, reported: u32) -> Option<DocumentError> {
     let column = |line: &str| 1 + line.len() - line.trim_start().len();
     let is_key =

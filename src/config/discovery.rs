@@ -1,4 +1,4 @@
-//! The flags for discovery, which finds the first members of a cluster when no flag names them.
+//! Reads the flags for discovery, which finds a cluster's initial members when `--initial-cluster` is not set.
 
 use std::fmt;
 use std::time::Duration;
@@ -6,19 +6,21 @@ use std::time::Duration;
 use super::values::Values;
 use super::{Error, MemberConfig, TlsConfig, Url, member, tls};
 
-/// How to find the members, and the flags that describe this one.
+/// How to discover the initial members, and the flags that describe this member.
 #[derive(Clone)]
 pub struct Discovery {
     pub method: DiscoveryMethod,
-    /// All given values. This member's identity depends on the members that are found.
+    /// All flag values. They are kept because this member's configuration can be built only after discovery has found
+    /// the initial members.
     values: Values,
 }
 
 #[derive(Clone, Debug)]
 pub enum DiscoveryMethod {
-    /// SRV records of a domain: `_etcd-server-ssl._tcp` and `_etcd-server._tcp`, with `-SUFFIX` when there is one.
+    /// The SRV records `_etcd-server-ssl._tcp` and `_etcd-server._tcp` of a domain. A non-empty suffix is appended to
+    /// the service names as `-SUFFIX`.
     Dns { domain: String, suffix: String },
-    /// Another cluster, in which each member registers itself.
+    /// A discovery service: another cluster in which each initial member registers itself.
     Service(Box<DiscoveryService>),
 }
 
@@ -32,7 +34,7 @@ pub struct DiscoveryService {
     pub keepalive_timeout: Duration,
     pub is_secure: bool,
     pub tls: TlsConfig,
-    /// Name and password.
+    /// The user name and the password for the discovery service.
     pub user: Option<(String, String)>,
 }
 
@@ -68,12 +70,12 @@ impl Discovery {
         Ok(Some(Self { method, values: values.clone() }))
     }
 
-    /// The URLs at which the other members reach this one.
+    /// Returns the peer URLs that this member advertises.
     pub fn own_urls(&self) -> Vec<Url> {
         self.values.urls("initial-advertise-peer-urls")
     }
 
-    /// The configuration of this member in the cluster that was found. `initial_cluster` has the form of
+    /// Builds this member's configuration from the discovered members. `initial_cluster` has the format of
     /// `--initial-cluster`.
     ///
     /// # Errors
@@ -93,7 +95,7 @@ impl Discovery {
 fn service(values: &Values) -> Result<DiscoveryService, Error> {
     let text = |flag| values.text(flag).trim().to_owned();
     let endpoints = text("discovery-endpoints");
-    // `name:password`, when the password has no flag of its own.
+    // Without `--discovery-password`, `--discovery-user` may have the form `name:password`.
     let user = match (text("discovery-user"), text("discovery-password")) {
         (user, _) if user.is_empty() => None,
         (user, password) if password.is_empty() => Some(

@@ -1,5 +1,5 @@
-//! Parses YAML or JSON into keys with their lines. Unquoted values keep their spelling, because `no` may be the name of
-//! a member.
+//! Parses a YAML or JSON configuration file into keys with their line numbers. Unquoted values keep their original
+//! spelling, because a value such as `no` may be a member's name and not a boolean.
 
 use std::fmt;
 use std::ops::Range;
@@ -17,14 +17,14 @@ pub struct DocumentEntry {
 
 pub enum DocumentNode {
     Null,
-    /// A number or a boolean: its place in the text.
+    /// An unquoted number or boolean, as its byte range in the file's text.
     Plain(Range<usize>),
     Text(String),
     List(Vec<DocumentNode>),
     Block(Vec<DocumentEntry>),
 }
 
-/// An error in a text, with its line if that is known.
+/// An error in a configuration file, with its line number if known.
 #[derive(Debug)]
 pub struct DocumentError {
     pub line: Option<u32>,
@@ -37,14 +37,15 @@ impl DocumentError {
     }
 }
 
-/// The top-level keys of a text with one document.
+/// Parses a text that holds one YAML or JSON document, and returns its top-level entries.
 ///
 /// # Errors
 /// When the text cannot be parsed, or a key is set twice.
 pub fn read(text: &str) -> Result<Vec<DocumentEntry>, DocumentError> {
     let options = serde_saphyr::options! {
         duplicate_keys: DuplicateKeyPolicy::PassThrough,
-        // Far above any configuration. The depth bounds the stack, since reading is recursive.
+        // These limits are far above any real configuration. Parsing is recursive, so the depth limit prevents a stack
+        // overflow.
         budget: serde_saphyr::budget! { max_depth: 8, max_nodes: 10_000 },
     };
     let documents = serde_saphyr::from_multiple_with_options::<Spanned<DocumentNode>>(text, options);
@@ -64,7 +65,7 @@ pub fn read(text: &str) -> Result<Vec<DocumentEntry>, DocumentError> {
     Ok(entries)
 }
 
-/// Refuses a key that is set twice. etcd silently uses the last one.
+/// Rejects a key that is set twice. etcd silently uses the last value.
 fn check_duplicate_keys(entries: &[DocumentEntry]) -> Result<(), DocumentError> {
     for (index, entry) in entries.iter().enumerate() {
         if let Some(first) = entries[..index].iter().find(|first| first.key.eq_ignore_ascii_case(&entry.key))
@@ -103,7 +104,7 @@ impl<'de> Deserialize<'de> for DocumentNode {
 
 struct NodeVisitor;
 
-/// `DocumentNode::of` fills in the place.
+/// A placeholder for an unquoted number or boolean. `DocumentNode::from_spanned` fills in its byte range.
 const PLAIN: DocumentNode = DocumentNode::Plain(0..0);
 
 impl<'de> Visitor<'de> for NodeVisitor {

@@ -1,11 +1,11 @@
-//! Durations as Go writes them: `1h30m`, `10ms`, `1.5h`.
+//! Parses durations in Go's format, such as `1h30m`, `10ms` or `1.5h`.
 
 use std::time::Duration;
 
-/// Go's longest duration, about 292 years. It can be added to any time of a clock.
+/// Go's maximum duration, about 292 years. Adding it to a clock reading does not overflow.
 const MAX_DURATION: Duration = Duration::from_nanos(i64::MAX.unsigned_abs());
 
-/// Returns `None` for a text that Go does not accept, and for negative durations.
+/// Parses a duration in Go's format. Returns `None` for a text that Go rejects, and for negative durations.
 pub fn parse(text: &str) -> Option<Duration> {
     if text == "0" {
         return Some(Duration::ZERO);
@@ -35,7 +35,8 @@ pub fn parse(text: &str) -> Option<Duration> {
     u64::try_from(total).ok().map(Duration::from_nanos).filter(|time| *time <= MAX_DURATION)
 }
 
-/// A time for Decklog's own commands: as Go writes it, in days or weeks, or as a number of seconds.
+/// Parses a duration for Decklog's own commands. It accepts Go's format, units such as days and weeks, or a number of
+/// seconds.
 pub(crate) fn parse_command_time(text: &str) -> Result<Duration, &'static str> {
     let time = match text.parse() {
         Ok(seconds) => Duration::try_from_secs_f64(seconds).ok(),
@@ -45,7 +46,8 @@ pub(crate) fn parse_command_time(text: &str) -> Result<Duration, &'static str> {
         .ok_or("use a number of seconds, or a duration such as 500ms, 90s or 10m")
 }
 
-/// The end of an error about a time such as `7d`. etcd's flags take only Go's units, so that etcd can read them, too.
+/// Returns a suffix for an error message that converts a duration such as `7d` to Go's units, or an empty string.
+/// etcd's flags accept only Go's units, so that the same settings also work with etcd.
 pub(super) fn suggestion(text: &str) -> String {
     match with_other_units(text).filter(|time| time.subsec_nanos() == 0).map(|time| time.as_secs()) {
         Some(seconds) if seconds.is_multiple_of(3600) => format!("; {text} is {}h", seconds / 3600),
@@ -55,11 +57,11 @@ pub(super) fn suggestion(text: &str) -> String {
 }
 
 fn with_other_units(text: &str) -> Option<Duration> {
-    // The library reads M as a month, and people mean a minute.
+    // `humantime` reads `M` as months, but users mean minutes, so that unit is rejected.
     humantime::parse_duration(text).ok().filter(|time| *time <= MAX_DURATION && !text.contains('M'))
 }
 
-/// A decimal number of a unit, rounded down to nanoseconds.
+/// Converts a decimal `number` of units to nanoseconds, rounding down. `unit` is the length of one unit in nanoseconds.
 fn nanoseconds(number: &str, unit: u128) -> Option<u128> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     if whole.is_empty() && fraction.is_empty() {
@@ -67,7 +69,7 @@ fn nanoseconds(number: &str, unit: u128) -> Option<u128> {
     }
     let digits =
         |text: &str| if text.is_empty() { Some(0) } else { text.parse::<u64>().map(u128::from).ok() };
-    // Further digits are worth less than a nanosecond, even of an hour.
+    // Fractional digits after the 18th are worth less than a nanosecond, even if the unit is an hour.
     let kept = fraction.len().min(18);
     let scale = 10_u128.pow(u32::try_from(kept).ok()?);
     let is_number = fraction.bytes().all(|byte| byte.is_ascii_digit());

@@ -1,4 +1,4 @@
-//! The settings of features that are not about the membership: backup, telemetry, console and limits.
+//! Reads the settings of features unrelated to membership: backup, telemetry, the console and limits.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,24 +7,24 @@ use super::values::Values;
 use super::{BackupConfig, Error, NamedFile, RestoreConfig, TelemetryConfig};
 use crate::base::prefix_quota::PrefixQuotas;
 
-/// New settings belong here. Other programs build `Config` field by field, so it cannot get another one. That is why
-/// `MemberConfig` holds this.
+/// The settings of optional features. Add new settings here: library users construct `Config` field by field, so it
+/// cannot get another field. For the same reason, this struct is stored in `MemberConfig`.
 #[derive(Clone, Debug)]
 pub(crate) struct FeatureConfig {
     pub backup: Option<BackupConfig>,
     pub restore: RestoreConfig,
     pub telemetry: TelemetryConfig,
-    /// In bytes. `None` for the limit of the container or the machine.
+    /// The memory limit in bytes. `None` means the container's limit or the machine's memory.
     pub memory_limit: Option<u64>,
     pub serves_ui: bool,
-    /// The key prefix whose children appear in the metrics.
+    /// The key prefix for whose children the metrics report storage usage and load.
     pub metrics_prefix: Option<String>,
     pub clears_nospace_alarm: bool,
     pub prefix_quotas: Option<Arc<PrefixQuotas>>,
-    /// The history that `--compact-when-full` keeps.
+    /// How much history `--compact-when-full` retains.
     pub retention_when_full: Option<Duration>,
     pub root_password_file: Option<NamedFile>,
-    /// Set for the temporary copy of `decklog open`. It has no flag.
+    /// Set only when the server runs on the temporary copy of `decklog open`. No flag sets this field.
     pub copy: Option<CopyAccess>,
 }
 

@@ -1,6 +1,6 @@
-//! Reads the configuration file. It is YAML or JSON, and its keys are named like flags. A duration is a number of
-//! nanoseconds, as in etcd, or a text such as `10s`. Unknown keys are refused. etcd ignores them, which hides typing
-//! errors.
+//! Reads the configuration file, which is YAML or JSON with keys named like the flags. A duration is a number of
+//! nanoseconds, as in etcd, or a text such as `10s`. Unknown keys are rejected, whereas etcd ignores them and so hides
+//! typos.
 
 use std::time::Duration;
 
@@ -11,17 +11,18 @@ use super::setting::Setting;
 use super::values::Values;
 use super::{Error, duration, hint};
 
-/// Blocks, and the prefix that turns their keys into names of flags.
+/// The file's nested blocks, each with the prefix that turns its keys into flag names.
 const BLOCKS: [(&str, &str); 3] =
     [("client-transport-security", ""), ("peer-transport-security", "peer-"), ("socket-options", "socket-")];
-/// Prefixed keys whose flag has another name.
+/// Keys in blocks whose flag has a different name, as pairs of prefixed key and flag name.
 const RENAMED: [(&str, &str); 4] = [
     ("allowed-cn", "client-cert-allowed-cn"),
     ("allowed-hostname", "client-cert-allowed-hostname"),
     ("peer-allowed-cn", "peer-cert-allowed-cn"),
     ("peer-allowed-hostname", "peer-cert-allowed-hostname"),
 ];
-/// Shorter durations are most likely seconds without a unit.
+/// A unitless duration below this value causes a warning, because the user most likely meant seconds and not
+/// nanoseconds.
 const MIN_PLAUSIBLE_DURATION: Duration = Duration::from_millis(1);
 const DISCOVERY_BLOCK: &str = "discovery-config";
 
@@ -32,7 +33,7 @@ pub fn read(path: &str, mut others_given: Values) -> Result<Values, Error> {
     let entries =
         document::read(&text).map_err(|fault| Error::Text { line: fault.line, what: fault.what })?;
     let mut read = Reader { values: Values::for_file(), text: &text };
-    // Blocks come last, so that they can be compared with all other keys.
+    // Blocks are processed last, so that `set_block` can detect conflicts with all top-level keys.
     let (blocks, keys): (Vec<_>, Vec<_>) =
         entries.iter().partition(|entry| matches!(entry.value, DocumentNode::Block(_)));
     for entry in keys.into_iter().chain(blocks) {
@@ -59,7 +60,7 @@ pub fn read(path: &str, mut others_given: Values) -> Result<Values, Error> {
     Ok(values)
 }
 
-/// Decodes UTF-8, and UTF-16 with a byte order mark, as Windows saves it.
+/// Decodes the file as UTF-8, or as UTF-16 if it has that byte order mark, as files saved on Windows may.
 fn decode(bytes: Vec<u8>) -> Result<String, Error> {
     let wide = |read: fn([u8; 2]) -> u16| {
         let units = bytes[2..].chunks(2).map(|pair| read([pair[0], *pair.get(1).unwrap_or(&0)]));
@@ -100,7 +101,7 @@ impl Reader<'_> {
             return Ok(());
         }
         let fault = |what| Error::Text { line: Some(*line), what };
-        // As in etcd, capitals in keys do not matter.
+        // As in etcd, keys are case-insensitive.
         let Some(flag) = flags::find(name).or_else(|| flags::find(&name.to_ascii_lowercase())) else {
             return Err(fault(hint::unknown_key(key)));
         };
@@ -127,12 +128,14 @@ impl Reader<'_> {
         self.values.set(flag.name, text, Setting::key(key, Some(*line)))
     }
 
-    /// Skips keys that are false or empty: these are defaults, also for keys without a flag.
+    /// Sets the flags for the keys of one block. Keys that are false or empty are skipped, even if no such flag exists,
+    /// because those values are the defaults.
     fn set_block(&mut self, prefix: &str, entries: &[DocumentEntry]) -> Result<(), Error> {
         for entry in entries {
             let name = format!("{prefix}{}", entry.key.to_ascii_lowercase());
             let name = RENAMED.iter().find(|(key, _)| *key == name).map_or(name.as_str(), |(_, flag)| flag);
-            // Either of two values may be the one that keeps strangers out, so none is chosen.
+            // Reject a flag that has different values inside and outside the block. Either value may be the one that
+            // restricts access, so choosing one could admit unauthorized clients.
             if let Some(flag) = flags::find(name).filter(|_| self.values.is_given(name))
                 && !matches!(entry.value, DocumentNode::Null)
                 && self.text_of(flag.kind, &entry.value).as_deref() != Some(self.values.text(flag.name))
@@ -156,7 +159,8 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// Sets the flags for discovery. Their keys are in nested blocks, and are shorter than the names of the flags.
+    /// Sets the discovery flags from the `discovery-config` block. Its keys may be nested, and may lack the flags'
+    /// `discovery-` prefix.
     fn set_discovery(&mut self, entries: &[DocumentEntry]) -> Result<(), Error> {
         for entry in entries {
             let key = entry.key.strip_prefix("discovery-").unwrap_or(&entry.key);
@@ -175,7 +179,8 @@ impl Reader<'_> {
         self.values.warnings.push(format!("{key:?} on line {line} has no effect: {why}"));
     }
 
-    /// The value in the form that a flag of this kind accepts.
+    /// Converts a value to the text that a flag of this kind accepts. Returns `None` for a block, or for a list where
+    /// the flag takes a single value.
     fn text_of(&self, kind: Kind, value: &DocumentNode) -> Option<String> {
         let (text, is_plain) = match value {
             DocumentNode::Null => return Some(String::new()),
@@ -203,9 +208,10 @@ impl Reader<'_> {
     }
 }
 
-/// A whole number in decimal digits: YAML also has `1e3` and `100.0`.
+/// Rewrites an integer in plain decimal digits, because YAML also allows forms such as `1e3` and `100.0`. Any other
+/// text is returned unchanged.
 fn normalize_integer(text: &str) -> String {
-    /// Larger floats are not exact.
+    /// Above about 2^53, an `f64` cannot represent every integer.
     const MAX_EXACT: f64 = 9e15;
     match (number::parse(text), text.parse::<f64>()) {
         (Ok(number), _) => number.to_string(),

@@ -1,41 +1,42 @@
-//! Every flag of etcd, and our own: its form, its default, and its effect. docs/flags.md is generated from this table.
+//! The table of all etcd and Decklog flags, with each flag's value type, default and effect. docs/flags.md is generated
+//! from this table.
 
 mod old;
 mod own;
 
 pub use old::FLAGS as OLD;
-// The name of 0.1.0.
+// `Use` is the name under which release 0.1.0 exported `FlagEffect`.
 #[doc(hidden)]
 pub use FlagEffect as Use;
 
 use FlagEffect::{Honoured, Ignored, Refused};
 use Kind::{Bool, Duration, Signed, Text, Unsigned, Urls};
 
-/// The form of a flag's value.
+/// The type of a flag's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Text,
     Bool,
     Unsigned,
     Signed,
-    /// In Go's form.
+    /// A duration in Go's format, such as `1h30m`.
     Duration,
-    /// Separated by commas.
+    /// A comma-separated list of URLs.
     Urls,
-    /// Any value after `=`, or none.
+    /// A value that is never read. The flag may have any value after `=`, or none.
     Unread,
 }
 
 /// The effect of a flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FlagEffect {
-    /// The flag works as described here.
+    /// The flag is implemented. The string is its help text.
     Honoured(&'static str),
-    /// Accepted, with a warning that says why it does nothing.
+    /// The flag is accepted, but has no effect. A non-default value causes a warning with this reason.
     Ignored(&'static str),
-    /// A value other than the default ends the start, because ignoring the flag would weaken safety.
+    /// A non-default value prevents startup, because ignoring the flag would weaken safety.
     Refused(&'static str),
-    /// Deprecated: its value goes to the successor, with a warning that names it.
+    /// The flag is deprecated. Its value is passed to the successor, with a warning that mentions the successor.
     Replaced(Successor),
 }
 
@@ -44,9 +45,9 @@ pub enum FlagEffect {
 pub enum Successor {
     /// A flag that takes the same values.
     Flag(&'static str),
-    /// A feature gate that is on or off.
+    /// A feature gate, which takes the deprecated flag's boolean value.
     Gate(&'static str),
-    /// A flag with this value, when the deprecated flag is true.
+    /// A flag, and the value that it is set to when the deprecated flag is true.
     Value(&'static str, &'static str),
 }
 
@@ -66,24 +67,25 @@ pub struct Group {
 }
 
 impl Group {
-    /// Whether these flags are Decklog's own.
+    /// Checks whether the group's flags are specific to Decklog.
     pub fn is_own(&self) -> bool {
         self.name.ends_with("(not in etcd)")
     }
 }
 
-/// The flag with this name, also a deprecated one.
+/// Returns the flag with this name, which may be a deprecated flag.
 pub fn find(name: &str) -> Option<&'static Flag> {
     all().chain(OLD).find(|flag| flag.name == name)
 }
 
-/// Every flag of etcd 3.7 and ours, in the order of the help.
+/// Returns all flags of etcd 3.7 and of Decklog, in the order of the help.
 pub fn all() -> impl Iterator<Item = &'static Flag> {
     GROUPS.iter().flat_map(|group| group.flags)
 }
 
-/// Whether a flag or its variable counts next to `--config-file`. etcd ignores all of them, and setups may rely on that.
-/// But no such setup has the flags that only Decklog knows. etcd had `--enable-v2` before 3.6.
+/// Checks whether a flag or its environment variable takes effect together with `--config-file`. etcd ignores all flags
+/// in that case, and existing setups may rely on it. Only Decklog-specific flags override the file, since no etcd setup
+/// has them. `--enable-v2` does not, because etcd had that flag before 3.6.
 pub(super) fn overrides_file(name: &str) -> bool {
     let decklog_groups = GROUPS.iter().filter(|group| group.name.ends_with("(not in etcd)"));
     name != "enable-v2" && decklog_groups.flat_map(|group| group.flags).any(|flag| flag.name == name)
@@ -108,7 +110,7 @@ const LINK_TIMEOUT: &str = "peer connections always time out after 5 s";
 
 pub const HEALING_GROUP: &str = "Automatic recovery (not in etcd)";
 
-/// etcd's groups, then our own. The names of ours end with "(not in etcd)".
+/// etcd's flag groups, followed by Decklog's. The names of Decklog's groups must end with "(not in etcd)".
 pub const GROUPS: &[Group] = &[
     Group { name: "Member", flags: MEMBER },
     Group { name: "Clustering", flags: CLUSTERING },
@@ -475,7 +477,7 @@ const UNSAFE_FEATURE: &[Flag] = &[
         "Force a single-member cluster from this member's data, removing all other members; only for \
          permanent quorum loss",
     ),
-    // envtest passes this flag only if the help lists it.
+    // Kubernetes' envtest passes `--unsafe-no-fsync` only if the help lists it.
     honoured(
         "unsafe-no-fsync",
         Bool,

@@ -1,10 +1,11 @@
-//! The syntax of values, and error messages for values that do not follow it.
+//! Checks the syntax of flag values, and explains what is wrong with invalid ones.
 
 use super::flags::{Flag, Kind};
 use super::number::{self, NumberError};
 use super::{Url, UrlError, duration, size};
 
-/// The units of numbers. Flags that end in `-bytes` are not listed.
+/// The units of numeric flags, for error messages. Flags that end in `-bytes` are not listed, because their name gives
+/// the unit.
 const UNITS: [(&str, &str); 4] = [
     ("heartbeat-interval", "milliseconds"),
     ("election-timeout", "milliseconds"),
@@ -51,7 +52,7 @@ pub fn boolean(text: &str) -> Option<bool> {
     }
 }
 
-/// Reads URLs. They are sorted and without duplicates, as in etcd.
+/// Parses a comma-separated list of URLs. As in etcd, the result is sorted and has no duplicates.
 pub fn urls(text: &str) -> Result<Vec<Url>, UrlError> {
     let urls = text.split(',').filter(|url| !url.trim().is_empty()).map(Url::parse);
     let mut urls = urls.collect::<Result<Vec<_>, _>>()?;
@@ -60,8 +61,8 @@ pub fn urls(text: &str) -> Result<Vec<Url>, UrlError> {
     Ok(urls)
 }
 
-/// Finds syntax that a shell would have removed or replaced. docker's `--env-file`, systemd and Kubernetes leave it in
-/// a value.
+/// Describes syntax in `value` that a shell would have removed or expanded, such as quotes or `$VAR`. Docker's
+/// `--env-file`, systemd and Kubernetes pass such syntax on literally.
 pub fn shell_syntax(value: &str) -> Option<&'static str> {
     let inner = value.trim();
     let is_quoted = |quote| inner.len() > 1 && inner.starts_with(quote) && inner.ends_with(quote);

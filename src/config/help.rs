@@ -4,7 +4,7 @@ use super::Tool;
 use super::flags::{FlagEffect, GROUPS};
 use crate::base::version::{DECKLOG_VERSION, ETCD_VERSION};
 
-/// Four lines, as `etcd --version` prints them. Scripts read the first.
+/// Returns the text of `--version`: four lines in the format of `etcd --version`. Scripts parse the first line.
 pub fn version() -> String {
     let os = match std::env::consts::OS {
         "macos" => "darwin",
@@ -20,7 +20,7 @@ pub fn version() -> String {
     )
 }
 
-/// Every flag that does something, by group.
+/// Returns the text of `--help`: the subcommands, and then every flag that has an effect, by group.
 pub fn text() -> String {
     let mut text = Tool::overview();
     text += "\nEach server flag can also be set as an environment variable, such as ETCD_DATA_DIR for --data-dir.\n\
@@ -64,7 +64,7 @@ Each setting can also be an environment variable, such as `ETCD_DATA_DIR` for `-
 | `--help` | Print the commands and flags |
 ";
 
-    /// docs/flags.md.
+    /// Generates the contents of docs/flags.md.
     fn markdown() -> String {
         let mut text = INTRODUCTION.to_owned();
         for group in GROUPS {
@@ -100,7 +100,7 @@ Each setting can also be an environment variable, such as `ETCD_DATA_DIR` for `-
         format!("| `--{}` | {} | {description} |\n", flag.name, default.replace('|', "\\|"))
     }
 
-    /// The table of deprecated flags; those with the same note share a row.
+    /// Generates the table of deprecated flags. Consecutive flags with the same replacement text share a row.
     fn deprecated() -> String {
         let title = "\n## Deprecated etcd 3.3 to 3.6 flags\n\nEach maps to its replacement and logs a startup warning. As in etcd 3.6, it overrides \
                  the replacement when both are set.\n\n| deprecated | replacement |\n| --- | --- |\n";

@@ -3,13 +3,13 @@
 use super::Error;
 use super::flags;
 
-/// Flags that only the command line has.
+/// Flags that exist only on the command line, and are not in the flag table.
 const COMMAND_LINE_ONLY: [&str; 3] = ["config-file", "version", "help"];
-/// Settings of other servers, each with the flag that does their job.
+/// Flags that users know from other servers, each with the equivalent Decklog flag.
 const FOREIGN_FLAGS: [(&str, &str); 3] =
     [("port", "listen-client-urls"), ("host", "listen-client-urls"), ("bind", "listen-client-urls")];
 
-/// The error for an unknown flag, with a suggestion.
+/// Returns the error for an unknown flag, with a suggestion.
 pub fn unknown_flag(name: &str) -> Error {
     let hint = match similar(name, &COMMAND_LINE_ONLY) {
         Some(known) => format!("did you mean --{known}?"),
@@ -18,7 +18,7 @@ pub fn unknown_flag(name: &str) -> Error {
     Error::UnknownFlag { name: name.to_owned(), hint }
 }
 
-/// The error for an unknown key of a configuration file, with a suggestion.
+/// Returns the error message for an unknown key in a configuration file, with a suggestion.
 pub fn unknown_key(name: &str) -> String {
     if name.starts_with("//") {
         return "a comment begins with #".to_owned();
@@ -29,7 +29,8 @@ pub fn unknown_key(name: &str) -> String {
     }
 }
 
-/// The flag with the most similar name, and the shortest among equals. `ETCD_NAME`, `--name` and `data_dir` count as flag names.
+/// Returns the flag whose name is most similar to `name`, if one is close enough. The shortest name wins a tie.
+/// Spellings such as `ETCD_NAME`, `--name` and `data_dir` are normalized first.
 fn similar(name: &str, more: &[&'static str]) -> Option<&'static str> {
     let normalized = normalized(name);
     if let Some((_, flag)) = FOREIGN_FLAGS.iter().find(|(foreign, _)| *foreign == normalized) {
@@ -43,7 +44,7 @@ fn similar(name: &str, more: &[&'static str]) -> Option<&'static str> {
     (distance <= 3.min(normalized.len() / 3)).then_some(known)
 }
 
-/// A name in the spelling of flags.
+/// Converts a spelling such as `ETCD_DATA_DIR` or `--data_dir` to that of a flag name, `data-dir`.
 pub fn normalized(name: &str) -> String {
     let normalized = name.trim().trim_start_matches('-').to_ascii_lowercase().replace('_', "-");
     normalized.strip_prefix("etcd-").map_or(normalized.clone(), str::to_owned)

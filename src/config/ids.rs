@@ -1,25 +1,25 @@
-//! The ids of members and clusters, computed as etcd does: the same configuration gives the same ids everywhere.
+//! Computes member and cluster IDs as etcd does, so that the same configuration gives the same IDs on every member.
 
 use sha1::{Digest, Sha1};
 
 use super::Url;
 use crate::base::ids::{ClusterId, MemberId};
 
-/// The first 8 bytes of SHA-1 over the sorted peer URLs and the cluster's token.
+/// Returns an initial member's ID: the first 8 bytes of the SHA-1 of its sorted peer URLs and the cluster token.
 pub fn member(peer_urls: &[Url], token: &str) -> MemberId {
     let mut urls: Vec<&str> = peer_urls.iter().map(Url::as_str).collect();
     urls.sort_unstable();
     MemberId(sha1_prefix(&[urls.concat(), token.to_owned()].concat().into_bytes()))
 }
 
-/// The id of a member that joins an existing cluster. The time makes it unique.
+/// Returns the ID of a member that is added to an existing cluster. The timestamp makes the ID unique.
 pub fn new_member(peer_urls: &[String], unix_seconds: u64) -> MemberId {
     let mut urls: Vec<&str> = peer_urls.iter().map(String::as_str).collect();
     urls.sort_unstable();
     MemberId(sha1_prefix(&[urls.concat(), unix_seconds.to_string()].concat().into_bytes()))
 }
 
-/// The first 8 bytes of SHA-1 over the sorted member ids.
+/// Returns the cluster ID: the first 8 bytes of the SHA-1 of the sorted member IDs.
 pub fn cluster(members: &[MemberId]) -> ClusterId {
     let mut ids: Vec<u64> = members.iter().map(|member| member.0).collect();
     ids.sort_unstable();
@@ -37,7 +37,7 @@ fn sha1_prefix(bytes: &[u8]) -> u64 {
 mod tests {
     use super::*;
 
-    /// The ids come from etcd 3.5.30, started with the same configuration.
+    /// The expected IDs come from etcd 3.5.30, started with the same configuration.
     #[test]
     fn ids_match_etcd() {
         let cases: [(&[&str], &str, u64, u64); 3] = [

@@ -1,4 +1,4 @@
-//! Reads the flags that describe this member and the first members of its cluster, and checks that they agree.
+//! Reads the flags that describe this member and its cluster's initial members, and checks that they are consistent.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -9,7 +9,8 @@ use super::{Error, InitialMember, MemberConfig, Setting, Url, auto, features, id
 
 const STATES: &[&str] = &["new", "existing", "auto"];
 
-/// An `--initial-cluster` with several members, which this start does not use.
+/// An `--initial-cluster` value that lists several members, but is ignored because the data directory already holds a
+/// member.
 #[derive(Clone, Debug)]
 pub(crate) struct IgnoredList {
     pub setting: Setting,
@@ -17,7 +18,8 @@ pub(crate) struct IgnoredList {
 }
 
 impl IgnoredList {
-    /// A malformed list is no error here, because etcd starts with it, too.
+    /// Returns the value of `--initial-cluster` if it lists several members. A malformed list is not an error, because
+    /// etcd also restarts with one.
     pub(super) fn of(values: &Values) -> Option<Self> {
         let flag = "initial-cluster";
         let has_several = values.is_given(flag) && initial_cluster(values).is_ok_and(|list| list.len() > 1);
@@ -35,7 +37,7 @@ pub fn build(values: &Values, name: &str, ignored_list: Option<IgnoredList>) -> 
     }
     let initial_cluster = match values.is_given("initial-cluster") {
         true => initial_cluster(values)?,
-        // As in etcd, it follows the name and the advertised URLs.
+        // As in etcd, the default `--initial-cluster` is derived from `--name` and the advertised peer URLs.
         false => vec![(name.to_owned(), advertise_peer_urls.clone())],
     };
     let (local_urls, url_mismatch) = local_peer_urls(values, name, &initial_cluster, &advertise_peer_urls)?;
@@ -81,7 +83,7 @@ pub fn build(values: &Values, name: &str, ignored_list: Option<IgnoredList>) -> 
     })
 }
 
-/// Reads `--standby`, and refuses the flags that would make this member a voter.
+/// Reads `--standby`, and rejects the flags that would make a standby a voter.
 fn is_standby(values: &Values) -> Result<bool, Error> {
     if !values.bool("standby") {
         return Ok(false);
@@ -100,7 +102,8 @@ fn is_standby(values: &Values) -> Result<bool, Error> {
     Err(values.invalid(flag, what))
 }
 
-/// The peer URLs of this member. With `auto`, also the text of an error that counts only without a member's data.
+/// Returns this member's peer URLs. In auto mode, a conflict between `--initial-cluster` and the advertised URLs is
+/// returned as the second value instead of as an error, because it matters only if the member has no data.
 fn local_peer_urls<'a>(
     values: &Values,
     name: &str,
@@ -119,7 +122,7 @@ fn local_peer_urls<'a>(
         return Ok((advertised, checked.err().map(|error| error.to_string())));
     };
     let url_mismatch = match choice(values, "initial-cluster-state", STATES)? {
-        // As in etcd, a member that joins is not checked here: the cluster knows its URLs.
+        // As in etcd, the URLs of a joining member are not checked here, because the cluster knows them.
         "existing" => None,
         "auto" => {
             check_advertised(values, (name, listed_urls), advertised).err().map(|error| error.to_string())
@@ -130,7 +133,8 @@ fn local_peer_urls<'a>(
     Ok((listed_urls, url_mismatch))
 }
 
-/// Checks that `--initial-cluster` has the URLs that this member advertises, or others with the same addresses.
+/// Checks that the URLs that `--initial-cluster` lists for this member equal its advertised URLs, or resolve to the
+/// same addresses.
 fn check_advertised(
     values: &Values,
     (name, listed_urls): (&str, &[Url]),
@@ -166,14 +170,14 @@ fn pair((name, url): (&str, &Url)) -> String {
     format!("{name}={url}")
 }
 
-/// Joins texts in alphabetical order.
+/// Sorts the texts, and joins them with commas.
 fn sorted_list(texts: impl Iterator<Item = String>) -> String {
     let mut texts: Vec<_> = texts.collect();
     texts.sort_unstable();
     texts.join(",")
 }
 
-/// The addresses of URLs, sorted. A URL that does not resolve is kept as it is.
+/// Resolves each URL to its scheme and address, and sorts the results. A URL that does not resolve is kept as `Err`.
 fn resolved(urls: &[Url]) -> Vec<Result<(&str, SocketAddr), &Url>> {
     let mut addresses: Vec<_> =
         urls.iter().map(|url| url.address().map(|address| (url.scheme(), address)).ok_or(url)).collect();
@@ -190,7 +194,8 @@ fn check_duplicates(initial_cluster: &[(String, Vec<Url>)]) -> Result<(), Error>
     }
 }
 
-/// Reads names with their URLs. A name may occur several times.
+/// Parses `--initial-cluster` into member names with their peer URLs. A name may occur several times, once for each
+/// URL.
 fn initial_cluster(values: &Values) -> Result<Vec<(String, Vec<Url>)>, Error> {
     let flag = "initial-cluster";
     let mut members: Vec<(String, Vec<Url>)> = Vec::new();

@@ -1,4 +1,4 @@
-//! Names the settings that have no effect without another one. etcd accepts them, so they are not refused.
+//! Warns about settings that have no effect without another setting. They are not rejected, because etcd accepts them.
 
 use super::values::Values;
 use super::{ListenConfig, Url, flags};
@@ -12,7 +12,8 @@ pub(super) fn warnings(values: &Values, listen: &ListenConfig) -> Vec<String> {
     };
     let client_tls =
         listen.client.iter().chain(&listen.client_http).chain(&listen.metrics).any(Url::is_secure);
-    // During a switch to TLS, a member with a certificate may call others by https before it listens so itself.
+    // While a cluster switches to TLS, a member with a certificate may connect to peers over https before it listens on
+    // https itself.
     let peer_tls = listen.peer.iter().any(Url::is_secure) || values.is_given("peer-cert-file");
     need(&["client-cert-allowed-cn", "client-cert-allowed-hostname"], client_tls, "https client URLs");
     need(

@@ -1,10 +1,10 @@
-//! Whole numbers as Go's flags read them: `0x80`, `0b1`, `0o17`, `1_000`.
+//! Parses integers in the forms that Go's flags accept, such as `0x80`, `0b1`, `0o17` and `1_000`.
 
 /// Why a text is not accepted as a number.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NumberError {
     NotANumber,
-    /// A leading 0: etcd reads 0100 as 64, and most users mean 100.
+    /// A leading 0 makes the number ambiguous: etcd reads 0100 as octal, which is 64, but most users mean 100.
     Octal {
         octal: i128,
         decimal: i128,
@@ -34,7 +34,7 @@ pub fn parse(text: &str) -> Result<i128, NumberError> {
     Ok(if is_negative { -number } else { number })
 }
 
-/// Single underscores may separate digits.
+/// Parses digits in the given radix. Single underscores may separate the digits.
 fn parse_digits(text: &str, radix: u32) -> Option<i128> {
     let is_whole = text.split('_').all(|part| !part.is_empty() && part.chars().all(|c| c.is_digit(radix)));
     is_whole.then(|| i128::from_str_radix(&text.replace('_', ""), radix).ok())?

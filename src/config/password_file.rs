@@ -1,16 +1,16 @@
-//! Reads a password from a file, for the server and the tools alike.
+//! Reads a password from a file, for both the server and the command-line tools.
 
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-/// bcrypt takes no more.
+/// bcrypt's maximum password length.
 const MAX_PASSWORD_BYTES: usize = 72;
-/// The path may name a large file or a device by mistake.
+/// Limits how much is read, because the path may point to a large file or a device by mistake.
 const MAX_READ_BYTES: u64 = 4096;
 
-/// The password is the only line of the file that is not blank, without a byte order mark and without its line end.
-/// No error contains it.
+/// Returns the password, which is the file's only non-blank line, without any byte order mark or line ending. Errors
+/// never contain the password.
 pub(crate) fn read(path: &Path) -> io::Result<String> {
     let mut bytes = Vec::new();
     File::open(path)?.take(MAX_READ_BYTES).read_to_end(&mut bytes)?;
@@ -18,7 +18,7 @@ pub(crate) fn read(path: &Path) -> io::Result<String> {
 }
 
 fn password_of(bytes: &[u8]) -> Result<&str, &'static str> {
-    // UTF-16 without a byte order mark has zeros.
+    // UTF-16 without a byte order mark can pass as UTF-8, but contains NUL bytes.
     let text = std::str::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
     let text = text.ok_or("it is not UTF-8 text; save it in that encoding")?;
     let mut lines =
@@ -27,7 +27,7 @@ fn password_of(bytes: &[u8]) -> Result<&str, &'static str> {
     if lines.next().is_some() {
         Err("it has multiple lines; keep only the password")
     } else if password.trim() != password {
-        // It is invisible, and may or may not belong to the password.
+        // Surrounding whitespace is invisible, and may or may not be meant as part of the password.
         Err("the password has leading or trailing whitespace; remove it")
     } else if password.len() > MAX_PASSWORD_BYTES {
         Err("the password is longer than 72 bytes; choose a shorter one")

@@ -14,7 +14,7 @@ pub(super) fn prefix_quotas(values: &Values) -> Result<Option<Arc<PrefixQuotas>>
     const FLAG: &str = "prefix-quota";
     let mut rules = BTreeMap::new();
     for rule in values.text(FLAG).split([',', '\n']).map(str::trim).filter(|rule| !rule.is_empty()) {
-        // The error quotes only this rule, because there may be a thousand.
+        // The error quotes only the invalid rule, because the flag may hold a thousand rules.
         add_rule(&mut rules, rule).map_err(|what| Error::Value {
             setting: values.setting(FLAG),
             value: rule.to_owned(),
@@ -57,7 +57,8 @@ fn add_rule(rules: &mut BTreeMap<Vec<u8>, QuotaRule>, text: &str) -> Result<(), 
     Ok(())
 }
 
-/// Refuses characters that are most likely a mistake, because a rule that matches no key protects nothing.
+/// Decodes a percent-encoded key prefix. Characters that are most likely a mistake are rejected, because a rule that
+/// matches no key would limit nothing.
 fn parse_prefix(text: &str) -> Result<Vec<u8>, &'static str> {
     let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
     if text.contains('*') {
@@ -78,7 +79,7 @@ fn parse_limit(text: &str) -> Option<QuotaLimit> {
     let text = text.to_ascii_lowercase();
     let (unit, amount) = match text.strip_suffix("keys").or_else(|| text.strip_suffix("key")) {
         Some(number) => (QuotaUnit::Keys, number.trim().replace('_', "").parse().ok()?),
-        // `10000` and `10k` could mean keys as well as bytes.
+        // A size must end in `b` or `i`, because `10000` and `10k` could mean either keys or bytes.
         None if text.ends_with(['b', 'i']) => (QuotaUnit::Bytes, size::parse(&text)?),
         None => return None,
     };

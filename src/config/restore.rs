@@ -1,4 +1,4 @@
-//! The flags that tell founders with which data they begin. Reads no file.
+//! Reads the flags that select the data from which the initial members bootstrap a cluster. This module reads no files.
 
 use std::path::PathBuf;
 
@@ -14,16 +14,17 @@ const TO: &str = "backup-to";
 
 #[derive(Clone, Debug)]
 pub(crate) struct RestoreConfig {
-    /// Whether the newest point in `--backup-to` is restored, unless it is in doubt.
+    /// Whether to restore the latest restore point in `--backup-to` (`--restore-from-backup`). A restore point that is
+    /// in doubt is not restored automatically.
     pub restores_latest: bool,
-    /// Whether founders refuse to begin without data.
+    /// Whether the initial members refuse to bootstrap an empty cluster (`--expect-data`).
     pub expects_data: bool,
-    /// The code of `--accept-restore`.
+    /// The confirmation code given with `--accept-restore`.
     pub code: Option<String>,
     pub source: Option<RestoreSource>,
 }
 
-/// A backup that is only read, or a snapshot file.
+/// The source given with `--restore-from`: another cluster's backup, which is never written to, or a snapshot file.
 #[derive(Clone, Debug)]
 pub(crate) struct RestoreSource {
     pub location: BackupLocation,
@@ -32,7 +33,7 @@ pub(crate) struct RestoreSource {
     pub variables: AwsVariables,
 }
 
-/// The caller adds the variables.
+/// Reads the restore flags. The caller fills in the `AWS_*` variables.
 pub(super) fn build(values: &Values) -> Result<RestoreConfig, Error> {
     let given = |flag| Some(values.text(flag).trim().to_ascii_lowercase()).filter(|text| !text.is_empty());
     for (flag, needed) in [(FROM_BACKUP, TO), (ACCEPT, TO), (EXPECT, EXPECT), (FROM, FROM), (POINT, FROM)] {

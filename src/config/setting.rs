@@ -1,8 +1,8 @@
-//! The origin of a value, so that errors and warnings name what the user wrote.
+//! Records where a value was set, so that errors and warnings use the name that the user wrote.
 
 use std::fmt;
 
-/// `--name`, `ETCD_NAME`, or a key with its line in the configuration file.
+/// The origin of a value: a flag such as `--name`, a variable such as `ETCD_NAME`, or a key in the configuration file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Setting {
     name: Box<str>,
@@ -14,7 +14,7 @@ enum Form {
     Flag,
     Variable,
     Key {
-        /// `None` for a key that is not in the file.
+        /// The key's line number, or `None` if the file does not contain the key.
         line: Option<u32>,
     },
 }
@@ -32,7 +32,7 @@ impl Setting {
         Self { name: name.into(), form: Form::Key { line } }
     }
 
-    /// Another flag, named in the same form.
+    /// Returns the setting for another flag, spelled in the same form as this setting: flag, variable or key.
     pub fn sibling(&self, flag: &str) -> Self {
         match self.form {
             Form::Flag => Self::flag(flag),
@@ -50,7 +50,7 @@ impl Setting {
         }
     }
 
-    /// etcd's errors say `flag` before the name of a flag, and nothing before a variable.
+    /// Returns the name as etcd's errors print it: with the word `flag` before a flag, and without a prefix otherwise.
     pub fn with_kind(&self) -> String {
         if self.form == Form::Flag { format!("flag {self}") } else { self.to_string() }
     }

@@ -1,4 +1,4 @@
-//! The methods by which JSON Web Tokens are signed.
+//! The signing methods for JSON Web Tokens.
 
 use aws_lc_rs::hmac;
 use aws_lc_rs::signature::{self, EcdsaSigningAlgorithm, RsaEncoding, VerificationAlgorithm};
@@ -18,7 +18,7 @@ pub enum SigningKind {
     Ed25519,
 }
 
-/// The methods of etcd.
+/// All signing methods that etcd supports.
 pub const SIGNING_METHODS: [SigningMethod; 13] = [
     SigningMethod { name: "HS256", kind: SigningKind::Hmac(&hmac::HMAC_SHA256) },
     SigningMethod { name: "HS384", kind: SigningKind::Hmac(&hmac::HMAC_SHA384) },

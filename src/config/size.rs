@@ -1,6 +1,6 @@
-//! Amounts of memory, as Kubernetes, Docker and Go write them: `512Mi`, `512m`, `512MiB`, `1.5GB`, or bytes.
+//! Parses sizes as Kubernetes, Docker and Go write them: `512Mi`, `512m`, `512MiB`, `1.5GB`, or a number of bytes.
 
-/// `None` if the text is no amount. As in Kubernetes, units without an `i` are decimal.
+/// Returns the size in bytes, or `None` if the text is not a size. As in Kubernetes, units without an `i` are decimal.
 pub fn parse(text: &str) -> Option<u64> {
     let text = text.trim().to_ascii_lowercase();
     let (number, unit) = text.split_at(text.find(|c: char| c.is_ascii_alphabetic()).unwrap_or(text.len()));

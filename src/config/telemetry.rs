@@ -1,4 +1,5 @@
-//! The flags for slow requests, log rotation, distributed tracing and the audit log. Reads no file.
+//! Reads the flags for slow request warnings, log rotation, distributed tracing and the audit log. This module reads no
+//! files.
 
 use std::path::absolute;
 use std::time::Duration;
@@ -14,7 +15,7 @@ const MAX_SAMPLING_RATE: u64 = 1_000_000;
 
 const ROTATION: &str = "enable-log-rotation";
 const ROTATION_JSON: &str = "log-rotation-config-json";
-/// The fields of lumberjack, the library that rotates etcd's log.
+/// The JSON fields of lumberjack, the library that rotates etcd's log files.
 const ROTATION_FIELDS: [&str; 5] = ["maxsize", "maxage", "maxbackups", "localtime", "compress"];
 const TRACING: &str = "enable-distributed-tracing";
 const ADDRESS: &str = "distributed-tracing-address";
@@ -24,10 +25,10 @@ const SAMPLING_RATE: &str = "distributed-tracing-sampling-rate";
 const AUDIT: &str = "audit-log";
 const AUDIT_READS: &str = "audit-log-reads";
 
-/// The records that a member keeps of its calls.
+/// The settings for logging, tracing and auditing requests.
 #[derive(Clone, Debug)]
 pub(crate) struct TelemetryConfig {
-    /// A unary call that takes longer is logged.
+    /// The threshold above which a unary request is logged as slow.
     pub slow_request: Duration,
     pub rotation: Option<RotationConfig>,
     pub tracing: Option<TracingConfig>,
@@ -37,9 +38,9 @@ pub(crate) struct TelemetryConfig {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RotationConfig {
     pub max_bytes: u64,
-    /// 0 keeps old files of any age.
+    /// The maximum age of rotated files in days. 0 means no limit.
     pub max_days: u64,
-    /// 0 keeps any number of old files.
+    /// The maximum number of rotated files. 0 means no limit.
     pub max_files: u64,
     pub is_local_time: bool,
     pub compresses: bool,
@@ -50,13 +51,13 @@ pub(crate) struct TracingConfig {
     pub collector: http::Uri,
     pub service_name: String,
     pub instance_id: Option<String>,
-    /// From 0 to 1. It applies to calls without a trace context.
+    /// The fraction of requests that is traced, from 0 to 1. It applies only to requests without a trace context.
     pub sampling_ratio: f64,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct AuditConfig {
-    /// `stdout`, `stderr` or a path.
+    /// Where the audit log is written: `stdout`, `stderr` or a file path.
     pub output: String,
     pub includes_reads: bool,
 }
@@ -73,7 +74,7 @@ pub(super) fn build(values: &Values) -> Result<TelemetryConfig, Error> {
     })
 }
 
-/// Names the settings that have no effect. etcd accepts them, too.
+/// Returns warnings about telemetry settings that have no effect. They are not rejected, because etcd accepts them.
 pub(super) fn warnings(values: &Values) -> Vec<String> {
     let mut warnings = Vec::new();
     let tracing = [ADDRESS, SERVICE_NAME, INSTANCE_ID, SAMPLING_RATE].map(|flag| (flag, TRACING));
@@ -98,7 +99,7 @@ pub(super) fn warnings(values: &Values) -> Vec<String> {
     warnings
 }
 
-/// The path of an output, if it is a file.
+/// Returns the path of a log output, or `None` if the output is not a file.
 fn file(output: &str) -> Option<&str> {
     let is_file = !matches!(output, "" | "-" | "default" | "stderr" | "stdout" | "systemd/journal");
     is_file.then(|| output.strip_prefix("file://").unwrap_or(output))
@@ -108,7 +109,7 @@ fn log_files(values: &Values) -> impl Iterator<Item = &str> {
     values.text("log-outputs").split(',').map(str::trim).filter_map(file)
 }
 
-/// As in Go, capitals in the names do not matter, and `null` is no value.
+/// Parses `--log-rotation-config-json`. As in Go, field names are case-insensitive, and `null` counts as unset.
 fn rotation_fields(values: &Values) -> Result<Map<String, Value>, Error> {
     let fields: Map<String, Value> = serde_json::from_str(values.text(ROTATION_JSON)).map_err(|error| {
         values.invalid(ROTATION_JSON, format!("it must be JSON such as {{\"maxsize\": 100}} ({error})"))
@@ -149,7 +150,7 @@ fn tracing(values: &Values) -> Result<TracingConfig, Error> {
     }
     let address = values.text(ADDRESS).trim();
     let address = address.strip_prefix("http://").unwrap_or(address).trim_end_matches('/');
-    // As in Go, an address without a host is on this machine.
+    // As in Go, an address without a host means localhost.
     let host = if address.starts_with(':') { "localhost" } else { "" };
     let collector = format!("http://{host}{address}").parse::<http::Uri>().ok();
     let collector = collector.filter(|uri| uri.port().is_some() && uri.path() == "/").ok_or_else(|| {
@@ -174,7 +175,7 @@ fn audit(values: &Values) -> Result<Option<AuditConfig>, Error> {
             return Err(values.invalid(AUDIT_READS, format!("it requires {missing}")));
         }
         ("", _) => return Ok(None),
-        // Kubernetes names the standard output with a dash.
+        // In Kubernetes' audit log flag, `-` means standard output.
         ("stdout" | "-", _) | (_, Some("/dev/stdout")) => "stdout",
         ("stderr", _) | (_, Some("/dev/stderr")) => "stderr",
         ("true" | "false", _) | (_, None) => {

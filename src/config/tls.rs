@@ -1,4 +1,5 @@
-//! The flags for TLS: which files are used, and how certificates of others are checked. Reads no file.
+//! Reads the TLS flags, which select the certificate files and the rules for verifying remote certificates. This module
+//! reads no files.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -13,12 +14,12 @@ use super::values::Values;
 use super::{Error, ListenConfig, Url};
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
-/// Go's names for suites that have another name in the standard.
+/// Go's short names for cipher suites, each with the standard name.
 const SHORT_NAMES: [(&str, &str); 2] = [
     ("TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305", "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256"),
     ("TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305", "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256"),
 ];
-/// Suites that etcd knows and rustls omits on purpose. They lack forward secrecy, or use CBC or RC4.
+/// Cipher suites that etcd supports and rustls deliberately omits, because they lack forward secrecy or use CBC or RC4.
 const WEAK_SUITES: [&str; 16] = [
     "TLS_RSA_WITH_RC4_128_SHA",
     "TLS_RSA_WITH_3DES_EDE_CBC_SHA",
@@ -38,31 +39,31 @@ const WEAK_SUITES: [&str; 16] = [
     "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA256",
 ];
 
-/// TLS with clients, or with other members.
+/// The TLS settings for either client traffic or peer traffic.
 #[derive(Clone, Debug)]
 pub struct TlsConfig {
     pub identity: CertificateSource,
-    /// The certificate for outgoing connections. `None` means that of `identity`.
+    /// The certificate for outgoing connections. If `None`, the certificate in `identity` is used.
     pub outgoing: Option<KeyPair>,
     pub trusted_ca: Option<NamedFile>,
-    /// Callers must show a certificate.
+    /// Whether incoming connections must present a client certificate.
     pub client_cert_auth: bool,
     pub revoked: Option<NamedFile>,
     pub allowed: AllowedNames,
-    /// On outgoing connections, a server needs no certificate of a trusted CA.
+    /// Whether outgoing connections skip the verification of the server's certificate.
     pub trusts_all_servers: bool,
-    /// A caller's certificate must name the address that the caller has.
+    /// Whether a client certificate must list the address that the connection comes from.
     pub checks_address: bool,
     pub protocol: Protocol,
 }
 
-/// The certificate of a server.
+/// Where a server gets its certificate.
 #[derive(Clone, Debug)]
 pub enum CertificateSource {
-    /// No TLS.
+    /// The server has no certificate, and does not serve TLS.
     None,
     Files(KeyPair),
-    /// Made by the server itself, for these hosts, in this directory.
+    /// The server generates a certificate for `hosts`, and stores it in `directory`.
     SelfSigned {
         directory: PathBuf,
         hosts: Vec<String>,
@@ -77,34 +78,35 @@ pub struct KeyPair {
     pub key: NamedFile,
 }
 
-/// A file, and the setting that names it.
+/// A file path, and the setting that specified it.
 #[derive(Clone)]
 pub struct NamedFile {
     pub path: PathBuf,
     pub setting: Setting,
 }
 
-/// The certificates that are accepted, among those that a trusted CA has signed.
+/// Restricts which of the certificates signed by a trusted CA are accepted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AllowedNames {
     All,
-    /// Those with one of these Common Names.
+    /// Only certificates with one of these Common Names are accepted.
     Names(Vec<String>),
-    /// Those that are for one of these hosts.
+    /// Only certificates that are valid for one of these hosts are accepted.
     Hosts(Vec<String>),
 }
 
-/// Versions and cipher suites, for both sides.
+/// The enabled TLS versions and cipher suites, which apply to both client and peer traffic.
 #[derive(Clone, Debug)]
 pub struct Protocol {
     pub tls12: bool,
     pub tls13: bool,
-    /// Empty for all.
+    /// The enabled cipher suites. An empty list enables all.
     pub suites: Vec<SupportedCipherSuite>,
 }
 
 impl TlsConfig {
-    /// As in etcd, a trusted CA file is enough for the server to ask its callers for certificates.
+    /// Checks whether incoming connections must present a certificate. As in etcd, setting a trusted CA file is enough
+    /// to require one.
     pub(crate) fn requires_client_certificates(&self) -> bool {
         self.client_cert_auth || self.trusted_ca.is_some()
     }
@@ -114,7 +116,7 @@ impl TlsConfig {
     }
 }
 
-/// Prints only the path. The same file makes the same configuration, whichever setting names it.
+/// Prints only the path, so that two configurations print alike whether a flag, a variable or a key specified the file.
 impl fmt::Debug for NamedFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.path.fmt(f)
@@ -127,11 +129,12 @@ impl fmt::Display for NamedFile {
     }
 }
 
-/// The names of the flags for clients, or of those for members.
+/// The names of the TLS flags for either client traffic or peer traffic.
 struct TlsFlagNames {
     certificate: &'static str,
     key: &'static str,
-    /// Certificate and key for outgoing connections. The server never connects to a client.
+    /// The flags for the certificate and key of outgoing connections. `None` for client traffic, because the server
+    /// never connects to a client.
     outgoing: Option<[&'static str; 2]>,
     trusted_ca: &'static str,
     client_cert_auth: &'static str,
@@ -139,7 +142,7 @@ struct TlsFlagNames {
     allowed_names: &'static str,
     allowed_hosts: &'static str,
     auto: &'static str,
-    /// Below the data directory, as in etcd.
+    /// The directory for a self-signed certificate, relative to the data directory, as in etcd.
     directory: &'static str,
 }
 
@@ -169,7 +172,7 @@ const PEER: TlsFlagNames = TlsFlagNames {
     directory: "fixtures/peer",
 };
 
-/// TLS with clients, and with readers of the metrics.
+/// Builds the TLS settings for the client and metrics URLs.
 ///
 /// # Errors
 /// See `build`.
@@ -177,10 +180,11 @@ pub fn for_clients(values: &mut Values, data_dir: &Path, listen: &ListenConfig) 
     let urls = [&*listen.client, &listen.client_http].concat();
     let with_metrics = [&*urls, &listen.metrics].concat();
     let mut tls = build(values, &CLIENT, data_dir, &with_metrics)?;
-    // Metrics are often served without TLS on purpose.
+    // The warning skips the metrics URLs, because metrics are often served without TLS on purpose.
     warn_about_plaintext_urls(values, &CLIENT, &tls, &urls);
     if !with_metrics.iter().any(Url::is_secure) {
-        // As in etcd, no file is read then. Templates name files that exist only where TLS is on.
+        // As in etcd, no certificate file is read if no URL uses TLS. Deployment templates specify files that exist
+        // only when TLS is enabled.
         for file in [tls.trusted_ca.take(), tls.revoked.take()].into_iter().flatten() {
             values.warnings.push(format!("{} has no effect: no client URL uses TLS", file.setting));
         }
@@ -191,13 +195,14 @@ pub fn for_clients(values: &mut Values, data_dir: &Path, listen: &ListenConfig) 
     Ok(tls)
 }
 
-/// TLS with other members.
+/// Builds the TLS settings for peer traffic.
 ///
 /// # Errors
 /// See `build`.
 pub fn for_peers(values: &mut Values, data_dir: &Path, listen: &ListenConfig) -> Result<TlsConfig, Error> {
     let mut tls = build(values, &PEER, data_dir, &listen.peer)?;
-    // A forged SRV record can name any host, and a public CA signs for its owner. So etcd asks for the domain, too.
+    // A forged SRV record can point to any host, whose owner can get a certificate from a public CA. So, as in etcd,
+    // peer certificates must also be valid for the discovery domain.
     if values.is_given("discovery-srv") && tls.trusted_ca.is_none() && tls.allowed == AllowedNames::All {
         tls.allowed = AllowedNames::Hosts(vec![values.text("discovery-srv").trim().to_owned()]);
     }
@@ -206,7 +211,7 @@ pub fn for_peers(values: &mut Values, data_dir: &Path, listen: &ListenConfig) ->
 }
 
 /// # Errors
-/// `KeyPair`, `NoCertificate`, `AllowedTwice`, and those of `protocol`.
+/// `KeyPair`, `NoCertificate`, `AllowedTwice`, and the errors of `protocol`.
 fn build(
     values: &mut Values,
     names: &TlsFlagNames,
@@ -265,7 +270,8 @@ fn build(
     })
 }
 
-/// Rules for certificates keep nobody out if the server asks for none, and few if it trusts all public CAs.
+/// Warns about certificate rules that give little protection. They reject nobody if the server requests no client
+/// certificate, and few clients if it trusts all public CAs.
 fn warn_about_ineffective_rules(values: &mut Values, names: &TlsFlagNames) {
     let requires_certificates = values.bool(names.client_cert_auth) || values.is_given(names.trusted_ca);
     if requires_certificates && !values.is_given(names.trusted_ca) {
@@ -285,7 +291,8 @@ fn warn_about_ineffective_rules(values: &mut Values, names: &TlsFlagNames) {
     }
 }
 
-/// Warns about URLs without TLS when TLS is configured. That is a mistake, or a migration between the two.
+/// Warns about a URL without TLS although TLS is configured. That is either a mistake, or part of a switch to or from
+/// TLS.
 fn warn_about_plaintext_urls(values: &mut Values, names: &TlsFlagNames, tls: &TlsConfig, urls: &[Url]) {
     let Some(plain) = urls.iter().find(|url| !url.is_secure()) else { return };
     let flag = match tls.identity {
@@ -299,7 +306,8 @@ fn warn_about_plaintext_urls(values: &mut Values, names: &TlsFlagNames, tls: &Tl
 }
 
 impl TlsConfig {
-    /// TLS for the clients of `grpc-proxy`, with warnings. Its `flags` have the same rules as those of a server.
+    /// Builds the TLS settings for the clients of `grpc-proxy`, and returns them with any warnings. `flags` follow the
+    /// same rules as the server's TLS flags.
     pub(crate) fn for_proxy(
         flags: &[(&str, &str)],
         data_dir: &Path,
@@ -307,7 +315,7 @@ impl TlsConfig {
     ) -> Result<(Self, Vec<String>), Error> {
         let mut values = Values::default();
         for (name, value) in flags {
-            // A server's flag for cipher suites lacks this word.
+            // The proxy's `--listen-cipher-suites` corresponds to the server's `--cipher-suites`.
             values.set(name.trim_start_matches("listen-"), (*value).to_owned(), Setting::flag(name))?;
         }
         let url = Url::parse(&format!("https://{address}")).expect("an address makes a valid URL");
@@ -316,7 +324,7 @@ impl TlsConfig {
         Ok((tls, values.warnings))
     }
 
-    /// TLS for a program that only makes outgoing connections.
+    /// Returns the TLS settings for a process that only makes outgoing connections.
     pub fn of_client(
         trusted_ca: Option<NamedFile>,
         outgoing: Option<KeyPair>,
@@ -363,7 +371,7 @@ pub(super) fn key_pair(
 fn self_signed(values: &Values, directory: PathBuf, urls: &[Url]) -> Result<CertificateSource, Error> {
     let flag = "self-signed-cert-validity";
     let years = u32::try_from(values.unsigned(flag)).unwrap_or(u32::MAX);
-    // As in etcd, 0 in a file means the default.
+    // As in etcd, 0 in a configuration file means the default of one year.
     let years = if values.from_file { years.max(1) } else { years };
     let too_long = || values.invalid(flag, "it must be a number of years, from 1 to 100");
     let validity = YEAR.checked_mul(years).filter(|_| (1..=100).contains(&years)).ok_or_else(too_long)?;
@@ -371,7 +379,7 @@ fn self_signed(values: &Values, directory: PathBuf, urls: &[Url]) -> Result<Cert
     Ok(CertificateSource::SelfSigned { directory, hosts, validity })
 }
 
-/// Reads versions and cipher suites. The error texts are etcd's, where it has the same rules.
+/// Reads the TLS versions and cipher suites. Where etcd has the same rule, the error text is etcd's.
 fn protocol(values: &mut Values) -> Result<Protocol, Error> {
     let version = |flag: &'static str, default| match values.text(flag).trim() {
         "" => Ok(default),
@@ -395,7 +403,8 @@ fn protocol(values: &mut Values) -> Result<Protocol, Error> {
     Ok(Protocol { tls12: min == 12, tls13: max == 13, suites })
 }
 
-/// The chosen suites. Weak ones are left out with a warning, unless no other is left.
+/// Returns the suites in `--cipher-suites`. Weak suites are dropped with a warning, or cause an error if the flag lists
+/// no others.
 fn suites(values: &mut Values) -> Result<Vec<SupportedCipherSuite>, Error> {
     let names = values.text("cipher-suites").split(',').map(str::trim).filter(|name| !name.is_empty());
     let (weak, others): (Vec<_>, Vec<_>) = names.partition(|name| WEAK_SUITES.contains(name));
@@ -407,7 +416,7 @@ fn suites(values: &mut Values) -> Result<Vec<SupportedCipherSuite>, Error> {
     }
     let (setting, weak) = (values.setting("cipher-suites"), weak.join(", "));
     let warning = format!("{setting} includes weak cipher suites, which are not offered: {weak}");
-    // Clients and members share this flag.
+    // This function runs for both client and peer traffic, so avoid adding the warning twice.
     if !values.warnings.contains(&warning) {
         values.warnings.push(warning);
     }
@@ -425,7 +434,7 @@ fn suite(name: &str) -> Option<SupportedCipherSuite> {
     ALL_CIPHER_SUITES.iter().find(|suite| name_of(suite) == name).copied()
 }
 
-/// The name in Go and in the standard.
+/// Returns the suite's standard name, which Go also uses.
 fn name_of(suite: &SupportedCipherSuite) -> String {
     format!("{:?}", suite.suite()).replace("TLS13_", "TLS_")
 }

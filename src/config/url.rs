@@ -4,7 +4,8 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 
-/// `http://host:port` or `unix:///path` as the user wrote it, with the scheme in lower case, as in etcd.
+/// A URL such as `http://host:port` or `unix:///path`. As in etcd, it keeps the user's spelling, except that the scheme
+/// is lowercased.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Url {
     text: String,
@@ -12,7 +13,7 @@ pub struct Url {
     /// Empty for a unix socket.
     host: String,
     port: u16,
-    /// Of a unix socket.
+    /// The path of a unix socket. Empty for a TCP URL.
     path: PathBuf,
 }
 
@@ -23,7 +24,7 @@ pub enum BindAddress {
     Unix(PathBuf),
 }
 
-/// Why a URL is refused.
+/// Why a URL is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UrlError {
     #[error("{0:?}: URL scheme must be http, https, unix, or unixs")]
@@ -52,7 +53,7 @@ pub enum UrlError {
 }
 
 impl Url {
-    /// Follows etcd's rules, and refuses addresses that cannot be reached.
+    /// Parses a URL by etcd's rules, and also rejects addresses that no client could connect to.
     ///
     /// # Errors
     /// See `UrlError`.
@@ -86,7 +87,7 @@ impl Url {
         let Some((host, port)) = address.rsplit_once(':') else {
             return Err(UrlError::Port(given()));
         };
-        // `parse` also accepts a sign.
+        // The digits are checked separately, because `str::parse` also accepts a leading `+`.
         let is_number = port.bytes().all(|byte| byte.is_ascii_digit());
         let Some(port) = port.parse::<u16>().ok().filter(|_| is_number) else {
             return Err(UrlError::Port(given()));
@@ -96,12 +97,12 @@ impl Url {
         Ok(Self { text, scheme, host, port, path: PathBuf::new() })
     }
 
-    /// Whether the URL uses TLS.
+    /// Checks whether the URL uses TLS.
     pub fn is_secure(&self) -> bool {
         matches!(self.scheme.as_str(), "https" | "unixs")
     }
 
-    /// The socket's file, when it is a unix socket.
+    /// Returns the path of the unix socket, or `None` for a TCP URL.
     pub fn socket_path(&self) -> Option<&Path> {
         (!self.path.as_os_str().is_empty()).then_some(&self.path)
     }
@@ -122,15 +123,15 @@ impl Url {
         &self.text
     }
 
-    /// An address of the host, IPv4 if there is one. Resolves the host when it is a name.
+    /// Returns one address of the host, preferring IPv4. A host name is resolved with a blocking lookup.
     pub fn address(&self) -> Option<SocketAddr> {
         (self.host.as_str(), self.port).to_socket_addrs().ok()?.min_by_key(SocketAddr::is_ipv6)
     }
 
-    /// The address to listen on: a unix socket, an IP address, or the address of `localhost`.
+    /// Returns the address to listen on: a unix socket, an IP address, or the address of `localhost`.
     ///
     /// # Errors
-    /// `Host` for any other name, because it may resolve to the address of another machine.
+    /// `Host` for a host name other than `localhost`, because it may resolve to another machine's address.
     pub fn bind_address(&self) -> Result<BindAddress, UrlError> {
         if let Some(path) = self.socket_path() {
             return Ok(BindAddress::Unix(path.to_owned()));
@@ -139,7 +140,8 @@ impl Url {
             return Ok(BindAddress::Tcp(SocketAddr::new(ip, self.port)));
         }
         if self.host == "localhost" {
-            // A chroot or a bare container may lack this name. Restores load a configuration there, too.
+            // Fall back to 127.0.0.1, because `localhost` may not resolve in a chroot or a minimal container. Restore
+            // commands also load a configuration in such environments.
             let loopback = SocketAddr::new(Ipv4Addr::LOCALHOST.into(), self.port);
             return Ok(BindAddress::Tcp(self.address().unwrap_or(loopback)));
         }
@@ -162,7 +164,7 @@ impl fmt::Display for Url {
     }
 }
 
-/// Checks a host, and removes the brackets of an IPv6 address.
+/// Validates a URL's host, and removes the brackets around an IPv6 address.
 fn read_host<'a>(host: &'a str, port: u16, url: &str) -> Result<&'a str, UrlError> {
     if let Some(inner) = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
         let address = inner.split_once('%').map_or(inner, |(address, _zone)| address);
@@ -193,7 +195,7 @@ mod tests {
 
     use super::*;
 
-    /// Prevents this bug: these were accepted and advertised, though no client can connect to them.
+    /// A member must not accept and advertise a URL that no client can connect to.
     #[test]
     fn unreachable_addresses_are_refused() {
         for (url, fault) in [
@@ -218,7 +220,7 @@ mod tests {
         }
     }
 
-    /// etcd takes `unix://name:port` for a file in the working directory.
+    /// As in etcd, `unix://name:port` refers to a socket file in the working directory.
     #[test]
     fn unix_sockets_have_a_path() {
         for (url, path) in [
@@ -244,7 +246,7 @@ mod tests {
                 let (scheme, rest) = text.trim().split_once(':').expect("it has a scheme");
                 prop_assert_eq!(url.as_str(), format!("{}:{rest}", scheme.to_ascii_lowercase()));
                 prop_assert_eq!(&Url::parse(&url.to_string()), &Ok(url.clone()));
-                // Other names are not resolved here, because the network may take long to answer.
+                // `bind_address` resolves `localhost`, so skip that host to avoid a slow DNS lookup.
                 if url.host() != "localhost" {
                     drop(url.bind_address());
                 }

@@ -1,4 +1,4 @@
-//! The values that the user set, as text, each with its origin.
+//! Holds the flag values that the user set, as text, each with its origin.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,17 +7,18 @@ use super::flags::{self, Flag, FlagEffect, Kind, Successor};
 use super::setting::Setting;
 use super::{Error, Url, duration, form, hint, number};
 
-/// Flags that only the first start of a member reads, as in etcd. All discovery flags are of this kind, too.
+/// Flags that only a member's first startup reads, as in etcd. The discovery flags are treated the same way.
 const BOOTSTRAP_FLAGS: [&str; 3] = ["initial-cluster", "initial-cluster-state", "initial-cluster-token"];
-/// Any text is valid here, so mistakes only get a warning.
+/// Flags that accept any text, so that leftover shell syntax in their value can only cause a warning.
 const FREE_TEXT: [&str; 6] =
     ["name", "data-dir", "wal-dir", "backup-to", "audit-log", "initial-cluster-token"];
-/// Elsewhere an empty text means the default.
+/// Text flags for which the empty string is a real value. For all other text flags, it means the default.
 const MAY_BE_EMPTY: [&str; 2] = ["name", "initial-cluster-token"];
-/// etcd 3.6 refuses this flag together with its successor. Other deprecated flags override theirs.
+/// The only renamed flag that etcd 3.6 rejects together with its successor. The other renamed flags override their
+/// successors.
 const CONFLICTS_WITH_SUCCESSOR: &str = "experimental-warning-unary-request-duration";
 
-/// Values by flag.
+/// The values that the user set, by flag name, and the warnings collected while reading them.
 #[derive(Clone, Debug, Default)]
 pub struct Values {
     given: BTreeMap<&'static str, Given>,
@@ -32,13 +33,13 @@ struct Given {
 }
 
 impl Values {
-    /// For the values of a configuration file.
+    /// Returns an empty set for values that come from a configuration file.
     pub fn for_file() -> Self {
         Self { from_file: true, ..Self::default() }
     }
 
-    /// Sets the value of a flag. A later value replaces an earlier one, except that feature gates add up, as in etcd.
-    /// So do prefix quotas.
+    /// Sets the value of a flag. A later value replaces an earlier one, except that feature gates (as in etcd) and
+    /// prefix quotas accumulate.
     ///
     /// # Errors
     /// `UnknownFlag`, `Value`.
@@ -59,7 +60,8 @@ impl Values {
         Ok(())
     }
 
-    /// The warning leaves the values out, because they may be secrets.
+    /// Sets a flag's value, and warns if it replaces a different one. The warning omits both values, because they may
+    /// be secrets.
     fn overwrite(&mut self, name: &'static str, later: Given) {
         if let Some(earlier) = self.given.get(name).filter(|earlier| earlier.value != later.value) {
             self.warnings.push(format!("{} replaces an earlier value of {}", later.setting, earlier.setting));
@@ -67,14 +69,14 @@ impl Values {
         self.given.insert(name, later);
     }
 
-    /// Sets a value that follows from the value of another flag, `origin`.
+    /// Sets a value that is derived from another flag. Errors about the value refer to that flag, `origin`.
     pub fn imply(&mut self, name: &'static str, value: &str, origin: &str) {
         let setting = self.setting(origin);
         self.given.insert(name, Given { value: value.to_owned(), setting });
     }
 
-    /// Called after all values are read. Moves the values of deprecated flags to their successors, and drops empty
-    /// texts.
+    /// Moves the values of deprecated flags to their successors, drops empty texts, and warns about leftover shell
+    /// syntax. Call it after all values have been set.
     ///
     /// # Errors
     /// `BothForms`.
@@ -140,7 +142,7 @@ impl Values {
         Ok(())
     }
 
-    /// Moves the values of the flags with a wanted name from `other` into these.
+    /// Moves the values of the flags that `is_wanted` selects from `other` into `self`.
     pub fn take_from(&mut self, other: &mut Self, is_wanted: fn(&str) -> bool) {
         let (wanted, rest) =
             std::mem::take(&mut other.given).into_iter().partition(|(name, _)| is_wanted(name));
@@ -150,7 +152,7 @@ impl Values {
         }
     }
 
-    /// The settings that were given, as the user wrote them.
+    /// Returns the names of all given settings, as the user wrote them.
     pub fn settings(&self) -> Vec<String> {
         self.given.values().map(|given| given.setting.to_string()).collect()
     }
@@ -159,12 +161,13 @@ impl Values {
         self.given.contains_key(name)
     }
 
-    /// Whether a flag has another value than its default.
+    /// Checks whether a flag's value differs from its default.
     pub fn is_changed(&self, name: &'static str) -> bool {
         flags::find(name).is_some_and(|flag| !is_default(flag, self.text(name)))
     }
 
-    /// The origin of a flag's value. For a default: how the user could set it.
+    /// Returns the origin of a flag's value. For an unset flag, returns the flag or file key with which the user could
+    /// set it.
     pub fn setting(&self, name: &str) -> Setting {
         match self.given.get(name) {
             Some(given) => given.setting.clone(),
@@ -173,12 +176,12 @@ impl Values {
         }
     }
 
-    /// The error for the value of a flag.
+    /// Returns the error for an invalid value of the flag `name`. `what` explains the problem.
     pub fn invalid(&self, name: &'static str, what: impl ToString) -> Error {
         invalid(&self.setting(name), self.text(name), what.to_string())
     }
 
-    /// The value of a flag: given, or its default.
+    /// Returns a flag's value, or its default if the flag is unset.
     pub fn text(&self, name: &'static str) -> &str {
         let default = || flags::find(name).map_or("", |flag| flag.default);
         self.given.get(name).map_or_else(default, |given| given.value.as_str())
@@ -204,7 +207,8 @@ impl Values {
         form::urls(self.text(name)).unwrap_or_default()
     }
 
-    /// Drops the values that only the first start of a member uses.
+    /// Drops the `--initial-cluster`, cluster state, cluster token and discovery flags, which only a member's first
+    /// startup uses.
     pub fn drop_bootstrap_flags(&mut self) {
         self.given.retain(|name, _| {
             let is_bootstrap_flag = name.starts_with("discovery") || BOOTSTRAP_FLAGS.contains(name);
@@ -212,7 +216,7 @@ impl Values {
         });
     }
 
-    /// Refuses flags that must not be ignored, and warns about those without effect.
+    /// Rejects unsupported flags that are unsafe to ignore, and warns about flags without effect.
     ///
     /// # Errors
     /// `Refused`.
@@ -240,7 +244,7 @@ fn invalid(setting: &Setting, value: &str, mut what: String) -> Error {
     Error::Value { setting: setting.clone(), value: value.to_owned(), what }
 }
 
-/// Whether a value equals the default, however it is written.
+/// Checks whether a value equals the flag's default, even if it is spelled differently.
 fn is_default(flag: &Flag, value: &str) -> bool {
     let same = match flag.kind {
         Kind::Bool => form::boolean(value) == form::boolean(flag.default),

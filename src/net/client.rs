@@ -1,5 +1,6 @@
-//! The client of the command-line tools, for any server with the etcd v3 API. It finds an endpoint that answers and
-//! has a leader, logs in, and renews its token. It repeats a read at the next endpoint. It repeats a write only if that had no effect.
+//! The client that the command-line tools use, for any server with the etcd v3 API. It finds an endpoint that responds
+//! and has a leader, logs in, and renews its token. A failed read is retried at the next endpoint. A write is retried
+//! only if it is known to have had no effect.
 
 mod access;
 mod arguments;
@@ -48,24 +49,25 @@ use readiness::NotReadyError;
 pub(crate) use readiness::{NotReady, printable};
 pub(crate) use trust::TrustPolicy;
 
-/// How long an endpoint is tried alone, before the next one is tried, too.
+/// How long a connection attempt runs alone before the next endpoint is tried in parallel.
 const HEAD_START: Duration = Duration::from_millis(100);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
-/// How often a server may ask for another attempt.
+/// The maximum number of attempts for a call that keeps failing with retryable errors.
 const MAX_ATTEMPTS: usize = 100;
 const MAX_LOGINS: usize = 3;
 
-/// Clones share the connection.
+/// An etcd v3 client with endpoint failover. Clones share the connection.
 #[derive(Clone)]
 pub(crate) struct EtcdClient {
     settings: Arc<ClientSettings>,
-    /// All endpoints as they were given, and those that are valid.
+    /// All endpoints as the user gave them, including malformed ones.
     given: Arc<[String]>,
+    /// The valid endpoints, each with its parsed target.
     endpoints: Arc<[(String, Target)]>,
-    /// A lock, held only to read or replace a field.
+    /// The state that clones share. The lock is held only to read or replace a field.
     state: Arc<Mutex<State>>,
-    /// For a whole call, with all attempts to connect.
+    /// The timeout for a whole call, including all connection attempts and retries.
     call_timeout: Option<Duration>,
 }
 
@@ -76,23 +78,23 @@ pub(crate) struct ClientSettings {
     pub(crate) max_response_bytes: usize,
 }
 
-/// How a client proves who it is, apart from its certificate.
+/// How a client authenticates, apart from its TLS certificate.
 pub(crate) enum ClientIdentity {
     Anonymous,
     User { name: String, password: String },
     Token(Token),
 }
 
-/// A connection to one endpoint, after the login.
+/// A connection to one endpoint, with the token from the login.
 #[derive(Clone)]
 pub(crate) struct ClientSession {
     pub(crate) channel: Channel,
     pub(crate) token: Option<Token>,
-    /// Its place among the endpoints.
+    /// The index of the connected endpoint in `EtcdClient::endpoints`.
     index: usize,
 }
 
-/// The responses of a stream.
+/// The responses of a streaming call.
 pub(crate) struct ResponseStream<T> {
     first: Option<T>,
     rest: Streaming<Bytes>,
@@ -101,31 +103,33 @@ pub(crate) struct ResponseStream<T> {
 #[derive(Default)]
 struct State {
     session: Option<ClientSession>,
-    /// The result of the last login. It outlives the connection: all members know a token, and a login needs a quorum.
+    /// The result of the last login; the inner `None` means that no token is needed. The token is reused after a
+    /// reconnect, because all members accept it and a new login needs a quorum.
     login: Option<Option<Token>>,
-    /// The endpoint that the next connection tries first.
+    /// The index of the endpoint that the next connection tries first, modulo the number of endpoints.
     first: usize,
-    /// The latest failure of each endpoint that has not answered since.
+    /// The latest failure of each endpoint, by index. A successful login at an endpoint removes its entry.
     failures: BTreeMap<usize, String>,
 }
 
-/// How a call is sent.
+/// How a call is sent and retried.
 #[derive(Clone, Copy)]
 struct CallRules {
     is_repeatable: bool,
-    /// The request asks for a leader, and another endpoint may have one.
+    /// Whether a member without a leader must reject the request, so that the client can try another endpoint.
     requires_leader: bool,
 }
 
 impl ClientSettings {
-    /// With the limits of etcd's client.
+    /// Returns settings with the default message size limits of etcd's client.
     pub(crate) fn new(channel: ChannelOptions, identity: ClientIdentity) -> Self {
         Self { channel, identity, max_request_bytes: 2 << 20, max_response_bytes: i32::MAX as usize }
     }
 }
 
 impl EtcdClient {
-    /// Does not connect yet. Calls have no time limit. Malformed endpoints are skipped, if a valid one is left.
+    /// Creates a client without connecting, and without a call timeout. Malformed endpoints are skipped with a warning,
+    /// as long as one endpoint is valid.
     pub(crate) fn new(settings: impl Into<Arc<ClientSettings>>, given: &[String]) -> Result<Self, Error> {
         let (settings, mut endpoints, mut malformed) = (settings.into(), Vec::new(), Vec::new());
         for endpoint in given {
@@ -149,7 +153,8 @@ impl EtcdClient {
         })
     }
 
-    /// A client with the same settings and token for one endpoint, which need not be among those of this one.
+    /// Returns a client for a single endpoint, with this client's settings and token. The endpoint need not be one of
+    /// this client's endpoints.
     pub(crate) fn for_endpoint(&self, endpoint: &str) -> Result<Self, Error> {
         let client =
             Self::new(self.settings.clone(), &[endpoint.to_owned()])?.with_timeout(self.call_timeout);
@@ -161,12 +166,13 @@ impl EtcdClient {
         Self { call_timeout, ..self.clone() }
     }
 
-    /// Includes the malformed ones, so that a check of all endpoints fails for them.
+    /// Returns all given endpoints. Malformed ones are included, so that a check of all endpoints reports them as
+    /// failed.
     pub(crate) fn endpoints(&self) -> Vec<String> {
         self.given.to_vec()
     }
 
-    /// The endpoint that has the calls, if there is a connection.
+    /// Returns the endpoint that currently receives the calls, or `None` if there is no connection.
     pub(crate) fn current_endpoint(&self) -> Option<String> {
         self.state.lock().session.as_ref().map(|session| self.endpoint_name(session.index))
     }
@@ -175,7 +181,8 @@ impl EtcdClient {
         &self.settings
     }
 
-    /// The name of the login, or else that of the client certificate. A given token is not examined.
+    /// Returns the user name of the login or, without a login, the client certificate's Common Name. Returns `None` for
+    /// a token that the user supplied, because the token is not decoded.
     pub(crate) fn user(&self) -> Option<String> {
         match &self.settings.identity {
             ClientIdentity::User { name, .. } => Some(name.clone()),
@@ -184,12 +191,13 @@ impl EtcdClient {
         }
     }
 
-    /// Whether all endpoints use TLS.
+    /// Checks whether all endpoints use TLS.
     pub(crate) fn is_secure(&self) -> bool {
         self.endpoints.iter().all(|(_, target)| target.is_secure())
     }
 
-    /// Tries each endpoint once, unless there is a connection. Unlike a call, it does not wait for a server to start.
+    /// Returns the current session, or connects by trying each endpoint once. Unlike a call, it does not wait for a
+    /// server to start.
     pub(crate) async fn connect(&self) -> Result<ClientSession, Error> {
         if let Some(session) = self.state.lock().session.clone() {
             return Ok(session);
@@ -206,13 +214,13 @@ impl EtcdClient {
         }
     }
 
-    /// Waits for an endpoint, and logs in there.
+    /// Waits until an endpoint is reachable, and logs in there.
     pub(crate) async fn wait_for_login(&self) -> Result<(), Error> {
         self.retry_loop(CallRules { is_repeatable: true, requires_leader: false }, async |_session| Ok(()))
             .await
     }
 
-    /// Leaves the connection. The next call prefers the next endpoint.
+    /// Drops the current connection, so that the next call tries the next endpoint first.
     pub(crate) fn switch_endpoint(&self) {
         let mut state = self.state.lock();
         if let Some(session) = state.session.take() {
@@ -220,7 +228,7 @@ impl EtcdClient {
         }
     }
 
-    /// Like `move_on`, after a server has refused the token. The next call logs in again.
+    /// Discards a token that a server has rejected, and switches to the next endpoint. The next call logs in again.
     pub(crate) fn drop_token(&self) {
         self.state.lock().login = None;
         self.switch_endpoint();
@@ -230,7 +238,8 @@ impl EtcdClient {
         decode(self.unary(C::PATH, request.encode_to_vec().into(), C::IS_REPEATABLE).await?)
     }
 
-    /// Begins a stream, and waits for its first response. `more` makes the later requests of each attempt.
+    /// Opens a stream, and waits for its first response. `more` is called once per attempt, and produces the requests
+    /// that follow `request`.
     pub(crate) async fn open<C: StreamedCall>(
         &self,
         request: C,
@@ -252,7 +261,7 @@ impl EtcdClient {
         Ok(ResponseStream { first: first.map(decode).transpose()?, rest })
     }
 
-    /// Gets a path by HTTP from the endpoint that has the calls.
+    /// Sends an HTTP GET for `path` to the endpoint that currently receives the calls.
     pub(crate) async fn get(&self, path: &str, max_bytes: usize) -> Result<Response<Bytes>, Error> {
         let fetch = async {
             let (endpoint, target) = &self.endpoints[self.connect().await?.index];
@@ -263,7 +272,7 @@ impl EtcdClient {
         self.run_with_timeout(fetch).await
     }
 
-    /// Gives other work, such as reading a stream, the time limit of a call.
+    /// Runs `work`, such as reading a stream, under this client's call timeout.
     pub(crate) async fn run_with_timeout<T, E: From<Error>>(
         &self,
         work: impl Future<Output = Result<T, E>>,
@@ -272,7 +281,8 @@ impl EtcdClient {
         timeout(call_timeout, work).await.unwrap_or_else(|_elapsed| Err(self.abandon_call(None).into()))
     }
 
-    /// A call with an encoded message. See `UnaryCall` for the arguments.
+    /// Makes a unary call with an already encoded message. `path` and `is_repeatable` correspond to the constants of
+    /// `UnaryCall`.
     pub(crate) async fn unary(
         &self,
         path: &'static str,
@@ -295,7 +305,8 @@ impl EtcdClient {
         self.retry_loop(rules, attempt).await
     }
 
-    /// With one endpoint, a call waits there for an election, as with etcd's client.
+    /// Decides how a call is sent. A call requires a leader only if there are several endpoints. With a single
+    /// endpoint, it waits there for an election, as with etcd's client.
     fn rules(&self, path: &str, message: &[u8], is_repeatable: bool) -> CallRules {
         CallRules {
             is_repeatable,
@@ -314,13 +325,13 @@ impl EtcdClient {
         Ok(calls)
     }
 
-    /// Makes attempts until one has a result, or the time is over.
+    /// Runs `attempt` until it succeeds, fails with an error that cannot be retried, or the call timeout expires.
     async fn retry_loop<T>(
         &self,
         CallRules { is_repeatable, requires_leader }: CallRules,
         attempt: impl AsyncFn(ClientSession) -> Result<T, Status>,
     ) -> Result<T, Error> {
-        // The endpoint that has the request, if it is a write.
+        // The endpoint at which a write is in flight. On a timeout, the outcome of that write is reported as unknown.
         let mut pending_write_index = None;
         let retry_loop = async {
             let (mut failed, mut logins) = (0, 0);
@@ -383,7 +394,8 @@ impl EtcdClient {
         })
     }
 
-    /// Waits until an endpoint answers. Fails with the endpoint and the error of a login.
+    /// Returns the current session, or waits until an endpoint is reachable and logs in there. If the login fails,
+    /// returns the endpoint's index and the error.
     async fn wait_for_session(&self) -> Result<ClientSession, (usize, Status)> {
         if let Some(session) = self.state.lock().session.clone() {
             return Ok(session);
@@ -401,7 +413,7 @@ impl EtcdClient {
             if let Ok(found) = timeout(REPORT_INTERVAL, &mut found).await {
                 break found;
             }
-            // Without a time limit, nothing else would tell why the command hangs.
+            // Without a call timeout, these warnings are the only indication of why the command hangs.
             if self.call_timeout.is_none() && reported != self.failures() {
                 reported = self.failures();
                 for failure in reported.lines() {
@@ -413,7 +425,8 @@ impl EtcdClient {
         self.log_in(index, channel).await.map_err(|status| (index, status))
     }
 
-    /// Tries the endpoints in turn, without waiting for the failure of one.
+    /// Dials the endpoints at intervals of `HEAD_START`, without waiting for earlier attempts to fail. Returns the
+    /// index and channel of the first endpoint that connects.
     async fn first_reachable<F>(&self, dial: impl Fn(usize) -> F) -> Option<(usize, Channel)>
     where
         F: Future<Output = Option<Channel>>,
@@ -444,7 +457,7 @@ impl EtcdClient {
     }
 
     async fn log_in(&self, index: usize, channel: Channel) -> Result<ClientSession, Status> {
-        // If the login fails, the next endpoint has its turn.
+        // If the login fails, the next connection starts with the next endpoint.
         self.state.lock().first = index + 1;
         let cached_login = self.state.lock().login.clone();
         let token = match (&self.settings.identity, cached_login) {
@@ -480,7 +493,8 @@ impl EtcdClient {
         self.state.lock().failures.insert(index, failure);
     }
 
-    /// One line for each endpoint. Later lines are indented, because they continue a message.
+    /// Describes each endpoint's latest failure, one per line. Lines after the first are indented, because they
+    /// continue an error message.
     fn failures(&self) -> String {
         let failures = self.state.lock().failures.clone();
         let describe = |index| {

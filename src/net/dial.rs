@@ -1,4 +1,4 @@
-//! Connections to other servers: their addresses, and how to connect.
+//! Outgoing connections: parses a server's URL, and connects to the server.
 
 use std::io;
 use std::path::PathBuf;
@@ -18,29 +18,30 @@ use super::socket::Socket;
 use super::stream::Stream;
 use super::tls::{Tls, WireProtocol};
 
-/// Time limits for looking up a name, and for connecting to each of its addresses.
+/// The timeout for resolving a host name.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for connecting to each of a host's addresses.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The server that a URL names.
+/// The server that a URL refers to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
     location: Location,
     is_secure: bool,
-    /// The name that the certificate must have, if that is not the host.
+    /// The name that the server's certificate must be valid for, if it differs from the host.
     server_name: Option<String>,
     proxy: Option<Box<Proxy>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Location {
-    /// A name or an address. IPv6 addresses have no brackets here.
+    /// A host name or IP address, and a port. IPv6 addresses are stored without brackets.
     Host(String, u16),
     Unix(PathBuf),
 }
 
 impl Target {
-    /// `None` if the URL is invalid. Accepts every form that older versions have stored.
+    /// Parses a URL, or returns `None` if it is invalid. Accepts every form that older versions have stored.
     pub fn of(url: &str) -> Option<Self> {
         let (scheme, rest) = url.split_once(':')?;
         let is_secure = matches!(scheme, "https" | "unixs");
@@ -65,12 +66,13 @@ impl Target {
         Self { server_name, ..self }
     }
 
-    /// The same address, for a caller that passes on the TLS of others.
+    /// Returns this target with TLS disabled, for callers that need the raw connection, such as the TCP gateway, which
+    /// forwards its clients' TLS.
     pub(crate) fn without_tls(self) -> Self {
         Self { is_secure: false, ..self }
     }
 
-    /// Connections use the proxy, unless it is not meant for this server.
+    /// Routes connections through `proxy`, unless the target is local or listed in `NO_PROXY`.
     pub(super) fn with_proxy(self, proxy: Option<&Proxy>) -> Self {
         let applies = |proxy: &&Proxy| matches!(&self.location, Location::Host(host, port) if proxy.applies_to(host, *port));
         Self { proxy: proxy.filter(applies).cloned().map(Box::new), ..self }
@@ -84,11 +86,11 @@ impl Target {
         self.is_secure
     }
 
-    /// The `Host` of HTTP requests.
+    /// Returns the value for the `Host` header of HTTP requests.
     pub fn authority(&self) -> String {
         match &self.location {
             Location::Host(host, port) if host.contains(':') => {
-                // A zone has a meaning only on this machine.
+                // Drop the IPv6 zone, which is meaningful only on this machine.
                 let address = host.split_once('%').map_or(host.as_str(), |(address, _zone)| address);
                 format!("[{address}]:{port}")
             }
@@ -97,7 +99,8 @@ impl Target {
         }
     }
 
-    /// The settings of a gRPC channel to this server. Their scheme is always plain, because the connector adds TLS.
+    /// Returns the tonic endpoint for a gRPC channel to this server. Its scheme is always `http`, because the connector
+    /// adds TLS.
     ///
     /// # Errors
     /// If the host cannot be part of a URL.
@@ -105,15 +108,15 @@ impl Target {
         Endpoint::from_shared(format!("http://{}", self.authority()))
     }
 
-    /// Connects to the first address that answers, with TLS if the URL asks for it.
+    /// Connects to the first of the host's addresses that responds, using TLS if the URL requires it.
     ///
     /// # Errors
-    /// Why the last address did not answer, or why the TLS handshake failed.
+    /// The connection error for the last address, or the reason why the TLS handshake failed.
     pub async fn connect(&self, tls: &Tls, wire_protocol: WireProtocol) -> io::Result<Stream> {
         self.connect_with(|| tls, wire_protocol).await
     }
 
-    /// Like `connect`. It asks for `tls` only if the URL needs it.
+    /// Connects to the server, and calls `tls` only if the URL requires TLS, so that the settings can be loaded lazily.
     pub(crate) async fn connect_with<'a>(
         &self,
         tls: impl FnOnce() -> &'a Tls,
@@ -150,7 +153,7 @@ pub(super) async fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
     Err(failed)
 }
 
-/// Makes the connections of a tonic channel.
+/// A connector that opens the connections of a tonic channel.
 #[derive(Clone)]
 pub struct Dialer {
     pub target: Target,
@@ -166,7 +169,7 @@ impl Service<Uri> for Dialer {
         Poll::Ready(Ok(()))
     }
 
-    /// The URL of the channel only gives HTTP its host name. The connection goes to `target`.
+    /// Connects to `target`. The channel's URL is ignored here, and only supplies the host name for HTTP.
     fn call(&mut self, _url: Uri) -> Self::Future {
         let Self { target, tls } = self.clone();
         Box::pin(async move { target.connect(&tls, WireProtocol::Http2).await.map(TokioIo::new) })

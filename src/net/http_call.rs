@@ -1,5 +1,5 @@
-//! The HTTP/1.1 client of the tools, and of the calls that etcd's members make to each other. An answer of any status is
-//! a success, and redirects are not followed. Callers set the time limits.
+//! The HTTP/1.1 client for the command-line tools, and for the requests of etcd's peer protocol. A response with any
+//! status counts as a success, and redirects are not followed. Callers set their own timeouts.
 
 use std::io;
 
@@ -16,35 +16,36 @@ use super::dial::Target;
 use super::root_cause;
 use super::tls::{Tls, WireProtocol};
 
-/// A connection for one request after the other. The URI of a request is only a path.
+/// An HTTP/1.1 connection that carries one request at a time. A request's URI is only a path, without a scheme or host.
 pub(crate) struct HttpConnection {
     sender: SendRequest<Body>,
     host: HeaderValue,
 }
 
 impl HttpConnection {
-    /// Connects, and sends no request yet.
+    /// Connects to the server without sending a request.
     pub(crate) async fn open(target: &Target, tls: &Tls) -> io::Result<Self> {
         let host = target.authority().parse().map_err(io::Error::other)?;
         let stream = target.connect(tls, WireProtocol::Http1).await?;
         let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
-        // The requests get the errors of the connection, too. It ends when they and the sender are dropped.
+        // The task's result can be ignored, because requests also receive connection errors. The task finishes when the
+        // requests and the sender are dropped.
         tokio::spawn(connection);
         Ok(Self { sender, host })
     }
 
-    /// Whether another request can follow the last answer.
+    /// Checks whether the connection can carry another request after the last response.
     pub(crate) async fn is_reusable(&mut self) -> bool {
         self.sender.ready().await.is_ok()
     }
 
-    /// Adds the header `Host` if it is missing, and returns when the answer begins.
+    /// Sends a request, and returns as soon as the response headers arrive. Adds the `Host` header if it is missing.
     pub(crate) async fn send(&mut self, mut request: Request<Body>) -> io::Result<Response<Incoming>> {
         request.headers_mut().entry(HOST).or_insert_with(|| self.host.clone());
         self.sender.send_request(request).await.map_err(|error| io::Error::other(root_cause(&error)))
     }
 
-    /// Returns the whole answer, whose body may have `max_bytes`.
+    /// Sends a request, and reads the whole response. Fails if the body exceeds `max_bytes`.
     pub(crate) async fn call(
         &mut self,
         request: Request<Bytes>,
@@ -58,7 +59,7 @@ impl HttpConnection {
     }
 }
 
-/// Reads the rest of an answer, whose body may have `max_bytes`.
+/// Reads the whole body of a response. Fails if the body exceeds `max_bytes`.
 pub(crate) async fn collect_response(
     response: Response<Incoming>,
     max_bytes: usize,

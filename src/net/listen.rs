@@ -1,4 +1,4 @@
-//! Listeners: TCP with the options that a server needs, and unix sockets.
+//! Listeners on unix sockets and on TCP, with the socket options that a server needs.
 
 use std::io::{self, ErrorKind};
 use std::net::{Ipv6Addr, SocketAddr};
@@ -14,19 +14,19 @@ use super::socket::DetachedSocket;
 use crate::config::BindAddress;
 
 const BACKLOG: i32 = 4096;
-/// When a silent connection gets its first keepalive probe, and the interval of the next ones. Probes keep the
-/// connection known to firewalls, and find peers that have vanished.
+/// The idle time before a connection's first TCP keepalive probe. Probes keep firewalls from dropping the connection,
+/// and detect remote ends that have vanished.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(30);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
-/// A listening socket that no runtime watches.
+/// A listening socket that is not registered with a tokio runtime.
 #[derive(Debug)]
 pub enum Listener {
     Tcp(std::net::TcpListener),
     Unix(StdUnixListener),
 }
 
-/// A listener on the current runtime.
+/// A listening socket that is registered with the current tokio runtime.
 #[derive(Debug)]
 pub enum Acceptor {
     Tcp(TcpListener),
@@ -37,14 +37,14 @@ pub enum Acceptor {
 pub struct BindOptions<'a> {
     /// All addresses that the server listens on.
     pub all: &'a [BindAddress],
-    /// Another process may accept on the same port.
+    /// Whether to set `SO_REUSEPORT`, so that another process may listen on the same port.
     pub reuse_port: bool,
 }
 
 /// Opens a listening socket.
 ///
 /// # Errors
-/// `AddrInUse`, and other errors of the system.
+/// `AddrInUse`, and other OS errors.
 pub fn bind(address: &BindAddress, options: BindOptions<'_>) -> io::Result<Listener> {
     match address {
         BindAddress::Tcp(address) => {
@@ -56,8 +56,8 @@ pub fn bind(address: &BindAddress, options: BindOptions<'_>) -> io::Result<Liste
 
 fn bind_tcp(address: SocketAddr, reuse_port: bool) -> io::Result<std::net::TcpListener> {
     let socket = RawSocket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
-    // As Go does for every listener. Otherwise a restart would have to wait until the system has forgotten old
-    // connections.
+    // Set `SO_REUSEADDR`, as Go does for every listener. Without it, a restart would have to wait until the previous
+    // process's connections have left `TIME_WAIT`.
     socket.set_reuse_address(true)?;
     if reuse_port {
         socket.set_reuse_port(true)?;
@@ -65,7 +65,7 @@ fn bind_tcp(address: SocketAddr, reuse_port: bool) -> io::Result<std::net::TcpLi
     if address.is_ipv6() {
         socket.set_only_v6(!address.ip().is_unspecified())?;
     }
-    // Accepted connections inherit this option.
+    // Accepted connections inherit the keepalive option from the listener.
     socket.set_tcp_keepalive(
         &TcpKeepalive::new().with_time(KEEPALIVE_TIME).with_interval(KEEPALIVE_INTERVAL),
     )?;
@@ -75,8 +75,8 @@ fn bind_tcp(address: SocketAddr, reuse_port: bool) -> io::Result<std::net::TcpLi
     Ok(socket.into())
 }
 
-/// The address to bind. As in Go, `0.0.0.0` also means every IPv6 address, if the system has IPv6. If flags also name
-/// an IPv6 address with the same port, that one has its own socket. Then `0.0.0.0` is IPv4 only.
+/// Returns the address to bind. As in Go, `0.0.0.0` also covers all IPv6 addresses if the system supports IPv6. But if
+/// `all` has an IPv6 address with the same port, that address gets its own socket, and `0.0.0.0` stays IPv4-only.
 fn with_ipv6(address: SocketAddr, all: &[BindAddress]) -> SocketAddr {
     let is_ipv4_wildcard = address.is_ipv4() && address.ip().is_unspecified();
     let is_same_port_v6 = |other: &BindAddress| matches!(other, BindAddress::Tcp(other) if other.is_ipv6() && other.port() == address.port());
@@ -88,7 +88,7 @@ fn with_ipv6(address: SocketAddr, all: &[BindAddress]) -> SocketAddr {
     }
 }
 
-/// Replaces the socket file of a server that has ended, and no other file.
+/// Binds a unix socket. A stale socket file on which no server listens is removed first; any other file is left alone.
 fn bind_unix(path: &Path) -> io::Result<StdUnixListener> {
     let is_socket = path.symlink_metadata().is_ok_and(|found| found.file_type().is_socket());
     let is_refused = |error: &io::Error| error.kind() == ErrorKind::ConnectionRefused;
@@ -101,10 +101,10 @@ fn bind_unix(path: &Path) -> io::Result<StdUnixListener> {
 }
 
 impl Listener {
-    /// `None` for a unix socket.
+    /// Returns the bound address, or `None` for a unix socket.
     ///
     /// # Errors
-    /// Errors of the system.
+    /// OS errors.
     pub fn address(&self) -> io::Result<Option<SocketAddr>> {
         match self {
             Self::Tcp(listener) => listener.local_addr().map(Some),
@@ -112,7 +112,7 @@ impl Listener {
         }
     }
 
-    /// A second handle. The two accept in turn.
+    /// Returns a second handle for the socket. Each incoming connection is accepted by only one of the handles.
     ///
     /// # Errors
     /// When there are too many open files.
@@ -123,8 +123,10 @@ impl Listener {
         })
     }
 
+    /// Registers the listener with the current tokio runtime.
+    ///
     /// # Errors
-    /// When the current runtime cannot watch it.
+    /// When the registration fails.
     pub fn attach(self) -> io::Result<Acceptor> {
         Ok(match self {
             Self::Tcp(listener) => Acceptor::Tcp(TcpListener::from_std(listener)?),
@@ -134,10 +136,10 @@ impl Listener {
 }
 
 impl Acceptor {
-    /// The next connection. Cancel safe.
+    /// Accepts the next connection. This method is cancel safe.
     ///
     /// # Errors
-    /// Errors of the system, such as too many open files. The next call may succeed.
+    /// OS errors, such as too many open files. The next call may succeed.
     pub async fn accept(&self) -> io::Result<DetachedSocket> {
         Ok(match self {
             Self::Tcp(listener) => DetachedSocket::Tcp(listener.accept().await?.0.into_std()?),

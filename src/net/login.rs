@@ -22,18 +22,18 @@ pub struct UserArguments {
     pub password: Option<String>,
 }
 
-/// Leaves out the password, so that no log can contain it.
+/// Omits the fields, so that the password can never appear in log output.
 impl std::fmt::Debug for UserArguments {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("UserArguments").finish_non_exhaustive()
     }
 }
 
-/// The token that a call carries.
+/// An authentication token, as sent in a call's gRPC metadata.
 pub type Token = MetadataValue<Ascii>;
 
 impl UserArguments {
-    /// Name and password, when there is a user.
+    /// Returns the user name and the password, or `None` if no user is set.
     pub fn split(&self) -> Option<(&str, &str)> {
         let user = self.user.as_deref().filter(|user| !user.is_empty())?;
         match self.password.as_deref().filter(|password| !password.is_empty()) {
@@ -42,7 +42,7 @@ impl UserArguments {
         }
     }
 
-    /// Returns `None` when no user is given, or the server uses no authentication.
+    /// Logs in, and returns the token. Returns `None` if no user is set, or if authentication is not enabled.
     ///
     /// # Errors
     /// The error of the server.
@@ -54,7 +54,7 @@ impl UserArguments {
     }
 }
 
-/// Returns `None` when authentication is not enabled. No call needs a token then.
+/// Logs in, and returns the token. Returns `None` if authentication is not enabled, in which case calls need no token.
 ///
 /// # Errors
 /// The error of the server.
@@ -66,7 +66,8 @@ pub async fn log_in(server: &Channel, name: &str, password: &str) -> Result<Opti
     .await
 }
 
-/// Like `log_in`, for a request with headers.
+/// Sends a prepared `Authenticate` request, which may carry extra headers. Returns the token, or `None` if
+/// authentication is not enabled.
 pub(super) async fn send_login(
     server: &Channel,
     request: Request<AuthenticateRequest>,
@@ -83,7 +84,7 @@ pub(super) async fn send_login(
         .map_err(|_no_header| Status::internal("the server returned an invalid token"))
 }
 
-/// A request with the token, if there is one.
+/// Wraps a message in a request that carries the token, if there is one.
 pub fn with_token<T>(message: T, token: Option<&Token>) -> Request<T> {
     let mut request = Request::new(message);
     if let Some(token) = token {

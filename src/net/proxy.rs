@@ -1,5 +1,6 @@
-//! The HTTP proxy of the tools, by the rules of Go's gRPC. `HTTPS_PROXY` applies to all TCP endpoints, also to those
-//! without TLS. Loopback and the hosts in `NO_PROXY` are reached directly. Members never use a proxy.
+//! HTTP proxy support for the command-line tools, by the rules of Go's gRPC. `HTTPS_PROXY` applies to all TCP
+//! endpoints, including those without TLS. Loopback addresses and the hosts in `NO_PROXY` are reached directly. Members
+//! never use a proxy.
 
 use std::net::IpAddr;
 use std::{fmt, io};
@@ -18,7 +19,8 @@ const MAX_RESPONSE_BYTES: usize = 16 << 10;
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Proxy {
     variable: &'static str,
-    /// It may contain a password. It is parsed at each use, so that a wrong one does not affect direct connections.
+    /// The proxy's URL, which may contain a password. It is parsed on each use, so that an invalid URL does not affect
+    /// direct connections.
     url: String,
     exceptions: String,
 }
@@ -70,7 +72,8 @@ impl Proxy {
             request += &format!("Proxy-Authorization: Basic {user}\r\n");
         }
         stream.write_all(format!("{request}\r\n").as_bytes()).await?;
-        // Byte by byte, because the server's first bytes may follow at once.
+        // Read the proxy's response byte by byte, so as not to consume the server's first bytes, which may follow
+        // immediately.
         let mut response = Vec::new();
         while !response.ends_with(b"\r\n\r\n") {
             if response.len() == MAX_RESPONSE_BYTES {
@@ -88,8 +91,8 @@ impl Proxy {
     }
 }
 
-/// An entry of `NO_PROXY` is `*`, a network, or a host with an optional port. A name includes its subdomains. With a
-/// leading `.` or `*.`, it means only those.
+/// Checks whether a `NO_PROXY` entry matches the host and port. An entry is `*`, a CIDR network, or a host with an
+/// optional port. A host name also matches its subdomains. With a leading `.` or `*.`, it matches only the subdomains.
 fn covers(exception: &str, host: &str, port: u16) -> bool {
     let address = host.parse::<IpAddr>().ok();
     if let Some((network, bits)) = exception.split_once('/') {

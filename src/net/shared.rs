@@ -1,4 +1,4 @@
-//! A connection that several threads can write to without waiting. Members use it for raft's messages.
+//! A connection that several threads can write to without blocking. Members use it for raft messages.
 
 use std::io::{self, BufRead, ErrorKind, Read, Write};
 use std::sync::Arc;
@@ -17,17 +17,19 @@ pub struct SharedStream {
     session: Option<Session>,
 }
 
-/// The TLS state of the connection. A lock, because writers on several threads encrypt with the same state. It is
-/// held while a few bytes are encrypted or decrypted, and during system calls that do not block.
+/// The TLS state of a connection. It is locked because writers on several threads encrypt with the same state. The lock
+/// is held only while a few bytes are encrypted or decrypted, and during non-blocking system calls.
 type Session = Arc<Mutex<Connection>>;
 
-/// A connection that no runtime watches. It can move to another runtime, or be written to from another thread.
+/// A connection that is not registered with a tokio runtime. It can move to another runtime, or be written to from
+/// another thread.
 pub struct DetachedStream {
     socket: DetachedSocket,
     session: Option<Session>,
 }
 
-/// A read that does not fill its buffer has drained the socket, so the next one needs no system call to find that out.
+/// A reader that clears the socket's readiness after a short read. A read that does not fill its buffer has drained the
+/// socket, so the next read needs no system call to find that out.
 struct DrainingReader<'a>(&'a Socket);
 
 impl Read for DrainingReader<'_> {
@@ -72,8 +74,9 @@ impl SharedStream {
         self.socket.readable().await
     }
 
-    /// Reads what has arrived, and returns the number of bytes: 0 at the end of the connection. Call it only on the
-    /// thread of the connection's runtime. The buffer grows only if it is full.
+    /// Reads the available data, and returns the number of bytes, or 0 at the end of the stream. The buffer grows only
+    /// if it is full. Call this method only on the thread of the connection's runtime; on another thread, data could
+    /// arrive unnoticed.
     ///
     /// # Errors
     /// `WouldBlock`, and I/O errors of the connection.
@@ -98,7 +101,8 @@ impl SharedStream {
                 }
                 // All decrypted data has been read.
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-                // The other end closed without a TLS alert. The frames show whether anything is missing.
+                // The remote end closed the connection without a TLS `close_notify`. Treat that as a normal end,
+                // because the message framing reveals any truncation.
                 Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(0),
                 Err(error) => return Err(error),
             }
@@ -112,10 +116,11 @@ impl SharedStream {
         self.socket.writable().await
     }
 
-    /// Takes some of the bytes, and returns their number. They are sent at once, or by `flush`.
+    /// Accepts some of the bytes for sending, and returns how many. With TLS, accepted bytes may stay buffered until
+    /// `flush` is called.
     ///
     /// # Errors
-    /// `WouldBlock` if no bytes were taken, and I/O errors of the connection.
+    /// `WouldBlock` if no bytes were accepted, and I/O errors of the connection.
     pub fn try_write(&self, bytes: &[u8]) -> io::Result<usize> {
         let Some(session) = &self.session else {
             return self.socket.try_write(bytes);
@@ -129,12 +134,12 @@ impl SharedStream {
         }
     }
 
-    /// Whether some taken bytes were not sent yet, so that `flush` has to be called.
+    /// Checks whether bytes that `try_write` accepted are still buffered, so that `flush` must be called.
     pub fn needs_flush(&self) -> bool {
         self.session.as_ref().is_some_and(|session| session.lock().wants_write())
     }
 
-    /// Waits until all taken bytes were sent. Cancel safe.
+    /// Waits until all bytes that `try_write` accepted have been sent. This method is cancel safe.
     ///
     /// # Errors
     /// I/O errors of the connection.
@@ -156,23 +161,25 @@ impl SharedStream {
         Ok(())
     }
 
+    /// Deregisters the connection from its tokio runtime.
+    ///
     /// # Errors
-    /// When the runtime cannot release it.
+    /// When the deregistration fails.
     pub fn detach(self) -> io::Result<DetachedStream> {
         Ok(DetachedStream { socket: self.socket.detach()?, session: self.session })
     }
 }
 
 impl DetachedStream {
-    /// Has the current runtime watch the connection.
+    /// Registers the connection with the current tokio runtime.
     ///
     /// # Errors
-    /// When the runtime cannot watch it.
+    /// When the registration fails.
     pub fn attach(self) -> io::Result<SharedStream> {
         Ok(SharedStream { socket: self.socket.attach()?, session: self.session })
     }
 
-    /// A second handle of the same connection.
+    /// Returns a second handle for the same connection.
     ///
     /// # Errors
     /// When there are too many open files.
@@ -180,7 +187,8 @@ impl DetachedStream {
         Ok(Self { socket: self.socket.try_clone()?, session: self.session.clone() })
     }
 
-    /// Writes a few bytes without waiting. Drops them if the other end has not read for a long time.
+    /// Writes a few bytes without blocking. They may be dropped if the send buffer is full, which happens when the
+    /// remote end has not read for a long time.
     ///
     /// # Errors
     /// I/O errors of the connection.
@@ -210,7 +218,7 @@ mod tests {
     use super::*;
     use crate::net::testing::{secured, shared};
 
-    /// More than the buffers of the system and of TLS can hold.
+    /// A transfer size that exceeds the socket and TLS buffers.
     const BYTES: usize = 8 << 20;
 
     async fn read_all(stream: &SharedStream, bytes: usize) -> Vec<u8> {
@@ -245,7 +253,7 @@ mod tests {
             let sent: Vec<u8> = (0..BYTES).map(|index| (index / 1000 % 251) as u8).collect();
             let (read, ()) = tokio::join!(read_all(&remote, BYTES), write_all(&local, &sent));
             assert!(read == sent, "{} bytes arrived", read.len());
-            // The other direction, while the first is quiet.
+            // Send in the opposite direction, while the first direction is idle.
             let (read, ()) = tokio::join!(read_all(&local, 5), write_all(&remote, b"heard"));
             assert_eq!(read, b"heard");
             drop(local);
@@ -270,7 +278,7 @@ mod tests {
         }
     }
 
-    /// A member that receives messages sends signs of life from another thread than the one that reads.
+    /// A member that receives raft messages sends keepalives from a thread other than the reading thread.
     #[tokio::test]
     async fn another_thread_can_write() {
         let (local, remote) = secured().await;

@@ -14,14 +14,14 @@ use tokio::net::{TcpStream, UnixStream};
 
 use crate::base::system;
 
-/// A socket that is watched by the runtime on which it was made.
+/// A socket that is registered with the tokio runtime on which it was created.
 #[derive(Debug)]
 pub enum Socket {
     Tcp(TcpStream),
     Unix(UnixStream),
 }
 
-/// A socket that no runtime watches. It can move from one runtime to another.
+/// A socket that is not registered with a tokio runtime, so it can move from one runtime to another.
 #[derive(Debug)]
 pub enum DetachedSocket {
     Tcp(std::net::TcpStream),
@@ -38,8 +38,10 @@ macro_rules! each {
 }
 
 impl Socket {
+    /// Deregisters the socket from its tokio runtime.
+    ///
     /// # Errors
-    /// When the runtime cannot release it.
+    /// When the deregistration fails.
     pub fn detach(self) -> io::Result<DetachedSocket> {
         Ok(match self {
             Self::Tcp(stream) => DetachedSocket::Tcp(stream.into_std()?),
@@ -47,7 +49,7 @@ impl Socket {
         })
     }
 
-    /// The address of the other end. Unix sockets have none.
+    /// Returns the remote address, or `None` for a unix socket.
     pub fn remote(&self) -> Option<SocketAddr> {
         match self {
             Self::Tcp(stream) => stream.peer_addr().ok(),
@@ -55,10 +57,10 @@ impl Socket {
         }
     }
 
-    /// Sends small packets at once (`TCP_NODELAY`).
+    /// Sets `TCP_NODELAY`, so that small packets are sent immediately.
     ///
     /// # Errors
-    /// Errors of the system.
+    /// OS errors.
     pub fn set_nodelay(&self) -> io::Result<()> {
         match self {
             Self::Tcp(stream) => stream.set_nodelay(true),
@@ -66,10 +68,10 @@ impl Socket {
         }
     }
 
-    /// Holds back packets that are not full, or sends them and all later ones (`TCP_CORK`).
+    /// Sets or clears `TCP_CORK`. While it is set, partial packets are held back. Clearing it sends them.
     ///
     /// # Errors
-    /// Errors of the system.
+    /// OS errors.
     pub fn cork(&self, enabled: bool) -> io::Result<()> {
         match self {
             Self::Tcp(stream) => system::cork(stream.as_fd(), enabled),
@@ -93,7 +95,7 @@ impl Socket {
         each!(Self, self, stream => stream.try_write(bytes))
     }
 
-    /// Peeks at the first byte: it stays in the socket. `None` at the end of the connection.
+    /// Returns the first unread byte without consuming it, or `None` at the end of the stream.
     ///
     /// # Errors
     /// I/O errors of the connection.
@@ -114,21 +116,22 @@ impl Socket {
         }
     }
 
-    /// Tells the runtime that everything has been read. This saves a system call before the next wait. Call it only
-    /// on the thread of the socket's runtime. On another thread, data could arrive unnoticed meanwhile.
+    /// Notifies the runtime that the socket has been drained, which saves a system call before the next wait. Call this
+    /// method only on the thread of the socket's runtime. On another thread, data could arrive unnoticed in the
+    /// meantime.
     pub fn clear_readiness(&self) {
         let nothing = || Err::<(), _>(io::ErrorKind::WouldBlock.into());
         let nothing = each!(Self, self, stream => stream.try_io(Interest::READABLE, nothing));
         debug_assert!(nothing.is_err());
     }
 
-    /// For code that reads and writes without waiting. `WouldBlock` means that it would have to wait.
+    /// Returns an adapter that implements `Read` and `Write`, and fails with `WouldBlock` instead of waiting.
     pub fn non_blocking(&self) -> NonBlocking<'_> {
         NonBlocking(self)
     }
 }
 
-/// See `Socket::non_blocking`.
+/// Implements non-blocking `Read` and `Write` for a `Socket`.
 pub struct NonBlocking<'a>(&'a Socket);
 
 impl Read for NonBlocking<'_> {
@@ -152,10 +155,10 @@ impl Write for NonBlocking<'_> {
 }
 
 impl DetachedSocket {
-    /// Has the current runtime watch the socket.
+    /// Registers the socket with the current tokio runtime.
     ///
     /// # Errors
-    /// When the runtime cannot watch it.
+    /// When the registration fails.
     pub fn attach(self) -> io::Result<Socket> {
         Ok(match self {
             Self::Tcp(stream) => Socket::Tcp(TcpStream::from_std(stream)?),
@@ -163,7 +166,7 @@ impl DetachedSocket {
         })
     }
 
-    /// A second handle of the same connection.
+    /// Returns a second handle for the same connection.
     ///
     /// # Errors
     /// When there are too many open files.

@@ -1,4 +1,4 @@
-//! Looks up SRV records, which name the servers of a cluster.
+//! Looks up the DNS SRV records that list a cluster's servers.
 
 use std::str::FromStr;
 
@@ -14,14 +14,15 @@ pub(crate) struct Record {
     weight: u16,
 }
 
-/// A client URL, with the priority and the weight of its record.
+/// A client URL, with the priority and weight of its SRV record.
 pub(crate) struct Endpoint {
     pub url: String,
     pub priority: u16,
     pub weight: u16,
 }
 
-/// The client URLs of a domain, at least one. `name` is the suffix of the service, and may be empty.
+/// Returns the client URLs in a domain's SRV records, or an error if there are none. `name` is the suffix of the
+/// service name, and may be empty.
 pub(crate) async fn for_clients(
     domain: &str,
     name: &str,
@@ -44,7 +45,7 @@ pub(crate) async fn for_clients(
     if endpoints.is_empty() { Err(failed.join(" and ")) } else { Ok(endpoints) }
 }
 
-/// The records of a name, which is completed by the search domains of `/etc/resolv.conf`.
+/// Looks up the SRV records for `name`, also trying the search domains in `/etc/resolv.conf`.
 pub(crate) async fn search(name: &str) -> Result<Vec<Record>, String> {
     let resolver = StubResolver::new();
     let options = resolver.options();

@@ -1,4 +1,4 @@
-//! A connection with one owner: TCP or a unix socket, with TLS or without.
+//! A connection with a single owner, over TCP or a unix socket, with or without TLS.
 
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
@@ -29,13 +29,13 @@ impl Stream {
         self.socket().remote()
     }
 
-    /// The accepted certificate of the other end. Over TLS a server always has one, a client only if it was asked for
-    /// one.
+    /// Returns the certificate that the remote end presented in the TLS handshake. A TLS server always presents one,
+    /// but a client does so only on request.
     pub fn certificate(&self) -> Option<&CertificateDer<'static>> {
         self.chain()?.first()
     }
 
-    /// That certificate, followed by the others that were sent with it.
+    /// Returns the remote end's certificate, followed by the intermediates that it sent.
     pub(crate) fn chain(&self) -> Option<&[CertificateDer<'static>]> {
         match self {
             Self::Plain(_) => None,

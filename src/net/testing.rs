@@ -8,12 +8,12 @@ use super::tls::TlsArguments;
 use super::{SharedStream, Socket, Stream, Tls, WireProtocol};
 use crate::config::{CertificateSource, TlsConfig};
 
-/// TLS without a certificate, for connections to servers that ask for none.
+/// Returns TLS settings without a certificate, for connections to servers that require none.
 pub fn no_tls() -> Tls {
     TlsArguments::default().load().expect("it needs no file")
 }
 
-/// Both ends of a connection without TLS.
+/// Returns both ends of a TCP connection without TLS.
 pub async fn plain() -> (Socket, Socket) {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("a bound socket has an address");
@@ -29,7 +29,7 @@ pub async fn shared() -> (SharedStream, SharedStream) {
     (Stream::Plain(client).into(), Stream::Plain(server).into())
 }
 
-/// Both ends of a connection with TLS. Each side has a self-signed certificate, which the other does not verify.
+/// Returns both ends of a TLS connection. The ends use a self-signed certificate, and do not verify each other.
 pub async fn secured() -> (Stream, Stream) {
     let directory = tempfile::tempdir().expect("a folder");
     let identity = CertificateSource::SelfSigned {

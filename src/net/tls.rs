@@ -1,5 +1,6 @@
-//! TLS of one side: with clients, or with the other members. Holds this server's certificates and decides whom to
-//! trust. All listeners and calls of a side use the same type, so the same rules apply everywhere.
+//! TLS for either client traffic or peer traffic. A `Tls` holds the local certificates, and decides which remote
+//! certificates to trust. All listeners and outgoing connections for one kind of traffic use the same `Tls`, so the
+//! same rules apply to all of them.
 
 mod accept;
 mod address;
@@ -45,7 +46,7 @@ use chain::{Defect, TrustedCas};
 pub(crate) use expiry::ChainExpiry;
 use verify::{ClientVerifier, Rules, ServerVerifier};
 
-/// Why a file cannot be used, in one line that names the file.
+/// Why the TLS files or settings cannot be used, as a one-line message.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error(transparent)]
@@ -73,23 +74,23 @@ pub enum Error {
 pub enum WireProtocol {
     Http1,
     Http2,
-    /// Raft's messages between members. This protocol has no ALPN name.
+    /// Decklog's peer protocol, which carries raft messages. It has no ALPN name.
     Members,
 }
 
-/// Cheap to clone.
+/// The certificates and verification rules for one kind of traffic. Clones share their state, and are cheap.
 #[derive(Clone)]
 pub struct Tls(Arc<Shared>);
 
 struct Shared {
     config: TlsConfig,
     current: ArcSwap<Credentials>,
-    /// The state of the files at the last check. A lock, held during a check.
+    /// The version of each certificate, key, CA and CRL file at the last reload check. The lock is held during a check.
     last_versions: Mutex<Vec<FileVersion>>,
     handshakes: Handshakes,
 }
 
-/// The configurations made from the files.
+/// The rustls configurations built from the certificate files. A reload replaces them as a whole.
 struct Credentials {
     server: Option<Arc<ServerConfig>>,
     client: TlsConnector,
@@ -97,19 +98,20 @@ struct Credentials {
     local: Vec<LocalCertificate>,
 }
 
-/// A certificate of this server.
+/// A certificate that this process presents.
 struct LocalCertificate {
-    /// The setting that names its file.
+    /// The setting that specifies the certificate's file.
     setting: String,
     certificate: Certificate,
     expiry: ChainExpiry,
 }
 
-/// Identifies the content of a file without reading it. `None` if the file is missing.
+/// A file's device, inode, size, mtime and ctime, which reveal a change without reading the file. `None` if the file is
+/// missing.
 type FileVersion = Option<(u64, u64, u64, (i64, i64), (i64, i64))>;
 
 impl Tls {
-    /// Reads all files. Makes a self-signed certificate if the configuration asks for one.
+    /// Reads all TLS files, and generates a self-signed certificate if the configuration requires one.
     ///
     /// # Errors
     /// See `Error`.
@@ -119,10 +121,11 @@ impl Tls {
         Ok(Self(Arc::new(Shared { config, current, last_versions, handshakes: Handshakes::default() })))
     }
 
-    /// Reads the files again if one has changed since the last call. Returns whether one has.
+    /// Reloads the certificates if a file has changed since the last call, or if the self-signed certificate is due for
+    /// renewal. Returns whether it reloaded them.
     ///
     /// # Errors
-    /// See `Error`. The former certificates then remain in use.
+    /// See `Error`. After an error, the previous certificates remain in use.
     pub fn reload(&self) -> Result<bool, Error> {
         let mut last_versions = self.0.last_versions.lock();
         let now = file_versions(&self.0.config);
@@ -134,7 +137,9 @@ impl Tls {
         Ok(true)
     }
 
-    /// Whether this port trusts a CA of the other port, its issuer or its child, and accepts any name from it.
+    /// Checks whether a client certificate for the `other` port may also be accepted on this port. That is the case if
+    /// this port does not restrict names, and trusts one of the other port's CAs, that CA's issuer, or a CA that it
+    /// issued.
     pub(crate) fn may_accept_clients_of(&self, other: &Self) -> bool {
         let config = &self.0.config;
         let (AllowedNames::All, Some(local_ca), Some(other_ca)) =
@@ -142,7 +147,7 @@ impl Tls {
         else {
             return false;
         };
-        // `load` and `reload` report a file that cannot be read.
+        // Read errors are ignored here, because `load` and `reload` report them.
         let [local_ca, other_ca] =
             [local_ca, other_ca].map(|file| files::certificates(file).unwrap_or_default());
         local_ca
@@ -150,12 +155,12 @@ impl Tls {
             .any(|local_ca| other_ca.iter().any(|other_ca| certificate::are_related(local_ca, other_ca)))
     }
 
-    /// Whether there are files to reload, or a certificate that expires.
+    /// Checks whether there are files to reload, or a certificate that can expire.
     pub(crate) fn may_change(&self) -> bool {
         !self.0.last_versions.lock().is_empty() || !self.0.current.load().local.is_empty()
     }
 
-    /// The certificates of this server, each with the setting that names its file.
+    /// Returns the certificates that this process presents, each with the setting that specifies its file.
     pub fn own_certificates(&self) -> Vec<(String, Certificate)> {
         self.0
             .current
@@ -166,7 +171,8 @@ impl Tls {
             .collect()
     }
 
-    /// The earliest end in the chain of each of `own_certificates`.
+    /// Returns the earliest expiry in the chain of each certificate that this process presents, with the setting that
+    /// specifies its file.
     pub(crate) fn local_expiries(&self) -> Vec<(String, ChainExpiry)> {
         self.0
             .current
@@ -177,12 +183,12 @@ impl Tls {
             .collect()
     }
 
-    /// The earliest end in the chain that another program has shown.
+    /// Returns the earliest expiry in a certificate chain that a remote process has presented.
     pub(crate) fn chain_expiry(&self, chain: &[CertificateDer<'_>]) -> Option<ChainExpiry> {
         ChainExpiry::of(chain, &self.0.current.load().trusted)
     }
 
-    /// Does the client's side of the handshake on a connection to `host`.
+    /// Performs the client side of the TLS handshake on a connection to `host`.
     ///
     /// # Errors
     /// Why the handshake failed, or I/O errors of the connection.
@@ -251,7 +257,8 @@ impl Credentials {
                 };
                 let mut server = builder.with_cert_resolver(certified);
                 server.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-                // Sessions are not resumed: a certificate may have been revoked since the last connection.
+                // Session resumption is disabled, because it would admit a client whose certificate was revoked since
+                // its last connection.
                 server.session_storage = Arc::new(NoServerSessionStorage {});
                 server.send_tls13_tickets = 0;
                 Some(Arc::new(server))
@@ -285,7 +292,8 @@ fn client(
     Ok(client)
 }
 
-/// The certificate of the pair, its intermediates and its key. Adds the certificate to `own`, once for each setting.
+/// Loads a certificate chain and its key, and checks that they match. Adds the certificate to `local`, unless its
+/// setting is already listed there.
 fn certified(
     pair: &KeyPair,
     provider: &CryptoProvider,
@@ -310,7 +318,7 @@ fn certified(
         Ok(signer) => signer,
         Err(error) => return Err(Error::KeyPair { certificate, key, reason: error.to_string() }),
     };
-    // rustls would compare the keys, too, but it cannot read a certificate of version 1.
+    // Compare the keys here, because rustls' own check cannot parse X.509 version 1 certificates.
     if signer.public_key().as_deref() != Some(parsed.public_key().raw) {
         return Err(Error::Mismatch { certificate, key });
     }
@@ -321,7 +329,7 @@ fn provider(protocol: &Protocol) -> Arc<CryptoProvider> {
     let mut provider = aws_lc_rs::default_provider();
     provider.kx_groups.push(&p521::P521);
     if !protocol.suites.is_empty() {
-        // As in Go, the suites of TLS 1.3 cannot be chosen.
+        // As in Go, the TLS 1.3 cipher suites are not configurable, so they all stay enabled.
         provider.cipher_suites.retain(|suite| suite.tls13().is_some() || protocol.suites.contains(suite));
     }
     // AES-128 costs a third less CPU than AES-256, so it comes first.
@@ -335,11 +343,11 @@ fn versions(protocol: &Protocol) -> Vec<&'static SupportedProtocolVersion> {
     versions.into_iter().filter(|(is_on, _)| *is_on).map(|(_, version)| version).collect()
 }
 
-/// The CAs in the configured file, or else those of the system, as in Go.
+/// Loads the CAs from the configured file or, as in Go, from the system's trust store if no file is set.
 fn trusted(config: &TlsConfig) -> Result<TrustedCas, Error> {
     let mut trusted = TrustedCas::default();
     let Some(file) = &config.trusted_ca else {
-        // The system may have no CAs, or some that cannot be read. Those are not trusted.
+        // An empty system trust store is not an error. System CAs that cannot be parsed are skipped.
         for certificate in rustls_native_certs::load_native_certs().certs {
             if let Err(error) = trusted.add(certificate) {
                 tracing::debug!(%error, "ignoring an unusable system CA");

@@ -1,4 +1,4 @@
-//! Flags of etcd 3.3 to 3.6 that 3.7 does not have, with their successors.
+//! The flags of etcd 3.3 to 3.6 that etcd 3.7 does not have, with their successors.
 
 use super::Kind::{Bool, Duration, Text, Unread, Unsigned};
 use super::{Flag, FlagEffect, Kind, Successor, ignored, refused};
@@ -35,7 +35,7 @@ pub const FLAGS: &[Flag] = &[
     renamed("experimental-memory-mlock", Bool, "memory-mlock"),
     renamed("experimental-peer-skip-client-san-verification", Bool, "peer-skip-client-san-verification"),
     renamed("experimental-snapshot-catchup-entries", Unsigned, "snapshot-catchup-entries"),
-    // Its key in a configuration file.
+    // etcd's configuration file spells the key with `catch-up`, unlike the flag.
     renamed("experimental-snapshot-catch-up-entries", Unsigned, "snapshot-catchup-entries"),
     renamed("experimental-warning-apply-duration", Duration, "warning-apply-duration"),
     renamed("experimental-warning-unary-request-duration", Duration, "warning-unary-request-duration"),

@@ -1,4 +1,4 @@
-//! The flags that etcd 3.7 does not have, with one group for each subject. `GROUPS` lists the groups.
+//! Decklog's own flags, which etcd 3.7 does not have, grouped by subject. Each group must be listed in `GROUPS`.
 
 use super::Kind::{Bool, Text};
 use super::{Flag, honoured};

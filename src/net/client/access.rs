@@ -1,7 +1,8 @@
-//! The flags and variables that say where the servers are, and who the client is. Every command that connects has them.
+//! The flags and environment variables that specify the servers and the client's credentials. Every command that
+//! connects to a server has them.
 //!
-//! Flags come before variables, and SRV records before endpoints. The default endpoint counts only if nothing names
-//! another server.
+//! Flags take precedence over variables, and SRV records over endpoints. The default endpoint is used only if no
+//! setting specifies another server.
 
 use std::io;
 use std::path::PathBuf;
@@ -17,7 +18,7 @@ use crate::net::login::UserArguments;
 use crate::net::srv;
 use crate::net::tls::TlsArguments;
 
-/// Replaces a time limit of 0.
+/// The timeout that replaces a timeout of 0, which means no limit.
 const FOREVER: Duration = Duration::from_secs(1 << 30);
 
 #[derive(Args, Clone)]
@@ -73,7 +74,7 @@ pub(crate) struct AccessArguments {
 }
 
 impl AccessArguments {
-    /// The servers that the command means. There is at least one.
+    /// Returns the endpoints to connect to, from SRV records or from `--endpoints`. The list is never empty.
     pub(crate) async fn servers(&self) -> Result<Vec<String>, Error> {
         match self.domain() {
             Some(domain) => self.discover(domain).await,
@@ -83,8 +84,9 @@ impl AccessArguments {
         }
     }
 
-    /// The flags with which another command in the same shell reaches `endpoint` like this one. Variables apply there
-    /// anyway. Secrets are left out, so that command asks for the password.
+    /// Returns the flags that another command in the same shell needs to reach `endpoint` with this command's TLS and
+    /// user settings. Environment variables are omitted, because that command inherits them. Secrets are omitted as
+    /// well, so that command prompts for the password.
     pub(crate) fn flags_for(&self, endpoint: &str) -> Vec<String> {
         let path = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
         let values = [
@@ -103,7 +105,7 @@ impl AccessArguments {
         [format!("--endpoints={endpoint}")].into_iter().chain(flags).collect()
     }
 
-    /// Options for connections without a proxy and without pings.
+    /// Returns the channel options for these flags, without an HTTP proxy or keepalive pings.
     pub(crate) fn channel(&self) -> Result<ChannelOptions, Error> {
         let mut channel = ChannelOptions::from_flags(&self.tls)?;
         channel.server_name = self.server_name();
@@ -112,12 +114,13 @@ impl AccessArguments {
         Ok(channel)
     }
 
-    /// Whether an endpoint without a scheme uses TLS.
+    /// Checks whether an endpoint without a scheme uses TLS.
     pub(crate) fn requests_tls(&self) -> bool {
         self.tls.requests_tls() || !self.insecure_transport || self.server_name().is_some()
     }
 
-    /// The name that certificates must have instead of the endpoint's host.
+    /// Returns the name that server certificates must be valid for instead of the endpoint's host. That is the SRV
+    /// domain, if `--insecure-discovery` is false.
     pub(crate) fn server_name(&self) -> Option<String> {
         self.domain().filter(|_| !self.insecure_discovery).map(str::to_owned)
     }
@@ -126,7 +129,7 @@ impl AccessArguments {
         or_forever(self.dial_timeout)
     }
 
-    /// `ask` gets a prompt, if the user has no password.
+    /// Returns the client's credentials. If a user is given without a password, `prompt` is called to read one.
     pub(crate) fn identity(
         &self,
         prompt: impl FnOnce(&str) -> io::Result<String>,
@@ -148,7 +151,8 @@ impl AccessArguments {
         Ok(ClientIdentity::User { name: name.to_owned(), password })
     }
 
-    /// `None` without a password file, and if a flag overrides its variable.
+    /// Returns the credentials from `--password-file`. Returns `None` if no file is set, or if only a variable sets the
+    /// file and a flag gives another password or token.
     fn identity_from_file(&self) -> Result<Option<ClientIdentity>, Error> {
         let Some(path) = &self.password_file else { return Ok(None) };
         let user = self.user.user.as_deref().filter(|user| !user.is_empty()).unwrap_or("root");
@@ -170,8 +174,9 @@ impl AccessArguments {
         }
     }
 
-    /// `--user NAME:PASSWORD` replaces a pair of variables. With only the password's variable, the colon belongs to the
-    /// name, as in etcdctl.
+    /// Returns the effective user and password settings. `--user NAME:PASSWORD` overrides `ETCDCTL_USER` and
+    /// `ETCDCTL_PASSWORD` together. If only `ETCDCTL_PASSWORD` is set, the colon is part of the user name, as in
+    /// etcdctl.
     fn user_and_password(&self) -> UserArguments {
         let replaces_variables = self.typed.has("user")
             && !self.typed.has("password")
@@ -199,7 +204,8 @@ pub(super) fn or_forever(limit: Duration) -> Duration {
     if limit.is_zero() { FOREVER } else { limit }
 }
 
-/// Docker's env files keep the quotes around a value.
+/// Strips whitespace and quotes from the endpoints, and drops empty ones. Docker's env files keep the quotes around a
+/// value.
 fn trimmed(given: &[String]) -> Vec<String> {
     let endpoints = given.iter().map(|text| text.trim().trim_matches(['"', '\'']));
     endpoints.filter(|endpoint| !endpoint.is_empty()).map(str::to_owned).collect()

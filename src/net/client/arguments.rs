@@ -1,4 +1,4 @@
-//! etcdctl's flags for a connection, with their variables.
+//! etcdctl's connection flags and their environment variables.
 
 use std::io;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::net::proxy::Proxy;
 use crate::net::tls::TlsArguments;
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
-/// As in Go's client. etcd closes a connection with frequent pings.
+/// The minimum keepalive interval, as in Go's client. etcd closes connections that send pings too often.
 const MIN_KEEPALIVE_TIME: Duration = Duration::from_secs(10);
 
 #[derive(Args, Clone)]
@@ -40,7 +40,8 @@ pub(crate) struct ConnectionArguments {
 }
 
 impl ConnectionArguments {
-    /// A client whose calls have the command timeout. `ask` gets a prompt, if the user has no password.
+    /// Creates a client whose calls are limited by `--command-timeout`. If a user is given without a password, `prompt`
+    /// is called to read one.
     pub(crate) async fn client(
         &self,
         prompt: impl FnOnce(&str) -> io::Result<String>,
@@ -64,7 +65,7 @@ impl ConnectionArguments {
         Ok(EtcdClient::new(settings, &endpoints)?.with_timeout(Some(limit)))
     }
 
-    /// Makes a flag for a time as strict as in etcdctl, which wants one of Go's units.
+    /// Makes a duration flag require one of Go's units, as etcdctl does. Other flags are returned unchanged.
     pub(crate) fn require_go_duration(flag: Arg) -> Arg {
         let is_time = flag.get_value_names().is_some_and(|names| names.iter().any(|name| name == "TIME"));
         if is_time { flag.value_parser(go_duration) } else { flag }

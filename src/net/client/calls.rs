@@ -1,28 +1,29 @@
-//! The calls that the tools make: path, response, and whether a second attempt can do harm.
+//! The RPCs that the command-line tools make, each with its path, its response type, and whether it is safe to retry.
 
 use prost::Message;
 
 use crate::wire::{console, etcdserverpb as pb, moving, size, usage};
 
-/// A request with one response.
+/// The request message of a unary RPC.
 pub(crate) trait UnaryCall: Message {
     type Response: Message + Default;
     const PATH: &str;
-    /// Whether the request may be sent again when its fate is unknown.
+    /// Whether the request may be sent again when the outcome of an earlier attempt is unknown.
     const IS_REPEATABLE: bool;
 }
 
-/// The first request of a stream. No stream changes data.
+/// The first request of a streaming RPC. None of these RPCs changes data, so all are safe to retry.
 pub(crate) trait StreamedCall: Message + 'static {
     type Response: Message + Default;
     const PATH: &str;
-    /// A member without a leader refuses the stream, because it would stay silent.
+    /// Whether a member without a leader must reject the stream, which would otherwise stay open without delivering
+    /// anything.
     const NEEDS_LEADER: bool = false;
 }
 
-/// A message whose descriptor can be found.
+/// A message whose protobuf descriptor can be looked up by name.
 pub(crate) trait NamedMessage: Message {
-    /// Capitals may differ from those in `proto/`.
+    /// The message's Rust name, whose capitalization may differ from the name in `proto/`.
     const NAME: &str;
 }
 
@@ -51,7 +52,7 @@ calls! {
     WRITE "KV/Compact" CompactionRequest CompactionResponse;
     WRITE "Lease/LeaseGrant" LeaseGrantRequest LeaseGrantResponse;
     WRITE "Lease/LeaseRevoke" LeaseRevokeRequest LeaseRevokeResponse;
-    // A stream of one renewal is a unary call on the wire.
+    // On the wire, a stream with a single renewal is the same as a unary call.
     READ "Lease/LeaseKeepAlive" LeaseKeepAliveRequest LeaseKeepAliveResponse;
     READ "Lease/LeaseTimeToLive" LeaseTimeToLiveRequest LeaseTimeToLiveResponse;
     READ "Lease/LeaseLeases" LeaseLeasesRequest LeaseLeasesResponse;
@@ -60,7 +61,7 @@ calls! {
     WRITE "Cluster/MemberUpdate" MemberUpdateRequest MemberUpdateResponse;
     WRITE "Cluster/MemberPromote" MemberPromoteRequest MemberPromoteResponse;
     READ "Cluster/MemberList" MemberListRequest MemberListResponse;
-    // Setting or clearing an alarm twice does no harm.
+    // Alarm requests are safe to retry, because setting or clearing an alarm twice does no harm.
     READ "Maintenance/Alarm" AlarmRequest AlarmResponse;
     READ "Maintenance/Status" StatusRequest StatusResponse;
     READ "Maintenance/HashKV" HashKvRequest HashKvResponse;
@@ -118,7 +119,7 @@ impl UnaryCall for moving::MoveStatusRequest {
 impl UnaryCall for moving::SetMixedRequest {
     type Response = moving::SetMixedResponse;
     const PATH: &str = "/decklogmove.Move/SetMixed";
-    // Setting a mode twice does no harm.
+    // The request is safe to retry, because setting the same mode twice does no harm.
     const IS_REPEATABLE: bool = true;
 }
 
@@ -131,7 +132,7 @@ impl UnaryCall for size::GetSizeRequest {
 impl UnaryCall for size::SetSizeRequest {
     type Response = size::SizeResponse;
     const PATH: &str = "/decklogsize.Size/SetSize";
-    // The tool repeats it, and shows the reason meanwhile.
+    // `decklog resize` retries this request itself, so that it can show the reason for a failure while it waits.
     const IS_REPEATABLE: bool = WRITE;
 }
 

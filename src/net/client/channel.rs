@@ -1,5 +1,6 @@
-//! Makes a gRPC channel to one server. A channel counts as connected only when the server has spoken HTTP/2. So no
-//! write goes to a stopped process, a member that does not serve, a proxy without a server, or a port that expects TLS.
+//! Opens a gRPC channel to one server. A channel counts as connected only after the server has sent its HTTP/2 preface.
+//! This ensures that no write is sent to a suspended process, a member that is not serving, a proxy without a backend,
+//! or a port that expects TLS.
 
 use std::future::{self, Ready};
 use std::io::{self, ErrorKind, IoSlice};
@@ -24,29 +25,30 @@ use crate::net::proxy::Proxy;
 use crate::net::tls::TlsArguments;
 use crate::net::{Stream, Target, Tls, WireProtocol, root_cause};
 
-/// Flow control: bytes that a server may send before the client has read them. A large range must not wait for the
-/// client.
+/// The HTTP/2 flow control window: how many bytes a server may send before the client has read them. It is large, so
+/// that a big range response does not have to wait for the client.
 const WINDOW_BYTES: u32 = 8 << 20;
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
-/// The first byte of a TLS alert.
+/// The first byte of a TLS alert record.
 const TLS_ALERT: u8 = 0x15;
 const USE_TLS: &str = "use https:// or --cacert";
-/// Docker's proxy accepts a connection to a published port, and closes it if the container does not listen there.
+/// A hint for closed connections. Docker's proxy accepts a connection to a published port, and closes it if the
+/// container does not listen there.
 const CHECK_LISTENER: &str =
     "If it runs in a container, check that --listen-client-urls includes a non-loopback address";
 
 #[derive(Clone)]
 pub(crate) struct ChannelOptions {
-    /// `None` without TLS flags.
+    /// The TLS settings, or `None` if no TLS flag is set.
     tls: Option<Tls>,
-    /// For endpoints whose scheme does not decide.
+    /// Whether to use TLS for endpoints whose scheme does not determine it.
     pub(crate) requests_tls: bool,
-    /// The name that certificates must have instead of the endpoint's host.
+    /// The name that server certificates must be valid for instead of the endpoint's host.
     pub(crate) server_name: Option<String>,
     pub(super) proxy: Option<Proxy>,
-    /// For one attempt.
+    /// The timeout for one connection attempt.
     pub(crate) dial_timeout: Duration,
-    /// The silence after which a call pings its server, and the time limit for the answer.
+    /// The idle time after which the client pings the server during a call, and the timeout for the ping's response.
     pub(crate) keepalive: Option<(Duration, Duration)>,
     pub(crate) stream_window_bytes: u32,
 }
@@ -69,13 +71,13 @@ impl ChannelOptions {
     }
 
     pub(crate) fn tls(&self) -> &Tls {
-        // Reading the CAs of the system takes longer than a whole command without TLS.
+        // The default is loaded lazily, because reading the system's CAs takes longer than a whole command without TLS.
         static DEFAULT: LazyLock<Tls> =
             LazyLock::new(|| TlsArguments::default().load().expect("only the files of flags can fail"));
         self.tls.as_ref().unwrap_or_else(|| &DEFAULT)
     }
 
-    /// The name in the client certificate.
+    /// Returns the Common Name of the client certificate, if there is one.
     pub(super) fn common_name(&self) -> Option<String> {
         let (_, certificate) = self.tls.as_ref()?.own_certificates().into_iter().next()?;
         Some(certificate.common_name)
@@ -95,10 +97,11 @@ impl ChannelOptions {
         Ok(target.with_server_name(self.server_name.clone()).with_proxy(self.proxy.as_ref()))
     }
 
-    /// One attempt. After its connection has ended, the channel fails each call without sending it.
+    /// Makes one connection attempt. The channel never reconnects: once its connection has closed, it fails each call
+    /// without sending it.
     ///
     /// # Errors
-    /// The server's own reason, or else the cause, with a remedy where one is known.
+    /// The reason that the server reports at `/readyz`, or else the connection error, with a remedy where one is known.
     pub(crate) async fn connect(&self, target: &Target) -> io::Result<Channel> {
         let error = match timeout(self.dial_timeout, self.connect_and_await_preface(target)).await {
             Ok(Ok(channel)) => {
@@ -145,7 +148,7 @@ fn is_closed(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe)
 }
 
-/// Whether a server has taken the connection, and has then ended it without HTTP/2.
+/// Checks whether the server accepted the connection, and then closed it without speaking HTTP/2.
 fn is_closed_before_preface(error: &io::Error) -> bool {
     let tls_error = error.get_ref().and_then(|inner| inner.downcast_ref());
     is_closed(error)
@@ -176,8 +179,9 @@ fn explain(error: io::Error, target: &Target) -> io::Error {
     })
 }
 
-/// Gives tonic no second connection. It would send a write there without waiting for the greeting. If the member has
-/// become sick meanwhile, the fate of that write would be unknown, and no other member could get it.
+/// A connector that gives tonic one connection, and fails all reconnects. After a reconnect, tonic would send a write
+/// without waiting for the server's HTTP/2 preface. If the member had become unhealthy meanwhile, the outcome of that
+/// write would be unknown, so it could not be retried at another member.
 struct OneConnection(Option<PrefaceWatcher>);
 
 impl Service<Uri> for OneConnection {
@@ -196,7 +200,7 @@ impl Service<Uri> for OneConnection {
     }
 }
 
-/// A connection that reports the result of its first read.
+/// A connection that reports whether the first bytes read from the server look like an HTTP/2 preface.
 struct PrefaceWatcher {
     stream: Stream,
     report: Option<oneshot::Sender<io::Result<()>>>,
@@ -212,7 +216,8 @@ impl AsyncRead for PrefaceWatcher {
         let read = ready!(Pin::new(&mut self.stream).poll_read(context, buffer));
         let Some(report) = self.report.take() else { return Poll::Ready(read) };
         let preface = read.and_then(|()| match buffer.filled().get(before) {
-            // The first frame has the settings. It is short, and begins with its length.
+            // The preface is a SETTINGS frame. A frame starts with its length, and this frame is short, so its first
+            // byte is 0.
             Some(0) => Ok(()),
             Some(&TLS_ALERT) => {
                 Err(io::Error::new(ErrorKind::InvalidData, format!("the server expects TLS: {USE_TLS}")))
@@ -221,7 +226,7 @@ impl AsyncRead for PrefaceWatcher {
             None => Err(ErrorKind::UnexpectedEof.into()),
         });
         let read = preface.as_ref().copied().map_err(|error| error.kind().into());
-        // The attempt may have ended already.
+        // The receiver is gone if the connection attempt was already abandoned.
         drop(report.send(preface));
         Poll::Ready(read)
     }

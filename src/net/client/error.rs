@@ -1,4 +1,4 @@
-//! Why a call has failed, and whether it may have had an effect.
+//! The client's errors, and the classification of failed attempts by whether the request may have had an effect.
 
 use std::error::Error as _;
 use std::io;
@@ -8,7 +8,7 @@ use tonic::{Code, ConnectError, Status};
 
 use crate::net::{root_cause, tls};
 
-/// Scripts look for this text of etcd's client.
+/// The timeout message of etcd's client. Scripts match this text.
 pub(crate) const DEADLINE_EXCEEDED: &str = "context deadline exceeded";
 pub(super) const UNKNOWN_OUTCOME: &str = "the write may or may not have taken effect, so it was not retried";
 
@@ -32,7 +32,7 @@ pub(crate) enum Error {
     Token,
     #[error("gRPC message recv limit ({response} bytes) must be greater than send limit ({request} bytes)")]
     Limits { response: usize, request: usize },
-    /// Names each endpoint with its failure.
+    /// No endpoint could be reached. The text lists each endpoint with its failure.
     #[error("{0}")]
     Unreachable(String),
     #[error("{DEADLINE_EXCEEDED}: {0}")]
@@ -46,27 +46,27 @@ pub(crate) enum Error {
     Refused(Status),
 }
 
-/// The meaning of a failed attempt for the next one.
+/// The kind of a failed attempt, which determines whether the call can be retried.
 #[derive(PartialEq)]
 pub(super) enum FailureKind {
-    /// There was no connection.
+    /// The request was not sent, because there was no connection.
     NotSent,
-    /// The connection broke, perhaps after the server had the request.
+    /// The connection broke, possibly after the server had received the request.
     Lost,
-    /// Refused without an effect. A new login helps.
+    /// The server rejected the request without executing it. It can succeed after a new login.
     StaleToken,
-    /// Refused without an effect. A voter serves the request.
+    /// A learner rejected the request without executing it. A voter can serve it.
     Learner,
-    /// Refused without an effect. A member with a leader serves the request.
+    /// A member without a leader rejected the request without executing it. A member that has a leader can serve it.
     NoLeader,
-    /// The server has no result, but a write may still take effect.
+    /// The server responded with `Unavailable`. A write may still take effect.
     Unavailable,
     Permanent,
 }
 
 impl FailureKind {
     pub(super) fn of(status: &Status) -> Self {
-        // Only the transport gives its errors a source.
+        // Only transport errors have a source. A status from the server has none.
         if status.source().is_some() {
             let mut causes = std::iter::successors(status.source(), |error| (*error).source());
             return if causes.any(|error| error.is::<ConnectError>()) { Self::NotSent } else { Self::Lost };
@@ -82,7 +82,7 @@ impl FailureKind {
 }
 
 impl Error {
-    /// Whether the stream that ended with this error may continue on a new connection.
+    /// Checks whether a stream that failed with this error may be resumed on a new connection.
     pub(crate) fn is_temporary(&self) -> bool {
         match self {
             Self::Broken(_) => true,
@@ -98,14 +98,16 @@ impl From<Status> for Error {
     }
 }
 
-/// Whether a server's error asks for a new login. An empty user means that authentication was enabled meanwhile.
+/// Checks whether a server's error message means that the client must log in again. "user name is empty" means that
+/// authentication was enabled after the client connected.
 pub(crate) fn is_stale_token(text: &str) -> bool {
     [": invalid auth token", ": revision of auth store is old", ": user name is empty"]
         .iter()
         .any(|end| text.ends_with(end))
 }
 
-/// The server's text, or the innermost cause. tonic's own text is just "transport error".
+/// Returns the server's message or, for a transport error, the root cause. tonic's own message is just "transport
+/// error".
 pub(super) fn cause(status: &Status) -> String {
     status.source().map_or_else(|| status.message().to_owned(), root_cause)
 }

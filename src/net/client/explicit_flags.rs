@@ -1,14 +1,15 @@
-//! Tells the flags on the command line from those that a variable or a default has set.
+//! Distinguishes flags given on the command line from those set by an environment variable or a default.
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches, Id};
 
-/// It has no flag itself. Its field must come before the others, because clap removes each argument that it reads.
+/// The flags that were given on the command line. This type defines no flags itself. It must be the first field of an
+/// argument struct, because clap removes each argument from the matches when it reads it.
 #[derive(Clone)]
 pub(super) struct ExplicitFlags(Vec<Id>);
 
 impl ExplicitFlags {
-    /// `field` is the name of a flag's field.
+    /// Checks whether a flag was given on the command line. `field` is the name of the flag's struct field.
     pub(super) fn has(&self, field: &str) -> bool {
         self.0.iter().any(|id| id == field)
     }

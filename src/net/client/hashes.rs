@@ -1,4 +1,5 @@
-//! Hashes the data of several members. Equal data has equal hashes only at the same revision and the same compaction.
+//! Fetches comparable data hashes from several members. Equal data has equal hashes only at the same revision and the
+//! same compaction revision.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,11 +10,11 @@ use tokio::time::{sleep, timeout};
 use super::{Error, EtcdClient};
 use crate::wire::etcdserverpb as pb;
 
-/// For a call that reads all data.
+/// The timeout for a call that reads all of a member's data.
 pub(crate) const FULL_SCAN_TIMEOUT: Duration = Duration::from_secs(300);
-/// A compaction between the hashes of two members spoils an attempt.
+/// How often to try for comparable hashes. An attempt fails if a compaction happens between the hashes of two members.
 const ATTEMPTS: usize = 3;
-/// How long a standby may need to reach the revision that the voters have hashed.
+/// How long to wait for a standby to reach the revision that the voters have hashed.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -30,7 +31,8 @@ impl DataHash {
     }
 }
 
-/// One hash for each member, or `None` if no attempt gave hashes that can be compared.
+/// Returns one hash for each member, all for the same revision and compaction revision. Returns `None` if no attempt
+/// produced such hashes.
 pub(crate) async fn comparable_hashes(members: &[&EtcdClient]) -> Result<Option<Vec<DataHash>>, Error> {
     for attempt in 0..ATTEMPTS {
         let mut revisions = BTreeSet::new();
@@ -38,7 +40,8 @@ pub(crate) async fn comparable_hashes(members: &[&EtcdClient]) -> Result<Option<
             let status = member.call(pb::StatusRequest {}).await?;
             revisions.extend(status.header.map(|header| header.revision));
         }
-        // Without writes, the revision may be the compacted one. etcd hashes that only as the newest.
+        // The last attempt requests revision 0, the latest. Without writes, the current revision may equal the
+        // compaction revision, which etcd hashes only when it is requested as the latest.
         let revision = revisions.first().copied().filter(|_| attempt + 1 < ATTEMPTS).unwrap_or(0);
         let hashes = join_all(members.iter().map(|member| hash(member, revision))).await;
         let hashed_at: BTreeSet<_> = hashes.iter().map(|hash| hash.map(DataHash::revisions)).collect();
@@ -49,8 +52,9 @@ pub(crate) async fn comparable_hashes(members: &[&EtcdClient]) -> Result<Option<
     Ok(None)
 }
 
-/// The hash of a standby that can be compared with a voter's, or its newest one if no voter has given any. It is asked
-/// after the voters, so that its lag can neither spoil their comparison nor make etcd hash again.
+/// Returns a standby's hash that is comparable with the `voter` hash, or its latest hash if `voter` is `None`. Standbys
+/// are queried after the voters, so that their lag can neither spoil the voters' comparison nor make etcd hash its data
+/// again.
 pub(crate) async fn standby_hash(standby: &EtcdClient, voter: Option<DataHash>) -> Option<DataHash> {
     let Some(voter) = voter else { return hash(standby, 0).await };
     let catch_up = async {

@@ -1,5 +1,5 @@
-//! Keeps a client with several endpoints away from a member that is cut off from its cluster. Such a member accepts
-//! connections, and then lets requests wait until their time is over.
+//! Steers a client with several endpoints away from a member that is partitioned from its cluster. Such a member
+//! accepts connections, but lets requests wait until they time out.
 
 use std::time::Duration;
 
@@ -15,16 +15,19 @@ use crate::wire::etcdserverpb::request_op::Request as Operation;
 use crate::wire::etcdserverpb::{self as pb, RequestOp};
 use crate::wire::{console, moving, usage};
 
-/// A member notices the loss of its leader within two election timeouts, which are 2 s by default.
+/// How often a waiting request checks that its member still has a leader. A member notices the loss of its leader
+/// within two election timeouts, which is 2 s by default.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A member without a leader refuses this request at once, without an effect.
+/// Adds etcd's `hasleader` header, so that a member without a leader rejects the request immediately, without executing
+/// it.
 pub(super) fn require<T>(mut request: Request<T>) -> Request<T> {
     request.metadata_mut().insert("hasleader", Token::from_static("true"));
     request
 }
 
-/// Whether a member answers this call from its own state. These calls must work without a quorum.
+/// Checks whether a member serves this call from its local state. Such calls must work without a quorum, so they do not
+/// require a leader.
 pub(super) fn is_local(path: &str, message: &[u8]) -> bool {
     let is_serializable = |operation: &RequestOp| matches!(&operation.request, Some(Operation::RequestRange(range)) if range.serializable);
     match path {
@@ -51,8 +54,8 @@ pub(super) fn is_local(path: &str, message: &[u8]) -> bool {
     }
 }
 
-/// Abandons a request when its member reports that it has lost its leader. A member that is only slow keeps the
-/// request. The request must be one that may be repeated.
+/// Awaits `request`, but abandons it if the member reports that it has lost its leader. A member that is merely slow
+/// keeps the request. The request must be safe to retry.
 pub(super) async fn abort_on_leader_loss<T>(
     session: ClientSession,
     request: impl Future<Output = Result<T, Status>>,
@@ -64,7 +67,8 @@ pub(super) async fn abort_on_leader_loss<T>(
             if let Err(status) = ClusterClient::new(session.channel.clone()).member_list(check).await {
                 match FailureKind::of(&status) {
                     FailureKind::NoLeader => return status,
-                    // Without a token, each further check would be another refusal in the member's audit log.
+                    // Stop checking after any other error. Without a token, each further check would add another denied
+                    // request to the member's audit log.
                     _ => std::future::pending().await,
                 }
             }

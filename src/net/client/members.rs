@@ -1,7 +1,7 @@
-//! The way from a member list to its members, for every tool that asks them all.
+//! Connects to the members in a member list, for the tools that query every member.
 //!
-//! An advertised URL is only a claim. It may lead to another member or to an unrelated server, so `trust` decides
-//! whether it gets credentials, and an answer counts only if it has the member's id.
+//! An advertised URL is not reliable: it may lead to another member or to an unrelated server. So the `trust` module
+//! decides whether a URL gets credentials, and a response counts only if it carries the expected member ID.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -15,28 +15,28 @@ use crate::wire::etcdserverpb as pb;
 use crate::wire::moving::{MoveStatusRequest, MoveStatusResponse};
 
 pub(crate) struct MemberClients {
-    /// It has the endpoints that the user gave, and the time limit for each call.
+    /// The client with the endpoints that the user gave, and with the timeout for each call.
     cluster: EtcdClient,
     trusted: TrustPolicy,
-    /// By URL, so that connections and logins last from one survey to the next.
+    /// One client per URL, cached so that connections and logins are reused from one poll of the members to the next.
     clients: RefCell<BTreeMap<String, EtcdClient>>,
 }
 
-/// What a member says about itself.
+/// The status that a member reports about itself.
 pub(crate) struct MemberResponse {
-    /// It leads only to this member.
+    /// A client that is connected to this member only.
     pub(crate) client: EtcdClient,
     pub(crate) status: pb::StatusResponse,
-    /// `None` for etcd.
+    /// Decklog's migration status, or `None` if the member runs etcd.
     pub(crate) decklog: Option<MoveStatusResponse>,
 }
 
-/// From where a URL can be meant.
+/// Whether a URL refers to the caller's own host, or to a host on the network.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum UrlScope {
-    /// Loopback, or a unix socket.
+    /// A loopback address or a unix socket.
     LocalHost,
-    /// `0.0.0.0` or `::`. The server listens on the network, but whoever calls this URL reaches their own host.
+    /// `0.0.0.0` or `::`. The server listens on the network, but a client that dials this URL reaches its own host.
     Unspecified,
     Network,
 }
@@ -46,14 +46,15 @@ impl MemberClients {
         Self { cluster, trusted, clients: RefCell::default() }
     }
 
-    /// Later clients use the token of this one. That is the only way into a learner, which refuses logins.
+    /// Makes the clients created from here on use the token of `logged_in`. This is the only way to authenticate at a
+    /// learner, which rejects logins.
     pub(crate) fn adopt_login(&self, logged_in: &EtcdClient) {
         let login = logged_in.state.lock().login.clone();
         self.cluster.state.lock().login = login;
     }
 
-    /// The client URLs of `member` that may lead to it from here. One such as `localhost` does not if the cluster is
-    /// remote, or if several members advertise it, as containers do.
+    /// Returns the client URLs of `member` that may lead to it from this host. A URL such as `localhost` is excluded if
+    /// the cluster is remote, or if several members advertise it, as members in containers do.
     pub(crate) fn usable_urls<'a>(&self, member: &'a pb::Member, all: &[pb::Member]) -> Vec<&'a String> {
         let is_remote = self.cluster.endpoints().iter().all(|url| UrlScope::of(url) == UrlScope::Network);
         let is_shared =
@@ -63,7 +64,7 @@ impl MemberClients {
         member.client_ur_ls.iter().filter(|url| is_usable(url)).collect()
     }
 
-    /// A client for one URL. The error says why that URL must not be called.
+    /// Returns a client for one URL, or the reason why that URL must not be contacted.
     pub(crate) fn client_for(&self, url: &str) -> Result<EtcdClient, String> {
         self.trusted.check(&self.cluster, url)?;
         let mut clients = self.clients.borrow_mut();
@@ -74,7 +75,8 @@ impl MemberClients {
         Ok(clients[url].clone())
     }
 
-    /// Asks all members of the list at once. Returns the answer of each in the same order, or why there is none.
+    /// Queries all listed members concurrently. Returns each member's response, or the reason why there is none, in the
+    /// order of the list.
     pub(crate) async fn query_all(
         &self,
         list: &pb::MemberListResponse,
@@ -84,7 +86,8 @@ impl MemberClients {
         join_all(list.members.iter().map(|member| self.query_member(member, list))).await
     }
 
-    /// The advertised URLs come first, because an endpoint may be a proxy that spreads the calls over all members.
+    /// Queries one member at its advertised URLs, and then at the user's endpoints. The advertised URLs come first,
+    /// because an endpoint may be a proxy that spreads calls over all members.
     async fn query_member(
         &self,
         member: &pb::Member,
@@ -92,7 +95,7 @@ impl MemberClients {
     ) -> Result<MemberResponse, String> {
         let query = async |url: &str| {
             let client = self.client_for(url)?;
-            // Unlike a call, this does not wait for a member that is down.
+            // Connect explicitly, because a call would keep waiting for a member that is down.
             client.run_with_timeout(client.connect()).await.map_err(|error| error.to_string())?;
             let response = MemberResponse::fetch(client).await.map_err(|error| error.to_string())?;
             let header = response.status.header.unwrap_or_default();

@@ -1,5 +1,5 @@
-//! Asks a server why it has closed a connection. A member that starts, waits or is sick looks dead to clients, and
-//! gives its reason only at `/readyz`, over HTTP/1. The question carries no password or token.
+//! Finds out why a server has closed a connection. A member that is starting, waiting or unhealthy appears to be down
+//! to clients, and reports its reason only at `/readyz`, over HTTP/1. The request carries no password or token.
 
 use std::fmt;
 use std::time::Duration;
@@ -9,23 +9,24 @@ use tokio::time::timeout;
 
 use crate::net::{HttpConnection, Target, Tls};
 
-/// Such a member answers at once, and the next attempt to connect waits for this one.
+/// The timeout for `/readyz`. It is short, because a member that is not ready responds immediately, and the next
+/// connection attempt waits for this request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
-/// The longest reasons have a remedy and a list of members.
+/// The length at which a reason is truncated. The longest real reasons include a remedy and a list of members.
 const MAX_REASON_CHARS: usize = 4000;
 
-/// The words of a server that is not ready, as one printable line.
+/// The reason that a server gives for not being ready, as one printable line.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct NotReady(String);
 
-/// The error of a connection that such a server has closed.
+/// The error for a connection that a server closed because it is not ready.
 #[derive(Debug, thiserror::Error)]
 #[error("it {0}")]
 pub(super) struct NotReadyError(pub NotReady);
 
 impl NotReady {
-    /// `None` if the server is ready, or does not answer in time.
+    /// Queries the server's `/readyz`. Returns `None` if the server is ready, or does not respond in time.
     pub(crate) async fn query(target: &Target, tls: &Tls) -> Option<Self> {
         timeout(RESPONSE_TIMEOUT, Self::query_without_timeout(target, tls)).await.ok()?
     }
@@ -36,12 +37,13 @@ impl NotReady {
         Self::from_response(response.status(), &String::from_utf8_lossy(response.body()))
     }
 
-    /// The reason, if this check is the first one that failed.
+    /// Returns the reason if `check` is the first readiness check that failed.
     pub(crate) fn reason_of(&self, check: &str) -> Option<&str> {
         self.0.strip_prefix(check)?.strip_prefix(" failed: ")
     }
 
-    /// Only failed checks count. So the error page of a proxy is not taken for the words of a member.
+    /// Extracts the failed checks from a `/readyz` response. Only lines that start with `[-]` count, so that a proxy's
+    /// error page is not mistaken for a member's reason.
     fn from_response(status: StatusCode, body: &str) -> Option<Self> {
         let failed: Vec<_> = body.lines().filter_map(|line| line.strip_prefix("[-]")).collect();
         let reason: String = printable(&failed.join("; ")).chars().take(MAX_REASON_CHARS).collect();
@@ -55,7 +57,7 @@ impl fmt::Display for NotReady {
     }
 }
 
-/// Names and errors come from servers, and must not control the terminal.
+/// Replaces control characters with spaces, so that names and errors from a server cannot control the terminal.
 pub(crate) fn printable(text: &str) -> String {
     text.replace(char::is_control, " ")
 }

@@ -1,5 +1,6 @@
-//! Remembers whether TLS has kept this process from every server. Each tool words its errors in its own way, so this is
-//! what lets one place suggest the host's certificates after any of them has failed.
+//! Records whether TLS errors have kept this process from connecting to any server. Each tool formats its errors
+//! differently, so this process-wide state lets the code that runs the tools suggest this host's certificate files
+//! after any tool has failed.
 
 use std::io::{self, ErrorKind};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,13 +14,14 @@ pub(crate) fn record_connection() {
     HAS_CONNECTED.store(true, Ordering::Relaxed);
 }
 
-/// Notes the error of an attempt to connect, if other certificates could avoid it.
+/// Records a failed connection attempt, if different certificates might have prevented the error.
 pub(crate) fn record_error(error: &io::Error) {
     let may_help = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-        // The server has no TLS.
+        // The server does not speak TLS, so no certificate would help.
         Some(TlsError::InvalidMessage(_)) => false,
         Some(_) => true,
-        // etcd closes a connection without TLS. The last kind is that of a refused certificate, and of a TLS alert.
+        // etcd closes the connection if a client connects to a TLS port without TLS. `InvalidData` is the error kind
+        // for a rejected certificate and for a TLS alert.
         None => matches!(
             error.kind(),
             ErrorKind::UnexpectedEof
@@ -31,7 +33,7 @@ pub(crate) fn record_error(error: &io::Error) {
     HAS_FAILED.fetch_or(may_help, Ordering::Relaxed);
 }
 
-/// Whether an attempt has failed for TLS, and none has succeeded.
+/// Checks whether a connection attempt has failed because of TLS, and no attempt has succeeded.
 pub(crate) fn blocked_all_connections() -> bool {
     HAS_FAILED.load(Ordering::Relaxed) && !HAS_CONNECTED.load(Ordering::Relaxed)
 }

@@ -1,18 +1,21 @@
 //! Decides whether a URL that a member advertises may get the user's password or token.
 //!
-//! Such a URL may lead to a stranger: through a tunnel, `localhost` is the user's own machine. A member's id is no secret,
-//! so only TLS or the user can vouch for a server.
+//! An advertised URL may lead to an unrelated server: if the cluster is reached through a tunnel, `localhost` is the
+//! user's own machine. Member IDs are not secret, so only TLS or the user can vouch for a server.
 
 use super::{ClientIdentity, EtcdClient, UrlScope};
 use crate::net::tls::TlsArguments;
 
-/// The servers that may get the password or the token. Each includes those before it.
+/// Which servers may receive the user's password or token. Each variant also trusts the servers of the variants before
+/// it.
 #[derive(Clone, Copy)]
 pub(crate) enum TrustPolicy {
+    /// Only the endpoints that the user gave.
     Endpoints,
-    /// The servers whose certificate is checked.
+    /// Servers whose TLS certificate is verified.
     VerifiedServers,
-    /// Also those that are not on this host. `decklog move` needs all members, and has always logged in at these.
+    /// All servers that are not on this host. `decklog move` needs to reach every member, and logs in at these servers
+    /// for compatibility with earlier releases.
     RemoteHosts {
         verifies: bool,
     },
@@ -20,7 +23,7 @@ pub(crate) enum TrustPolicy {
 }
 
 impl TrustPolicy {
-    /// `all_members` is the flag `--cluster`.
+    /// Returns the policy for the given flags. `all_members` is the value of `--cluster`.
     pub(crate) fn from_flags(all_members: bool, tls: &TlsArguments) -> Self {
         match (all_members, tls.insecure_skip_tls_verify) {
             (true, _) => Self::AllMembers,
@@ -37,7 +40,8 @@ impl TrustPolicy {
         }
     }
 
-    /// `client` has the endpoints that the user gave. The error says why `url` must not be called.
+    /// Checks that `url` may be contacted with `client`'s credentials, and returns the reason if not. `client` holds
+    /// the endpoints that the user gave.
     pub(super) fn check(self, client: &EtcdClient, url: &str) -> Result<(), String> {
         let settings = client.settings();
         let target = settings.channel.target(url).map_err(|error| error.to_string())?;
@@ -54,7 +58,8 @@ impl TrustPolicy {
             }
             Self::AllMembers => true,
         };
-        // A client certificate gives a server nothing that it could use.
+        // Only passwords and tokens need protection. A server cannot reuse a client certificate that was presented to
+        // it.
         let has_secret = !matches!(settings.identity, ClientIdentity::Anonymous);
         if has_secret && !is_trusted && !client.endpoints().iter().any(is_same_target) {
             return Err(format!(

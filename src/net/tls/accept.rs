@@ -1,4 +1,5 @@
-//! The server's side of a TLS handshake: its time limit, the limit for concurrent handshakes, and clear errors.
+//! The server side of a TLS handshake: its timeout, the limit on concurrent handshakes, and error messages for
+//! operators.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -19,21 +20,23 @@ use tokio_rustls::{TlsAcceptor, TlsStream};
 use super::{Tls, address};
 use crate::net::{Socket, Stream};
 
-/// The time limit of a handshake, as in etcd.
+/// The handshake timeout, as in etcd.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// The most concurrent handshakes. One more ends the oldest, because a normal handshake takes milliseconds.
+/// The maximum number of concurrent handshakes. At the limit, a new handshake aborts the oldest one, because a normal
+/// handshake takes only milliseconds.
 const MAX_CONCURRENT: usize = 1000;
-/// How long, and how many bytes, a refused client is read, so that it gets the TLS alert.
+/// How long the server keeps reading from a rejected client, so that the client receives the TLS alert.
 const ALERT_TIMEOUT: Duration = Duration::from_millis(500);
+/// How many bytes the server reads and discards from a rejected client.
 const MAX_UNREAD_BYTES: u64 = 64 << 10;
 /// The first byte of a TLS connection.
 const TLS_HANDSHAKE: u8 = 0x16;
 
-/// Why a connection was refused, in one line for operators, with the remedy.
+/// Why a connection was rejected, as a one-line message for operators that includes the remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum HandshakeError {
-    /// A probe of the port, or a member that uses another connection. A client that refuses this server's certificate
-    /// sends an alert instead.
+    /// The client disconnected without a TLS alert, as a port probe does, or a member that uses another connection
+    /// instead. A client that rejects this server's certificate sends an alert instead.
     #[error("the client closed the connection during the TLS handshake")]
     Left,
     #[error("the client did not finish the TLS handshake within {} s", TIMEOUT.as_secs())]
@@ -66,11 +69,11 @@ pub enum HandshakeError {
     Other(io::Error),
 }
 
-/// The open handshakes, by age.
+/// The handshakes in progress, ordered by age.
 #[derive(Default)]
 pub(super) struct Handshakes {
     next: AtomicU64,
-    /// A lock, held to add or remove one.
+    /// The signal that aborts each handshake, by sequence number. The lock is held only to add or remove an entry.
     open: Mutex<BTreeMap<u64, Arc<Notify>>>,
 }
 
@@ -88,7 +91,7 @@ impl Handshakes {
     }
 }
 
-/// Keeps a handshake in the list until it is dropped.
+/// A guard that removes its handshake from `Handshakes` when it is dropped.
 struct OpenHandshake<'a>(&'a Handshakes, u64);
 
 impl Drop for OpenHandshake<'_> {
@@ -98,7 +101,7 @@ impl Drop for OpenHandshake<'_> {
 }
 
 impl Tls {
-    /// Does the server's side of the handshake. With `takes_plain`, clients without TLS are accepted, too.
+    /// Performs the server side of the TLS handshake. With `allows_plaintext`, clients without TLS are also accepted.
     ///
     /// # Errors
     /// See `HandshakeError`.
@@ -107,7 +110,8 @@ impl Tls {
         self.accept_with(server, socket, allows_plaintext).await
     }
 
-    /// The same, but a client that offers both versions of HTTP gets HTTP/1. curl and most probes offer both.
+    /// Performs the server side of the TLS handshake, but prefers HTTP/1 if the client also offers HTTP/2. curl and
+    /// most health probes offer both versions.
     pub(crate) async fn accept_probe(
         &self,
         socket: Socket,
@@ -166,8 +170,8 @@ impl Tls {
     }
 }
 
-/// Lets a refused client read the TLS alert, which is already written. If the connection were closed while the client
-/// still sends, it would be reset. The client would then never read the alert.
+/// Drains the socket briefly, so that a rejected client can read the TLS alert that was already written. Closing the
+/// socket while the client is still sending would reset the connection, and the client would never see the alert.
 async fn let_client_read_alert(mut socket: Socket) {
     let drain = async {
         socket.shutdown().await?;
@@ -208,7 +212,7 @@ fn rejected(error: io::Error) -> HandshakeError {
             None => HandshakeError::Other(error),
         },
         Some(TlsError::PeerMisbehaved(PeerMisbehaved::ServerNameMustContainOneHostName)) => {
-            // rustls 0.23 has no setting that accepts such a name. 0.24 will have `InvalidSniPolicy`.
+            // rustls 0.23 has no setting that accepts an invalid SNI name. 0.24 will have `InvalidSniPolicy`.
             let why = "the client sends a server name (SNI) that is not a valid host name: use one without a port, \
                        whose labels have at most 63 characters, and whose last label is not a number";
             HandshakeError::Other(io::Error::other(why))
@@ -220,7 +224,7 @@ fn rejected(error: io::Error) -> HandshakeError {
     }
 }
 
-/// Cause and remedy for a client that has nothing in common with this server.
+/// Returns the cause and remedy for a client that shares no TLS version or algorithm with this server.
 fn remedy(mismatch: &PeerIncompatible) -> Option<&'static str> {
     Some(match mismatch {
         PeerIncompatible::NoCipherSuitesInCommon => {
@@ -243,7 +247,8 @@ fn remedy(mismatch: &PeerIncompatible) -> Option<&'static str> {
     })
 }
 
-/// Says why this side has refused the certificate of a server. The text of rustls is only a name.
+/// Rewrites a handshake error to explain why the server's certificate was rejected. rustls' own message gives only the
+/// name of the error.
 pub(super) fn explain_server_rejection(error: io::Error) -> io::Error {
     let why = match error.get_ref().and_then(|inner| inner.downcast_ref::<TlsError>()) {
         Some(TlsError::InvalidCertificate(fault)) => match fault {

@@ -1,5 +1,5 @@
-//! Checks that a member's certificate names the address that the member connects from. etcd checks this, too. A
-//! certificate copied to another machine is useless there.
+//! Checks that a peer's certificate lists the address that the peer connects from, as etcd does. This makes a
+//! certificate useless if it is copied to another machine.
 
 use std::net::IpAddr;
 
@@ -22,12 +22,13 @@ pub struct Mismatch {
     address: IpAddr,
 }
 
-/// Accepts any address if the certificate names neither hosts nor addresses.
+/// Checks that the certificate lists `address`, or a host name that belongs to it by forward or reverse DNS. A
+/// certificate without any host names or addresses is accepted from any address.
 ///
 /// # Errors
 /// `Mismatch`.
 pub(super) async fn check(der: &CertificateDer<'_>, address: IpAddr) -> Result<(), Mismatch> {
-    // A socket that listens on IPv6 shows IPv4 addresses in IPv6 form.
+    // A socket that listens on IPv6 reports IPv4 clients with IPv4-mapped addresses.
     let address = address.to_canonical();
     let Ok(certificate) = Certificate::read(der) else {
         return Err(Mismatch { names: vec!["no host".to_owned()], address });
@@ -42,7 +43,8 @@ pub(super) async fn check(der: &CertificateDer<'_>, address: IpAddr) -> Result<(
             return Ok(());
         }
     }
-    // Members of a Kubernetes service share the name `*.SERVICE.NAMESPACE.svc`.
+    // Try reverse DNS, which also covers wildcards. Members behind a Kubernetes service share the name
+    // `*.SERVICE.NAMESPACE.svc`.
     let is_listed = |host: &String| certificate.dns_names.iter().any(|name| matches_host(name, host));
     if !certificate.dns_names.is_empty() && reverse_lookup(address).await.iter().any(is_listed) {
         return Ok(());
@@ -50,13 +52,15 @@ pub(super) async fn check(der: &CertificateDer<'_>, address: IpAddr) -> Result<(
     Err(Mismatch { names, address })
 }
 
-/// In this check of etcd, a wildcard covers any number of labels.
+/// Checks whether a certificate's DNS `name` matches `host`. As in etcd's peer address check, a wildcard matches any
+/// number of labels.
 fn matches_host(name: &str, host: &str) -> bool {
     let (name, host) = (name.to_ascii_lowercase(), host.trim_end_matches('.').to_ascii_lowercase());
     if name.starts_with("*.") { host.ends_with(&name[1..]) } else { host == name }
 }
 
-/// All names of an address, from the first source that has any. The system's resolver tells only one, so it is last.
+/// Returns the host names for an address from the first source that has any: `/etc/hosts`, DNS, or the system's
+/// resolver. The system's resolver comes last, because it returns only one name.
 async fn reverse_lookup(address: IpAddr) -> Vec<String> {
     let mut hosts = spawn_blocking(move || files::local_names(address)).await.unwrap_or_default();
     if hosts.is_empty()

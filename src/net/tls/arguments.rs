@@ -1,4 +1,4 @@
-//! The TLS flags of our command-line tools, named as in etcdctl. The same variables can set them.
+//! The TLS flags of the command-line tools. The flags and their environment variables are named as in etcdctl.
 
 use std::path::PathBuf;
 
@@ -41,12 +41,13 @@ impl TlsArguments {
         Tls::load(self.config())
     }
 
-    /// The variable of a flag. As for etcdctl, an empty one counts as not set.
+    /// Returns `name` for clap to use as a flag's environment variable, or `None` if that variable is set but empty. As
+    /// in etcdctl, an empty variable counts as unset.
     pub(crate) fn variable(name: &'static str) -> Option<&'static str> {
         std::env::var_os(name).is_none_or(|value| !value.is_empty()).then_some(name)
     }
 
-    /// Whether any of the flags is set.
+    /// Checks whether any of the TLS flags is set.
     pub(crate) fn requests_tls(&self) -> bool {
         self.cacert.is_some() || self.cert.is_some() || self.insecure_skip_tls_verify
     }
@@ -62,15 +63,16 @@ impl TlsArguments {
 }
 
 impl Target {
-    /// The server that an endpoint names, by etcdctl's rule. `host:port` and `unix:` use TLS if the flags ask for it.
-    /// The other schemes decide themselves. `None` for an unknown scheme, which must not mean plain text.
+    /// Parses an endpoint by etcdctl's rules. `host:port` and `unix:` endpoints use TLS if `requests_tls` is set; for
+    /// the others, the scheme decides. Returns `None` for an unknown scheme, so that a typo does not result in a
+    /// plaintext connection.
     pub(crate) fn from_endpoint(endpoint: &str, requests_tls: bool) -> Option<Self> {
         let (endpoint, secure) = (endpoint.trim(), if requests_tls { "s" } else { "" });
         let (scheme, rest) = endpoint.split_once(':').unwrap_or_default();
         match scheme.to_ascii_lowercase().as_str() {
             "unix" => Self::of(&format!("unix{secure}:{rest}")),
             "unixs" => Self::of(&format!("unixs:{rest}")),
-            // As in Go, a port without a host is on this machine.
+            // As in Go, a port without a host means localhost.
             scheme @ ("http" | "https") if rest.starts_with("//:") => {
                 Self::of(&format!("{scheme}://localhost{}", &rest[2..]))
             }

@@ -1,4 +1,4 @@
-//! Fields of a certificate that rustls does not give.
+//! Parses the certificate fields that rustls does not expose.
 
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
@@ -8,7 +8,7 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Certificate {
     pub common_name: String,
-    /// Without leading zeros.
+    /// The serial number, without leading zero bytes.
     pub serial: Vec<u8>,
     pub dns_names: Vec<String>,
     pub addresses: Vec<IpAddr>,
@@ -39,7 +39,7 @@ impl Certificate {
                 .ok(),
             _ => None,
         });
-        // As in Go, `Subject.CommonName` is the last one.
+        // If the subject has several Common Names, use the last one, as Go's `Subject.CommonName` does.
         let common_name = certificate.subject().iter_common_name().last();
         let seconds = u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or(0);
         Ok(Self {
@@ -51,7 +51,7 @@ impl Certificate {
         })
     }
 
-    /// Whether the certificate is for a host name or an address. As in Go, the Common Name does not count.
+    /// Checks whether the certificate is valid for a host name or an IP address. As in Go, the Common Name is ignored.
     pub(super) fn is_valid_for(&self, host: &str) -> bool {
         if let Ok(address) = host.parse::<IpAddr>() {
             return self.addresses.iter().any(|listed| listed.to_canonical() == address.to_canonical());
@@ -64,7 +64,7 @@ impl Certificate {
         })
     }
 
-    /// All host names and addresses.
+    /// Returns all host names and IP addresses in the certificate's subject alternative names.
     pub(super) fn hosts(&self) -> Vec<String> {
         self.dns_names.iter().cloned().chain(self.addresses.iter().map(IpAddr::to_string)).collect()
     }
@@ -78,7 +78,8 @@ pub(super) fn parse(der: &[u8]) -> Result<X509Certificate<'_>, InvalidCertificat
     }
 }
 
-/// Whether two CAs have one key, or one has issued the other. Unrelated roots often have equal names.
+/// Checks whether two CAs have the same key, or one is the other's issuer. Equal subjects alone do not count, because
+/// unrelated roots often have the same name.
 pub(super) fn are_related(one: &[u8], other: &[u8]) -> bool {
     let (Ok(one), Ok(other)) = (parse(one), parse(other)) else { return false };
     let is_child = |child: &X509Certificate<'_>, parent: &X509Certificate<'_>| {

@@ -1,7 +1,8 @@
-//! Looks for a path from a certificate to a trusted one, by RFC 5280 as etcd applies it.
+//! Verifies certificate chains: finds a path from a certificate to a trusted one, following RFC 5280 as etcd applies
+//! it.
 //!
-//! The verifier of rustls follows the rules of the web. It refuses certificates that are common in private use. It
-//! also ignores the limits of a trusted certificate: dates, usages, and whether it is a CA.
+//! rustls' own verifier follows the Web PKI rules, so it rejects certificates that are common in private PKIs. It also
+//! ignores a trusted certificate's restrictions: its validity period, its key usages, and whether it is a CA.
 //! `tests/system/tls/trust.rs` compares this module with etcd.
 
 mod constraints;
@@ -14,27 +15,28 @@ use x509_parser::prelude::{X509Certificate, X509Version};
 use super::certificate::{InvalidCertificate, parse};
 use super::signature;
 
-/// The most signatures that one search checks, as in Go. A caller can send certificates that form countless paths.
+/// The maximum number of signature checks in one path search, as in Go. Without a limit, the remote end could exhaust
+/// the CPU with certificates that form countless paths.
 const MAX_SIGNATURES: usize = 100;
-/// A caller chooses the names that its errors quote.
+/// The maximum length of a subject or OID quoted in an error, because the remote end controls those texts.
 const MAX_QUOTED_CHARS: usize = 100;
 
-/// The trusted certificates. Each may sign others only if it is a CA.
+/// The trusted certificates. A trusted certificate counts as an issuer only if it is a CA.
 #[derive(Debug, Default)]
 pub(super) struct TrustedCas {
     subjects: Vec<DistinguishedName>,
-    /// In the order of `subjects`.
+    /// The certificates, in the same order as `subjects`.
     certificates: Vec<CertificateDer<'static>>,
 }
 
-/// The side of a connection that a certificate is shown for.
+/// Whether a certificate is presented by the client or by the server of a connection.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Purpose {
     Client,
     Server,
 }
 
-/// Why a chain is refused.
+/// Why a certificate chain is rejected.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
     #[error(transparent)]
@@ -49,7 +51,7 @@ pub(super) enum Error {
     Issuer(String, Defect),
 }
 
-/// The reason why one certificate cannot have its place in a path.
+/// Why a single certificate is not valid at its position in a certification path.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Defect {
     #[error("has expired: renew it")]
@@ -80,7 +82,8 @@ pub(super) enum Defect {
     Malformed(&'static str),
 }
 
-/// One search for a path. It tries every issuer, because a CA may exist twice, such as expired and renewed.
+/// The state of one search for a certification path. The search tries every matching issuer, because a CA may have two
+/// certificates, such as an expired and a renewed one.
 struct Search<'a> {
     trusted: &'a [X509Certificate<'a>],
     sent: &'a [X509Certificate<'a>],
@@ -119,7 +122,8 @@ impl TrustedCas {
         self.certificates.iter().map(|der| &der[..])
     }
 
-    /// Accepts a certificate that is trusted itself, or has a valid path to a trusted one through some of `others`.
+    /// Checks that `end_entity` is itself trusted, or has a valid path to a trusted certificate through the
+    /// intermediates in `others`.
     pub(super) fn verify(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -138,7 +142,8 @@ impl TrustedCas {
         if self.certificates.iter().any(|trusted| trusted == end_entity) {
             return Ok(());
         }
-        // A system has more than a hundred CAs. Only those that the chain names are parsed.
+        // Parse only the trusted CAs that the chain refers to as issuers, because a system trust store has more than a
+        // hundred.
         let issuers: Vec<_> = sent.iter().chain([&leaf]).map(|child| child.issuer().as_raw()).collect();
         let all = self.subjects.iter().zip(&self.certificates);
         let candidates = all.filter(|(subject, _)| issuers.contains(&subject.as_ref()));
@@ -148,7 +153,8 @@ impl TrustedCas {
 }
 
 impl<'a> Search<'a> {
-    /// Continues a path, which begins with the leaf, up to a trusted CA. The error is that of the first issuer found.
+    /// Extends `path`, which starts with the leaf, up to a trusted CA. If no issuer works, returns the first error
+    /// other than `UnknownIssuer`, if there was one.
     fn extend(&mut self, path: &[&'a X509Certificate<'a>]) -> Result<(), Error> {
         let child = *path.last().expect("a path begins with the leaf");
         let child_error =
@@ -172,7 +178,8 @@ impl<'a> Search<'a> {
                 return Err(Error::TooManySignatures);
             }
             let key = issuer.public_key();
-            // An unusable key cannot be asked. `check_use` names it as the cause.
+            // A weak or unknown key cannot verify the signature. Continue with that issuer anyway, so that
+            // `check_usable` rejects it and reports the key as the cause.
             if signature::is_usable(key) && !signature::is_valid(key, &algorithms, signed, signature) {
                 continue;
             }
@@ -187,7 +194,7 @@ impl<'a> Search<'a> {
         Err(refusal)
     }
 
-    /// Continues a path through a CA that the caller has sent.
+    /// Extends `path` through an intermediate CA that the remote end has sent.
     fn extend_through(
         &mut self,
         path: &[&'a X509Certificate<'a>],
@@ -196,11 +203,13 @@ impl<'a> Search<'a> {
         let checked = if ca.is_ca() { self.check_issuer(path, ca) } else { Err(Defect::NotCa) };
         checked.map_err(|defect| Error::for_issuer(ca, defect))?;
         self.extend(&[path, &[ca]].concat())?;
-        // This comes last, so that strangers cannot cause the many comparisons.
+        // Name constraints are checked only after the path has reached a trusted CA, so that untrusted clients cannot
+        // trigger the expensive comparisons.
         constraints::check(ca, path).map_err(|defect| Error::for_issuer(ca, defect))
     }
 
-    /// Ends a path at a trusted certificate. Before version 3, there is no way to mark one as a CA.
+    /// Checks that the trusted certificate `root` may complete `path`. Certificates before X.509 version 3 cannot be
+    /// marked as a CA, so they are accepted without that mark.
     fn check_root(&self, path: &[&X509Certificate<'_>], root: &X509Certificate<'_>) -> Result<(), Error> {
         let check = || {
             form::check(root)?;
@@ -226,7 +235,8 @@ impl<'a> Search<'a> {
     }
 }
 
-/// The conditions for every certificate of a path. `form::check` has found its extensions readable.
+/// Checks the conditions that apply to every certificate in a path: its key, critical extensions, validity period and
+/// extended key usage. The certificate must have passed `form::check`, so that its extensions are readable.
 fn check_usable(certificate: &X509Certificate<'_>, purpose: Purpose, now: i64) -> Result<(), Defect> {
     if !signature::is_usable(certificate.public_key()) {
         return Err(Defect::Key);
@@ -249,7 +259,7 @@ fn check_usable(certificate: &X509Certificate<'_>, purpose: Purpose, now: i64) -
     if is_listed || usages.value.any { Ok(()) } else { Err(Defect::Usage(purpose)) }
 }
 
-/// Whether the path has this certificate already, or one for the same names and key.
+/// Checks whether `path` already contains this certificate, or one with the same subject, key and alternative names.
 pub(super) fn is_in_path(path: &[&X509Certificate<'_>], certificate: &X509Certificate<'_>) -> bool {
     path.iter().any(|known| {
         known.subject().as_raw() == certificate.subject().as_raw()

@@ -1,7 +1,8 @@
-//! When a certificate stops working: at its own end, or at that of an intermediate or a CA above it.
+//! Determines when a certificate stops working: when it expires itself, or when an intermediate or root CA above it
+//! does.
 //!
-//! A CA may exist twice, such as before and after its renewal, so there can be several paths. The certificate works as
-//! long as the best of them. CAs that are trusted, but have not signed it, do not count.
+//! A CA may have two certificates, such as before and after a renewal, so there can be several paths. The certificate
+//! works as long as its best path does. Trusted CAs that are not on any of its paths are ignored.
 
 use std::time::{Duration, SystemTime};
 
@@ -12,18 +13,20 @@ use super::certificate::parse;
 use super::chain::{TrustedCas, is_in_path};
 use super::signature;
 
-/// The most signatures that one search checks. A server can send certificates that form countless paths.
+/// The maximum number of signature checks in one path search. Without a limit, a server could send certificates that
+/// form countless paths.
 const MAX_SIGNATURES: usize = 100;
 
-/// The earliest end in the chain of a certificate.
+/// The earliest expiry in a certificate's chain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ChainExpiry {
     pub time: SystemTime,
-    /// The subject of the CA that ends first. `None` if the certificate itself does.
+    /// The subject of the CA that expires first, or `None` if the leaf certificate does.
     pub issuer: Option<String>,
 }
 
-/// The part of a path from one certificate upwards. Paths that reach a trusted CA are better than all others.
+/// The earliest expiry on a path from one certificate up to its root. A path that reaches a trusted CA is preferred
+/// over any that does not.
 #[derive(Clone, Copy)]
 struct PathExpiry<'a> {
     is_trusted: bool,
@@ -31,13 +34,14 @@ struct PathExpiry<'a> {
 }
 
 struct Search<'a> {
-    /// Each with whether it is trusted.
+    /// The candidate issuers, each with whether it is trusted.
     issuers: &'a [(X509Certificate<'a>, bool)],
     signatures: usize,
 }
 
 impl ChainExpiry {
-    /// `chain` begins with the certificate. `None` if that cannot be read.
+    /// Computes the expiry of `chain`, which starts with the leaf certificate. Returns `None` if the leaf cannot be
+    /// parsed.
     pub(super) fn of(chain: &[CertificateDer<'_>], trusted: &TrustedCas) -> Option<Self> {
         let (leaf, sent) = chain.split_first()?;
         let leaf = parse(leaf).ok()?;
@@ -53,7 +57,8 @@ impl ChainExpiry {
 }
 
 impl<'a> Search<'a> {
-    /// The best continuation of a path, from its last certificate upwards.
+    /// Returns the best continuation of `path` from its last certificate upwards: a trusted one if possible, and then
+    /// the one that expires last.
     fn best(&mut self, path: &[&'a X509Certificate<'a>]) -> PathExpiry<'a> {
         let child = *path.last().expect("a path begins with the leaf");
         let mut above = Vec::new();
@@ -92,7 +97,7 @@ mod tests {
 
     use super::*;
 
-    /// A name with its key.
+    /// A certificate subject: its Common Name and its key.
     struct Subject(&'static str, KeyPair);
 
     impl Subject {
@@ -114,7 +119,7 @@ mod tests {
         }
     }
 
-    /// The year of the end, and the CA that ends then.
+    /// Returns the year in which the chain expires, and the CA that expires then, if it is not the leaf.
     fn expiry_of(
         chain: &[&CertificateDer<'static>],
         cas: &[&CertificateDer<'static>],

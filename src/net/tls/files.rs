@@ -1,5 +1,5 @@
-//! Reads certificates, keys and revocation lists. They are in PEM, as for etcd and also as Windows saves it, or in
-//! DER.
+//! Reads certificates, keys and revocation lists from files. The files may be DER, or PEM as for etcd, including PEM in
+//! the encodings that Windows uses.
 
 use std::fs;
 use std::io;
@@ -11,12 +11,12 @@ use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKey
 
 use crate::config::NamedFile;
 
-/// More than any certificate or list that a server can use.
+/// The maximum file size, which is far above any usable certificate or revocation list.
 const MAX_BYTES: u64 = 64 << 20;
 /// The first byte of DER data.
 const SEQUENCE: u8 = 0x30;
 const BEGIN: &str = "-----BEGIN ";
-/// etcd takes a CA with any label. These are the ones that OpenSSL writes or reads.
+/// The PEM labels that OpenSSL writes or reads for certificates. etcd accepts a CA with any label.
 const CERTIFICATE_LABELS: [&str; 3] = ["CERTIFICATE", "X509 CERTIFICATE", "TRUSTED CERTIFICATE"];
 const HAS_TRUST_SETTINGS: &str = "a certificate has OpenSSL's trust settings, which cannot be enforced; remove them: openssl x509 -in FILE -out NEW";
 const TRUNCATED: &str = "a PEM block is truncated or is not base64; copy the file again";
@@ -39,13 +39,13 @@ pub enum Error {
 /// One section of a PEM file.
 struct PemBlock {
     label: String,
-    /// `None` if the block is cut off, or is not base64.
+    /// The decoded contents, or `None` if the block is truncated or is not base64.
     der: Option<Vec<u8>>,
-    /// As after a copy from YAML. etcd does not see such a block.
+    /// Whether the block is indented, as it is after a copy from YAML. etcd ignores indented blocks.
     is_indented: bool,
 }
 
-/// As in etcd, damaged blocks are skipped if a good one is left.
+/// Reads all certificates in a file. As in etcd, malformed PEM blocks are skipped as long as a valid one remains.
 ///
 /// # Errors
 /// See `Error`. `Missing` if the file has no certificate.
@@ -55,7 +55,8 @@ pub fn certificates(file: &NamedFile) -> Result<Vec<CertificateDer<'static>>, Er
         return Ok(vec![bytes.into()]);
     }
     let blocks = pem_blocks(file, &bytes, "certificate", |label| CERTIFICATE_LABELS.contains(&label))?;
-    // An operator may have disabled one CA of several by indenting it.
+    // Indented blocks count only if all blocks are indented, because an operator may have disabled one of several CAs
+    // by indenting it.
     let accepts_indented = blocks.iter().all(|block| block.is_indented);
     let (mut found, mut defects) = (Vec::new(), Vec::new());
     for block in blocks {
@@ -79,17 +80,19 @@ pub fn certificates(file: &NamedFile) -> Result<Vec<CertificateDer<'static>>, Er
     Ok(found)
 }
 
-/// They follow the certificate, and may forbid its use for TLS.
+/// Checks whether OpenSSL's trust settings follow the certificate. They may forbid its use for TLS.
 fn has_trust_settings(der: &[u8]) -> bool {
     x509_parser::parse_x509_certificate(der).is_ok_and(|(rest, _)| !rest.is_empty())
 }
 
-/// Text may begin with the same byte, which is the digit 0.
+/// Checks whether the bytes are DER and not PEM. The first byte alone is not enough, because DER's `SEQUENCE` tag is
+/// also the ASCII digit 0.
 fn is_der(bytes: &[u8]) -> bool {
     bytes.first() == Some(&SEQUENCE) && !contains(bytes, BEGIN)
 }
 
-/// The first private key of a file. Its bytes tell the encoding, because tools often write the wrong label.
+/// Reads the first private key in a file. The key's format is detected from its bytes, because tools often write the
+/// wrong PEM label.
 ///
 /// # Errors
 /// See `Error`.
@@ -98,7 +101,7 @@ pub fn key(file: &NamedFile) -> Result<PrivateKeyDer<'static>, Error> {
     if !is_der(&bytes) {
         let block =
             pem_blocks(file, &bytes, "private key", |label| label.ends_with("PRIVATE KEY"))?.remove(0);
-        // The older form of encryption has headers, which are not base64.
+        // Legacy PEM encryption adds headers to the block, which make the base64 decoding fail.
         let has_headers = block.der.is_none() && contains(&bytes, "Proc-Type: 4,ENCRYPTED");
         if has_headers || block.label.starts_with("ENCRYPTED") {
             return Err(Error::Encrypted { file: file.to_string() });
@@ -111,11 +114,11 @@ pub fn key(file: &NamedFile) -> Result<PrivateKeyDer<'static>, Error> {
     })
 }
 
-/// A public key, or the one in a certificate. It is a `SubjectPublicKeyInfo`, or for RSA also PKCS#1: the verifier tells
-/// them apart by their bytes.
+/// Reads a public key, or the key in a certificate. The result is a `SubjectPublicKeyInfo` or, for RSA, possibly
+/// PKCS#1. The signature verifier detects the format from the bytes.
 ///
 /// # Errors
-/// See `Error`. `Missing` if the file has neither.
+/// See `Error`. `Missing` if the file has neither a public key nor a certificate.
 pub fn public_key(file: &NamedFile) -> Result<Vec<u8>, Error> {
     let bytes = as_utf8(read(file)?);
     if let Ok(mut keys) = pem_blocks(file, &bytes, "public key", |label| label.ends_with("PUBLIC KEY")) {
@@ -135,12 +138,13 @@ pub fn revocation_lists(file: &NamedFile) -> Result<Vec<CertificateRevocationLis
     if is_der(&bytes) {
         return Ok(vec![bytes.into()]);
     }
-    // No damaged list is skipped: the certificates on it would be accepted again.
+    // A malformed list is an error and is never skipped, because the certificates that it revokes would be accepted
+    // again.
     let blocks = pem_blocks(file, &bytes, "revocation list", |label| label == "X509 CRL")?;
     blocks.into_iter().map(|block| block.der.map(Into::into).ok_or_else(|| truncated(file))).collect()
 }
 
-/// The names that `/etc/hosts` has for an address. A system need not have this file.
+/// Returns the host names that `/etc/hosts` lists for an address, or none if the file is missing.
 pub(super) fn local_names(address: IpAddr) -> Vec<String> {
     let bytes = fs::read("/etc/hosts").unwrap_or_default();
     let mut names = Vec::new();
@@ -153,19 +157,20 @@ pub(super) fn local_names(address: IpAddr) -> Vec<String> {
     names
 }
 
-/// The blocks with a wanted label, at least one. Indented ones come last. The reader of rustls drops labels that it does not know.
+/// Returns the PEM blocks whose label `is_wanted` accepts, with indented blocks last, or an error if there are none.
+/// rustls' PEM reader is not used, because it drops labels that it does not know.
 fn pem_blocks(
     file: &NamedFile,
     bytes: &[u8],
     wanted: &'static str,
     is_wanted: fn(&str) -> bool,
 ) -> Result<Vec<PemBlock>, Error> {
-    // Only white space may precede a block, so one that is commented out does not count.
+    // Only whitespace may precede `BEGIN` on its line, so that a commented-out block is ignored.
     let text = String::from_utf8_lossy(bytes);
     let mut lines = text.split(['\r', '\n']).peekable();
     let mut found = Vec::new();
     while let Some(line) = lines.next() {
-        // Joined files may have a byte order mark in the middle.
+        // Concatenated files may have a byte order mark in the middle.
         let line = line.trim_start_matches('\u{feff}');
         let label = line.trim_start().strip_prefix(BEGIN).and_then(|rest| rest.split_once("-----"));
         let Some((label, _)) = label.filter(|(label, _)| is_wanted(label)) else { continue };
@@ -191,7 +196,7 @@ fn truncated(file: &NamedFile) -> Error {
     Error::Damaged { file: file.to_string(), reason: TRUNCATED.to_owned() }
 }
 
-/// Names the first PEM section of a file that should hold something else.
+/// Describes what a file contains instead of the expected PEM block, as a suffix for the error message.
 fn found_instead(text: &str, is_wanted: fn(&str) -> bool) -> String {
     let labels = || text.split(BEGIN).skip(1).filter_map(|rest| Some(rest.split_once("-----")?.0));
     match labels().next() {
@@ -220,7 +225,8 @@ pub fn read(file: &NamedFile) -> Result<Vec<u8>, Error> {
     fs::read(&file.path).map_err(failed)
 }
 
-/// Windows saves text as UTF-16 or with a byte order mark. PEM is pure ASCII.
+/// Strips a byte order mark, and converts UTF-16 to ASCII, because Windows saves text in those forms. Dropping the zero
+/// bytes is enough, since PEM is pure ASCII.
 pub(crate) fn as_utf8(mut bytes: Vec<u8>) -> Vec<u8> {
     match bytes.as_slice() {
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => bytes[2..].iter().copied().filter(|byte| *byte != 0).collect(),

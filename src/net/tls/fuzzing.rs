@@ -1,4 +1,4 @@
-//! The checks of certificates without a connection around them, for `tests/fuzz`.
+//! Exposes certificate verification without a connection, for `tests/fuzz`.
 
 use rustls::pki_types::{CertificateDer, UnixTime};
 
@@ -6,7 +6,7 @@ use super::Certificate;
 use super::chain::{Purpose, TrustedCas};
 pub use super::files::{certificates, key};
 
-/// Whether a client may use `sent`, which begins with its own certificate, if `root` is trusted.
+/// Checks whether the client chain `sent`, which starts with the leaf certificate, is accepted when `root` is trusted.
 pub fn accepts(root: CertificateDer<'static>, sent: &[CertificateDer<'_>]) -> bool {
     let Some((leaf, others)) = sent.split_first() else { return false };
     let mut trusted = TrustedCas::default();

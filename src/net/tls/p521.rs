@@ -1,4 +1,4 @@
-//! Key exchange on the curve P-521. Go has it, and some hardened clients offer no other. rustls lacks it.
+//! Key exchange on the curve P-521, which Go supports and rustls lacks. Some hardened clients offer no other curve.
 
 use aws_lc_rs::agreement::{ECDH_P521, PrivateKey, PublicKey, UnparsedPublicKey, agree};
 use rustls::crypto::{ActiveKeyExchange, SharedSecret, SupportedKxGroup};
@@ -9,7 +9,7 @@ use super::signature::UNCOMPRESSED;
 #[derive(Debug)]
 pub(super) struct P521;
 
-/// Our key for one handshake.
+/// The local ephemeral key pair for one handshake.
 struct Exchange {
     private: PrivateKey,
     public: PublicKey,
@@ -31,7 +31,7 @@ impl SupportedKxGroup for P521 {
 impl ActiveKeyExchange for Exchange {
     fn complete(self: Box<Self>, remote_key: &[u8]) -> Result<SharedSecret, Error> {
         let invalid = Error::from(PeerMisbehaved::InvalidKeyShare);
-        // TLS allows only this form. AWS-LC checks that the point is on the curve.
+        // TLS allows only uncompressed points. AWS-LC checks that the point is on the curve.
         if remote_key.first() != Some(&UNCOMPRESSED) {
             return Err(invalid);
         }

@@ -1,5 +1,5 @@
-//! The self-signed certificate of a server that was given none. It is kept in the data directory, and replaced before
-//! it expires.
+//! The self-signed certificate for `--auto-tls` and `--peer-auto-tls`. It is stored in the data directory, and replaced
+//! before it expires.
 
 use std::fs::DirBuilder;
 use std::io;
@@ -24,8 +24,8 @@ pub(super) fn needs_renewal(certificate: &Certificate, now: SystemTime) -> bool 
     certificate.not_after < now + RENEWAL
 }
 
-/// The certificate and key files in `directory`, named as in etcd. They are written if they are missing, damaged or
-/// old.
+/// Returns the certificate and key files in `directory`, which are named as in etcd. Generates new files if they are
+/// missing, corrupt or about to expire.
 ///
 /// # Errors
 /// `SelfSigned`.
@@ -50,7 +50,7 @@ pub(super) fn ensure(directory: &Path, hosts: &[String], validity: Duration) -> 
     Ok(pair)
 }
 
-/// Makes a certificate and its key, both in PEM.
+/// Generates a certificate and its key, both in PEM.
 fn generate(hosts: &[String], validity: Duration) -> Result<(String, String), rcgen::Error> {
     let key = GeneratedKey::generate()?;
     let mut params = CertificateParams::new(hosts)?;
@@ -64,9 +64,10 @@ fn generate(hosts: &[String], validity: Duration) -> Result<(String, String), rc
     Ok((params.self_signed(&key)?.pem(), key.serialize_pem()))
 }
 
-/// Writes the key first: a new certificate with the old key would pass for a complete pair.
+/// Writes the key and then the certificate, so that an interrupted write never leaves a new certificate next to the old
+/// key.
 fn write(directory: &Path, pair: &KeyPair, certificate: &str, key: &str) -> io::Result<()> {
-    // This may be the first directory that is made in a data directory.
+    // This call may create the data directory itself, so it must use private permissions.
     DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     for (file, text) in [(&pair.key, key), (&pair.certificate, certificate)] {
         whole_file::replace(&file.path, &file.path.with_extension("new"), text.as_bytes())?;

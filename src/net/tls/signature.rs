@@ -1,4 +1,4 @@
-//! Checks signatures with the key of a certificate. rustls does so only for certificates of version 3.
+//! Verifies signatures with a certificate's public key. rustls can do so only for X.509 version 3 certificates.
 
 use std::sync::LazyLock;
 
@@ -11,10 +11,10 @@ use x509_parser::public_key::PublicKey;
 pub(super) static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> =
     LazyLock::new(|| aws_lc_rs::default_provider().signature_verification_algorithms);
 
-/// The first byte of a point with both coordinates. Go reads no other form.
+/// The first byte of an uncompressed elliptic curve point. Go accepts no other form.
 pub(super) const UNCOMPRESSED: u8 = 4;
 
-/// Whether both rustls and etcd can use this key.
+/// Checks whether both rustls and etcd can use this key.
 pub(super) fn is_usable(key: &SubjectPublicKeyInfo<'_>) -> bool {
     let is = |known: &[u8]| key_type(key) == Some(known);
     match key.parsed() {
@@ -30,7 +30,8 @@ pub(super) fn is_usable(key: &SubjectPublicKeyInfo<'_>) -> bool {
     }
 }
 
-/// The algorithms that fit the signature on a certificate, one for each type of key. Empty for SHA-1 and the like.
+/// Returns the algorithms that match a certificate's signature algorithm, one for each key type. The list is empty for
+/// weak or unknown algorithms, such as SHA-1.
 pub(super) fn algorithms_of(
     certificate: &X509Certificate<'_>,
 ) -> Vec<&'static dyn SignatureVerificationAlgorithm> {
@@ -40,7 +41,7 @@ pub(super) fn algorithms_of(
     all.filter(|algorithm| Some(algorithm.signature_alg_id().as_ref()) == named).collect()
 }
 
-/// Whether `key` has signed `message` with one of these algorithms.
+/// Checks whether `key` has signed `message` with one of `algorithms`.
 pub(super) fn is_valid(
     key: &SubjectPublicKeyInfo<'_>,
     algorithms: &[&dyn SignatureVerificationAlgorithm],
@@ -53,12 +54,12 @@ pub(super) fn is_valid(
     })
 }
 
-/// The algorithm of a key with its parameters, in the form that rustls compares.
+/// Returns a key's algorithm identifier with its parameters, in the form that rustls compares.
 fn key_type<'a>(key: &SubjectPublicKeyInfo<'a>) -> Option<&'a [u8]> {
     contents(contents(key.raw)?)
 }
 
-/// The first DER value in these bytes, without its tag and length.
+/// Returns the contents of the first DER value in `der`, without its tag and length.
 fn contents(der: &[u8]) -> Option<&[u8]> {
     Any::from_der(der).ok().map(|(_, value)| value.data)
 }

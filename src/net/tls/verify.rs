@@ -1,5 +1,5 @@
-//! Decides which certificates to accept: those of a trusted CA that are allowed and not revoked.
-//! `chain` finds the path to the CA.
+//! Decides which certificates to accept: they must be signed by a trusted CA, have an allowed name, and not be revoked.
+//! The `chain` module finds the path to the CA.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,15 +17,15 @@ use super::chain::{self, Defect, Purpose, TrustedCas};
 use super::signature::{self, ALGORITHMS};
 use crate::config::AllowedNames;
 
-/// Conditions for a certificate of a trusted CA.
+/// The additional conditions that a certificate signed by a trusted CA must meet.
 #[derive(Debug)]
 pub struct Rules {
-    /// Revoked serial numbers. As in etcd, they apply to every CA.
+    /// The revoked serial numbers. As in etcd, they apply regardless of the issuing CA.
     pub revoked: BTreeSet<Vec<u8>>,
     pub allowed: AllowedNames,
 }
 
-/// Why a certificate of a trusted CA is refused.
+/// Why a certificate is rejected although a trusted CA has signed it.
 #[derive(Clone, Debug, thiserror::Error)]
 enum Refusal {
     #[error("its Common Name is not one of {0:?}")]
@@ -101,12 +101,12 @@ impl ClientCertVerifier for ClientVerifier {
     }
 }
 
-/// Verifies the certificates of servers that this one calls.
+/// Verifies server certificates on outgoing connections.
 #[derive(Debug)]
 pub(super) struct ServerVerifier {
     pub trusted: Arc<TrustedCas>,
     pub rules: Arc<Rules>,
-    /// Accepts every certificate. Members with self-signed ones cannot check each other's.
+    /// Whether to accept any certificate. Members with self-signed certificates cannot verify each other.
     pub trusts_all: bool,
 }
 
@@ -155,7 +155,8 @@ impl ServerCertVerifier for ServerVerifier {
     }
 }
 
-/// Checks that the other end has the key of its certificate. In TLS 1.2, a scheme does not name the curve.
+/// Verifies a TLS 1.2 handshake signature, which proves that the remote end has its certificate's key. In TLS 1.2, a
+/// signature scheme does not specify the curve, so all of the scheme's algorithms are tried.
 fn check_tls12(
     message: &[u8],
     certificate: &CertificateDer<'_>,
@@ -179,7 +180,7 @@ fn check_tls13(
     verify_tls13_signature_with_raw_key(message, &key.into(), signed, &ALGORITHMS)
 }
 
-/// The variant decides which TLS alert the other end gets.
+/// Converts a chain error to a rustls error, whose variant determines the TLS alert that the remote end receives.
 impl From<chain::Error> for Error {
     fn from(error: chain::Error) -> Self {
         match error {

@@ -1,4 +1,5 @@
-//! Name constraints: the hosts, addresses, URIs and mailboxes that a CA may sign. RFC 5280, section 4.2.1.10.
+//! Checks name constraints, which limit the hosts, IP addresses, URIs and email addresses that a CA may issue
+//! certificates for. See RFC 5280, section 4.2.1.10.
 
 use std::mem::discriminant;
 use std::net::IpAddr;
@@ -8,10 +9,11 @@ use x509_parser::prelude::{GeneralSubtree, NameConstraints, X509Certificate};
 
 use super::{Defect, form};
 
-/// The most pairs of a name and a constraint, for one CA.
+/// The maximum number of comparisons between a name and a constraint, for one CA.
 const MAX_COMPARISONS: usize = 250_000;
 
-/// Checks all names of the certificates below a CA, also those that no caller asks for.
+/// Checks all alternative names of the certificates below `ca` against its name constraints, including names that this
+/// connection does not use.
 pub(super) fn check(ca: &X509Certificate<'_>, below: &[&X509Certificate<'_>]) -> Result<(), Defect> {
     let Some(limits) = ca.name_constraints().ok().flatten() else { return Ok(()) };
     let names = below.iter().flat_map(|certificate| form::names(certificate));
@@ -25,12 +27,12 @@ pub(super) fn check(ca: &X509Certificate<'_>, below: &[&X509Certificate<'_>]) ->
     }
 }
 
-/// Whether etcd knows constraints for this kind of name.
+/// Checks whether etcd supports name constraints for this kind of name.
 pub(super) fn applies_to(name: &GeneralName<'_>) -> bool {
     matches!(name, DNSName(_) | IPAddress(_) | URI(_) | RFC822Name(_))
 }
 
-/// All constraints, permitted and excluded.
+/// Returns all constraints, both permitted and excluded.
 pub(super) fn all_constraints<'a>(
     limits: &'a NameConstraints<'a>,
 ) -> impl Iterator<Item = &'a GeneralName<'a>> {
@@ -51,7 +53,7 @@ pub(super) fn are_valid(limits: &NameConstraints<'_>) -> bool {
     all_constraints(limits).next().is_some() && all_constraints(limits).all(is_valid)
 }
 
-/// The host of `scheme://user@host:port/path`. `None` for a URI without one.
+/// Returns the host of `scheme://user@host:port/path`, or `None` for a URI without a host.
 pub(super) fn host_of(uri: &str) -> Option<&str> {
     let (scheme, rest) = uri.split_once("://")?;
     let is_scheme = scheme.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte));
@@ -70,7 +72,8 @@ fn allows(limits: &NameConstraints<'_>, name: &GeneralName<'_>) -> bool {
         RFC822Name(address) => mailbox(address).is_some(),
         _ => true,
     };
-    // A CA that permits only hosts says nothing about addresses, for example.
+    // Permitted subtrees restrict only names of their own kind. For example, a CA that lists only DNS names does not
+    // restrict IP addresses.
     let permitted = listed(&limits.permitted_subtrees);
     let mut permitted =
         permitted.filter(|constraint| discriminant(*constraint) == discriminant(name)).peekable();
@@ -100,14 +103,15 @@ fn covers(constraint: &GeneralName<'_>, name: &GeneralName<'_>) -> bool {
     }
 }
 
-/// Whether a wildcard includes the host of a constraint, as `*.example` includes `secret.example`.
+/// Checks whether a wildcard name can match a constraint's host, as `*.example` matches `secret.example`.
 fn wildcard_overlaps(name: &GeneralName<'_>, constraint: &GeneralName<'_>) -> bool {
     let (DNSName(name), DNSName(constraint)) = (name, constraint) else { return false };
     let parents = name.split_once('.').zip(constraint.split_once('.'));
     name.starts_with('*') && parents.is_some_and(|((_, one), (_, other))| one.eq_ignore_ascii_case(other))
 }
 
-/// `example` includes itself and all names below it. `.example` includes only those below.
+/// Checks whether `host` is within a domain constraint. `example` matches itself and all its subdomains, and `.example`
+/// matches only the subdomains.
 fn is_within(host: &str, constraint: &str) -> bool {
     match host.to_ascii_lowercase().strip_suffix(&constraint.to_ascii_lowercase()) {
         Some(front) => {
@@ -117,7 +121,8 @@ fn is_within(host: &str, constraint: &str) -> bool {
     }
 }
 
-/// User and host. `None` also for a quoted user, which has several spellings.
+/// Splits an email address into user and host. Returns `None` if it is invalid, or if the user is quoted, because a
+/// quoted user has several spellings.
 fn mailbox(address: &str) -> Option<(&str, &str)> {
     let (user, host) = address.split_once('@')?;
     (has_labels(user, b"!#$%&'*+-/=?^_`{|}~") && is_domain(host)).then_some((user, host))
@@ -127,13 +132,13 @@ fn is_domain(host: &str) -> bool {
     has_labels(host, b"-_*")
 }
 
-/// Whether single dots separate runs of letters, digits and these signs.
+/// Checks whether `text` consists of non-empty, dot-separated labels made of letters, digits and `symbols`.
 fn has_labels(text: &str, symbols: &[u8]) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || symbols.contains(&byte);
     text.split('.').all(|label| !label.is_empty() && label.bytes().all(is_allowed))
 }
 
-/// Whether all set bits of a mask come first.
+/// Checks whether a network mask is contiguous, with all its set bits first.
 fn is_prefix(mask: &[u8]) -> bool {
     let mut rest = mask.iter().skip_while(|byte| **byte == 0xff);
     rest.next().is_none_or(|byte| byte.leading_ones() == byte.count_ones()) && rest.all(|byte| *byte == 0)

@@ -1,4 +1,5 @@
-//! The form of one certificate. x509-parser reads almost anything, and leaves these checks to its user.
+//! Checks that a single certificate is well-formed. x509-parser accepts almost anything, and leaves these checks to its
+//! caller.
 
 use std::collections::HashSet;
 
@@ -16,7 +17,7 @@ use x509_parser::prelude::{
 
 use super::{Defect, constraints};
 
-/// The extensions that etcd knows, and that may be critical.
+/// The extensions that etcd supports, and that may be critical.
 const KNOWN: [Oid<'static>; 10] = [
     OID_X509_EXT_BASIC_CONSTRAINTS,
     OID_X509_EXT_KEY_USAGE,
@@ -29,16 +30,17 @@ const KNOWN: [Oid<'static>; 10] = [
     OID_X509_EXT_POLICY_MAPPINGS,
     OID_X509_EXT_INHIBIT_ANY_POLICY,
 ];
-/// The extensions that etcd knows, and that RFC 5280 forbids to be critical.
+/// The extensions that etcd supports, and that RFC 5280 forbids to be critical.
 const NEVER_CRITICAL: [Oid<'static>; 3] = [
     OID_X509_EXT_SUBJECT_KEY_IDENTIFIER,
     OID_X509_EXT_AUTHORITY_KEY_IDENTIFIER,
     OID_PKIX_AUTHORITY_INFO_ACCESS,
 ];
-/// The policy 2.5.29.32.0, in DER.
+/// The OID of `anyPolicy`, 2.5.29.32.0, in DER.
 const ANY_POLICY: &[u8] = &[0x55, 0x1d, 0x20, 0];
 
-/// Refuses a certificate that etcd cannot parse. An unreadable extension would otherwise count as absent.
+/// Rejects a certificate that etcd cannot parse. Without this check, an unreadable extension would count as absent, and
+/// its restrictions would be ignored.
 pub(super) fn check(certificate: &X509Certificate<'_>) -> Result<(), Defect> {
     let require = |holds: bool, reason| if holds { Ok(()) } else { Err(Defect::Malformed(reason)) };
     let extensions = certificate.extensions();
@@ -58,7 +60,7 @@ pub(super) fn check(certificate: &X509Certificate<'_>) -> Result<(), Defect> {
     require(extensions.iter().all(is_readable), "one of its extensions is invalid")
 }
 
-/// The first critical extension whose meaning is unknown, in whole or in part.
+/// Returns the first critical extension that is unsupported, in whole or in part.
 pub(super) fn unknown_critical<'a>(certificate: &'a X509Certificate<'_>) -> Option<&'a X509Extension<'a>> {
     let is_known = |extension: &X509Extension<'_>| match extension.parsed_extension() {
         ParsedExtension::SubjectAlternativeName(names) => {
@@ -72,7 +74,8 @@ pub(super) fn unknown_critical<'a>(certificate: &'a X509Certificate<'_>) -> Opti
     certificate.extensions().iter().find(|extension| extension.critical && !is_known(extension))
 }
 
-/// Whether policies could make a path invalid. No flag asks for a policy, so only these two extensions can.
+/// Checks whether certificate policies could invalidate a path through this certificate. No flag requires a policy, so
+/// only the policy constraints and policy mappings extensions can do so.
 pub(super) fn requires_policy_validation(certificate: &X509Certificate<'_>) -> bool {
     certificate.extensions().iter().any(|extension| match extension.parsed_extension() {
         ParsedExtension::PolicyConstraints(limits) => limits.require_explicit_policy.is_some(),
@@ -85,7 +88,7 @@ pub(super) fn requires_policy_validation(certificate: &X509Certificate<'_>) -> b
     })
 }
 
-/// The subject's alternative names.
+/// Returns the certificate's subject alternative names.
 pub(super) fn names<'a>(certificate: &'a X509Certificate<'_>) -> &'a [GeneralName<'a>] {
     let extension = certificate.subject_alternative_name().ok().flatten();
     extension.map(|extension| extension.value.general_names.as_slice()).unwrap_or_default()
@@ -121,7 +124,7 @@ fn is_name(name: &GeneralName<'_>) -> bool {
 fn is_text(attribute: &AttributeTypeAndValue<'_>) -> bool {
     let bytes = attribute.as_slice();
     match attribute.attr_value().tag() {
-        // `*` and `&` do not belong to this type, but are common in it.
+        // `*` and `&` are not allowed in a `PrintableString`, but are common in real certificates.
         Tag::PrintableString => {
             bytes.iter().all(|byte| byte.is_ascii_alphanumeric() || b" '()+,-./:=?*&".contains(byte))
         }
