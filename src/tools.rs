@@ -1,4 +1,4 @@
-//! The commands of the program other than the server, and the choice among them.
+//! The command-line tools, which are all commands other than the server, and the dispatch to them.
 
 mod backup;
 pub mod bench;
@@ -38,9 +38,10 @@ use std::process::ExitCode;
 use crate::config::Tool;
 use crate::net::client::tls_failure;
 
-/// Runs the tool that the name of the program or its first argument chooses. Returns `None` for the server.
+/// Runs the tool that the binary's name or its first argument selects. Returns `None` if the server should start
+/// instead.
 pub fn run_tool(binary: &Path, args: &[OsString]) -> Option<ExitCode> {
-    // A name may end with a version, as in `etcdctl-3.7`.
+    // Only the prefix is compared, because the binary's name may end with a version, as in `etcdctl-3.7`.
     let name = binary.file_name().unwrap_or_default().as_encoded_bytes();
     let (word, rest) = match name.first_chunk() {
         Some(b"etcdctl") => ("ctl".as_ref(), args),
@@ -51,20 +52,21 @@ pub fn run_tool(binary: &Path, args: &[OsString]) -> Option<ExitCode> {
     match Tool::named(word) {
         Some(tool) => {
             let code = run(tool, rest.to_vec());
-            // The arguments of etcdctl may be secret values, and its scripts expect the output of etcd's.
+            // A suggestion repeats the command line. etcdctl's arguments may be secret values, and scripts expect the
+            // output of upstream etcdctl, so `ctl` suggests only on a terminal.
             let may_suggest = !matches!(tool, Tool::Ctl) || std::io::stderr().is_terminal();
             if code != ExitCode::SUCCESS && may_suggest && tls_failure::blocked_all_connections() {
                 host_certificates::suggest(binary, args);
             }
             Some(code)
         }
-        // etcd ignores this flag. Whoever types it alone asks for the version, and does not want a server.
+        // etcd ignores `-v`, but a user who passes only this flag wants the version, not a running server.
         None if word == "-v" && rest.is_empty() => Some(run(Tool::Version, Vec::new())),
         None => help::suggest_command(word),
     }
 }
 
-/// Each tool parses its own arguments.
+/// Runs a tool, which parses `args` itself.
 fn run(tool: Tool, args: Vec<OsString>) -> ExitCode {
     match tool {
         Tool::Backup => backup::run(args),

@@ -1,6 +1,6 @@
-//! `decklog bench`: a load tool for any server with the etcd v3 API. It drives the server from outside, and knows
-//! nothing special about Decklog. Requests are encoded in advance, and answers are not decoded. So the results show
-//! the server, not this tool.
+//! `decklog bench`: a load generator for any server with the etcd v3 API. It uses only the client API, and nothing
+//! specific to Decklog. Requests are encoded in advance and responses are not decoded, so that the results measure the
+//! server rather than this tool.
 
 #[doc(hidden)]
 pub mod baseline;
@@ -172,7 +172,8 @@ fn run_case(
 ) -> Result<ExitCode, ExitCode> {
     let result = block_on(async {
         let servers = TargetServers::from_arguments(&access).await?;
-        // The case `login` repeats this login, wherever its password came from.
+        // The `login` workload reads its credentials from `options`, so store them there, whichever source the password
+        // came from.
         if let ClientIdentity::User { name, password } = servers.identity() {
             options.user = UserArguments { user: Some(name.clone()), password: Some(password.clone()) };
         }
@@ -193,7 +194,8 @@ fn run_kube((options, access): (kube::KubeOptions, AccessArguments)) -> Result<E
     Ok(print(&text, result.operations()))
 }
 
-/// Help goes to standard output and is not a failure.
+/// Parses the arguments, or prints the error or help text and returns the exit code. Help goes to standard output and
+/// exits with success.
 fn parse<T: Parser>(name: &str, args: &[OsString]) -> Result<(T, AccessArguments), ExitCode> {
     let words = std::iter::once(OsString::from(name)).chain(args.iter().cloned());
     let matches = with_access(T::command()).try_get_matches_from(words);
@@ -205,7 +207,8 @@ fn parse<T: Parser>(name: &str, args: &[OsString]) -> Result<(T, AccessArguments
     })
 }
 
-/// Adds the flags of `AccessArguments` that a command lacks. The public `BenchOptions` has some of them itself.
+/// Adds the flags of `AccessArguments` that `command` lacks. Some would otherwise be defined twice, because the public
+/// `BenchOptions` has its own copies.
 fn with_access(command: Command) -> Command {
     let access = AccessArguments::augment_args(Command::new("access"))
         .mut_arg("endpoints", |flag| {
@@ -242,7 +245,7 @@ fn block_on<T>(future: impl Future<Output = Result<T, Box<dyn Error>>>) -> Resul
     result.map_err(|error| fail(&error.to_string()))
 }
 
-/// A run without a single answered operation has failed.
+/// Prints the report and returns the exit code. A run in which no operation succeeded counts as failed.
 fn print(text: &str, operations: u64) -> ExitCode {
     let printed = terminal::print(&format!("{text}\n"));
     if operations == 0 { ExitCode::FAILURE } else { printed }

@@ -1,4 +1,5 @@
-//! `decklog import` and `decklog export`: convert the data directory of a stopped member from etcd, and back.
+//! `decklog import` and `decklog export`: convert a stopped member's data directory from etcd's format to Decklog's,
+//! and back.
 
 use std::ffi::OsString;
 use std::os::unix::fs::MetadataExt;
@@ -81,7 +82,8 @@ pub(crate) fn import(args: Vec<OsString>) -> ExitCode {
 pub(crate) fn export(args: Vec<OsString>) -> ExitCode {
     let ExportOptions { directory, to } = Parser::parse_from(std::iter::once("export".into()).chain(args));
     let version = to.map(|minor| format!("{minor}.0"));
-    // After a take-over by root, Decklog's files are root's. The export then gives its files to the owner of `member/`.
+    // After root ran `--take-over`, root owns Decklog's files, even if `member/` belongs to another user. So check the
+    // owner of the identity file. The export hands its files to the owner of `member/`.
     let identity = DataDirPaths::of(&directory.data_dir, None).identity();
     let owner = identity.metadata().ok().map(|metadata| metadata.uid());
     directory.run("etcd", owner, |conversion| convert::export(conversion, version.as_deref()))
@@ -95,7 +97,8 @@ fn full_version(text: &str) -> Result<String, &'static str> {
 }
 
 impl Directory {
-    /// `owner` is the user as whom Decklog runs.
+    /// Runs the conversion and prints its result. `target` is the server that will use the data, "Decklog" or "etcd".
+    /// `owner` is the user ID that Decklog runs as.
     fn run(
         &self,
         target: &str,
@@ -119,7 +122,7 @@ impl Directory {
         }
     }
 
-    /// The default configuration of a server, with these directories.
+    /// Returns the default server configuration, with the data and WAL directories from the command line.
     fn config(&self) -> Result<Config, Error> {
         if self.data_dir.is_file() {
             return Err(Error::NoDirectory(self.data_dir.clone()));

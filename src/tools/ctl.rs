@@ -1,5 +1,5 @@
-//! `etcdctl`: the commands, flags, output and exit codes of etcd's client of version 3.7. It works with any server
-//! that has the v3 API. This file lists the commands, and gives each one its client and its printer.
+//! `etcdctl`: a client with the commands, flags, output and exit codes of etcdctl 3.7. It works with any server that
+//! has the v3 API. This file lists the commands, and provides the client and the printer that each one uses.
 
 mod check;
 mod environment;
@@ -38,7 +38,7 @@ use failure::{CtlResult, Exit, ExitWith};
 pub(crate) use keys::prefix_range;
 use printer::Printer;
 
-/// Commands of the v2 API, each with its replacement.
+/// The commands of the v2 etcdctl, each with the v3 command to suggest instead.
 const V2_COMMANDS: [(&str, &str); 11] = [
     ("set", "put"),
     ("mk", "txn"),
@@ -172,13 +172,13 @@ enum Command {
     Help,
 }
 
-/// The global flags, as a command uses them.
+/// The connection settings and the printer that the global flags select. Passed to every command.
 struct Context {
     connection: ConnectionArguments,
     printer: Printer,
 }
 
-/// Runs the tool with the arguments after its name.
+/// Runs etcdctl with the arguments that follow the binary's name.
 pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
     let mut line = SplitCommandLine::new(Line::command(), args);
     if let Some((word, replacement)) =
@@ -195,7 +195,7 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
         && verb != "save"
     {
         terminal::print_error(&format!("Deprecated: Use `etcdutl snapshot {verb}` instead.\n"));
-        // Scripts keep one set of flags for all commands.
+        // Scripts pass the same global flags to all commands, so drop those that etcdutl does not accept.
         if line.drop_global_flags("write_out") {
             utl::warn_about_connection_flags();
         }
@@ -275,7 +275,7 @@ impl Command {
 }
 
 impl Context {
-    /// A client that has not connected yet.
+    /// Returns a client that has not connected or logged in yet.
     async fn unconnected_client(&self) -> CtlResult<EtcdClient> {
         let flags = &self.connection.access.tls;
         for (name, file) in [("cert", &flags.cert), ("key", &flags.key), ("cacert", &flags.cacert)] {
@@ -286,18 +286,19 @@ impl Context {
         self.connection.client(terminal::prompt_password).await.map_err(Exit::from_settings_error)
     }
 
-    /// A client for short requests, which have a time limit.
+    /// Returns a logged-in client for short requests, which are subject to the command timeout.
     async fn client(&self) -> CtlResult<EtcdClient> {
         logged_in(self.unconnected_client().await?).await
     }
 
-    /// A client for the requests that have no time limit in etcdctl, unless the user has set one.
+    /// Returns a logged-in client for the requests that etcdctl does not time out unless the user sets
+    /// `--command-timeout`.
     async fn untimed_client(&self) -> CtlResult<EtcdClient> {
         Ok(self.client().await?.with_timeout(self.connection.access.command_timeout))
     }
 }
 
-/// A failure of the first login has an exit code of its own.
+/// Logs the client in if it has a user name and password. A failure of this first login exits with `BAD_CONNECTION`.
 async fn logged_in(client: EtcdClient) -> CtlResult<EtcdClient> {
     if let ClientIdentity::User { .. } = client.settings().identity {
         let login = client.with_timeout(Some(client.settings().channel.dial_timeout));

@@ -1,4 +1,4 @@
-//! `ETCDCTL_API=2 etcdctl`: the commands for keys, with the outputs and exit codes of etcd 3.5's.
+//! `ETCDCTL_API=2 etcdctl`: the key commands of the v2 API, with the output and exit codes of etcdctl 3.5.
 
 mod arguments;
 mod endpoints;
@@ -22,7 +22,7 @@ use output::{KeyResponse, V2Failure};
 const NO_BACKUP: &str = "Error: Decklog does not support \"etcdctl backup\". Use \"ETCDCTL_API=3 etcdctl \
                          snapshot save FILE\", which also saves v2 API keys.";
 
-/// Runs a command. `args` are those after the name of the program.
+/// Runs the v2 etcdctl with the arguments that follow the binary's name.
 pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
     let arguments = match V2Arguments::try_parse_from(args) {
         Ok(arguments) => arguments,
@@ -82,7 +82,8 @@ async fn execute(arguments: &V2Arguments, command: &KeyCommand) -> Result<ExitCo
     })
 }
 
-/// Passes the events of files to `print`, until it returns an exit code.
+/// Watches from the index `since`, and passes each event to `print` until that returns an exit code. Events for
+/// directories are skipped.
 async fn watch(
     endpoints: &V2Endpoints,
     call: KeyCall,
@@ -142,7 +143,7 @@ fn build_call(command: &KeyCommand) -> Result<KeyCall, V2Failure> {
     })
 }
 
-/// The value of the command line, or else that of standard input.
+/// Returns the value given on the command line, or reads it from standard input if there is none.
 fn value_or_stdin(value: Option<&str>) -> Result<String, V2Failure> {
     if let Some(value) = value {
         return Ok(value.to_owned());

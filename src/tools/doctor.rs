@@ -1,7 +1,8 @@
-//! `decklog doctor`: names the problems of a running cluster of Decklog or etcd, each with its remedy.
+//! `decklog doctor`: reports the problems of a running Decklog or etcd cluster, each with a remedy.
 //!
-//! `collect` finds the members, and takes two samples of each. `cluster_checks` and `member_checks` are pure functions
-//! that turn the samples into findings, with the help of `availability`, `space` and `standby`. `report` prints those.
+//! `collect` discovers the members and takes two samples (status and metrics) of each. `cluster_checks` and
+//! `member_checks` contain pure functions that turn the samples into findings, with the help of `availability`, `space`
+//! and `standby`. A *finding* is a problem, a warning or a skipped check. `report` prints the findings.
 
 mod availability;
 mod backup_path;

@@ -4,7 +4,7 @@ use std::fmt::Write;
 use std::num::{IntErrorKind, ParseIntError};
 use std::time::Duration;
 
-/// Bytes that have an escape of one letter, and that letter.
+/// The bytes that Go escapes as a backslash and one character, each with that character.
 const ESCAPES: [(u8, u8); 9] = [
     (7, b'a'),
     (8, b'b'),
@@ -17,7 +17,7 @@ const ESCAPES: [(u8, u8); 9] = [
     (b'"', b'"'),
 ];
 
-/// Go's `%q`.
+/// Quotes bytes like Go's `%q` format verb.
 pub(crate) fn quote(bytes: impl AsRef<[u8]>) -> String {
     let mut text = String::from('"');
     for chunk in bytes.as_ref().utf8_chunks() {
@@ -38,12 +38,14 @@ pub(crate) fn quote(bytes: impl AsRef<[u8]>) -> String {
 }
 
 fn is_printable(character: char) -> bool {
-    // Rust agrees with Go, but escapes a combining mark at the beginning of a string.
+    // Rust's `escape_debug` escapes the same characters as Go, plus a combining mark at the start of a string. The
+    // leading space avoids that case.
     matches!(character, ' '..='~')
         || (!character.is_ascii() && format!(" {character}").escape_debug().count() == 2)
 }
 
-/// Reads the string in double quotes or backticks with which the text begins. Also returns the text after it.
+/// Parses the Go string literal, in double quotes or backticks, at the start of `text`. Returns its bytes and the
+/// remaining text.
 pub(crate) fn unquote(text: &[u8]) -> Option<(Vec<u8>, &[u8])> {
     if let Some(raw) = text.strip_prefix(b"`") {
         let end = raw.iter().position(|byte| *byte == b'`')?;
@@ -59,7 +61,7 @@ pub(crate) fn unquote(text: &[u8]) -> Option<(Vec<u8>, &[u8])> {
     }
 }
 
-/// Moves the escape after a backslash from `rest` to `bytes`.
+/// Consumes the escape sequence that follows a backslash from `rest`, and appends its value to `bytes`.
 fn unescape(rest: &mut &[u8], bytes: &mut Vec<u8>) -> Option<()> {
     let number = |rest: &mut &[u8], digits: usize, radix: u32| {
         let add = |value: u32, digit: &u8| Some(value * radix + char::from(*digit).to_digit(radix)?);
@@ -94,7 +96,7 @@ pub(crate) fn parse_uint(text: &str, radix: u32) -> Result<u64, String> {
     u64::from_str_radix(text, radix).map_err(|error| number_error("ParseUint", text, &error))
 }
 
-/// A number whose prefix names its radix, as in `0x1f` or `017`.
+/// Parses an integer whose prefix selects the radix, as in `0x1f` or `017`.
 pub(crate) fn parse_literal(text: &str) -> Result<i64, String> {
     let plain = text.replace('_', "").to_ascii_lowercase();
     let (sign, unsigned) = plain.split_at(usize::from(plain.starts_with(['-', '+'])));
@@ -115,10 +117,10 @@ fn number_error(function: &str, text: &str, error: &ParseIntError) -> String {
     format!("strconv.{function}: parsing {}: {reason}", quote(text))
 }
 
-/// As in `1.5ms` or `2m3.25s`.
+/// Formats a duration in Go's notation, as in `1.5ms` or `2m3.25s`.
 pub(crate) fn duration(time: Duration) -> String {
     let minutes = time.as_secs() / 60;
-    // Below a minute, Rust has the same notation.
+    // Below one minute, Rust's `Debug` format for durations matches Go's.
     let rest = time - Duration::from_secs(minutes * 60);
     let seconds = rest.as_secs_f64();
     match minutes {

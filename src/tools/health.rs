@@ -1,5 +1,5 @@
-//! `decklog health`: asks a server's /health, and prints the result in one line. Works with any server that has etcd's
-//! endpoint. It is for probes of containers without a shell and other programs.
+//! `decklog health`: queries a server's `/health`, and prints the result in one line. It works with any server that
+//! implements this etcd endpoint, and is meant for probes in containers that have no shell or other binaries.
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -19,7 +19,7 @@ use crate::net::{HttpConnection, Target, Tls};
 use crate::tools::output::OutputArguments;
 use crate::tools::{runtime, terminal};
 
-/// More than any server answers at /health.
+/// Size limit for a `/health` response, far above what any server sends.
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -67,7 +67,7 @@ enum Error {
     UnexpectedResponse { url: String, response: String },
 }
 
-/// The body of an answer of /health.
+/// The JSON body of a `/health` response.
 #[derive(Deserialize)]
 struct HealthBody {
     health: String,
@@ -123,7 +123,8 @@ async fn check(endpoint: &str, access: &AccessArguments, limit: Duration) -> Res
     let url = endpoint_url(endpoint, access.requests_tls())?;
     let target = Target::of(url.as_str()).ok_or_else(|| UrlError::Scheme(endpoint.to_owned()))?;
     let target = target.with_server_name(access.server_name());
-    // A container may have etcdctl's variables for another port, with files that this user cannot read.
+    // Load the TLS files only for a TLS URL. A container may set etcdctl's variables for another port, with files that
+    // this user cannot read.
     let tls = if url.is_secure() { access.tls.load() } else { TlsArguments::default().load() }?;
     let Ok(response) = timeout(limit, get_health(&target, &tls, access.effective_dial_timeout())).await
     else {
@@ -135,7 +136,8 @@ async fn check(endpoint: &str, access: &AccessArguments, limit: Duration) -> Res
     Ok(url)
 }
 
-/// As for etcdctl, an endpoint may lack its scheme.
+/// Parses an endpoint. As in etcdctl, the scheme is optional: it defaults to `https` if TLS flags are set, and to
+/// `http` if not.
 fn endpoint_url(endpoint: &str, asks_for_tls: bool) -> Result<Url, UrlError> {
     match Url::parse(endpoint) {
         Err(UrlError::Scheme(address)) if !address.contains("://") => {
@@ -183,7 +185,7 @@ mod tests {
         assert_eq!(url(" a:2379 ", true).as_deref(), Some("https://a:2379"));
         assert_eq!(url(":2379", false).as_deref(), Some("http://localhost:2379"));
         assert_eq!(url("http://a:2381", true).as_deref(), Some("http://a:2381"));
-        // A mistyped scheme must not mean plain text.
+        // A mistyped scheme must not fall back to plaintext.
         assert_eq!(url("htps://a:2379", false), None);
         assert_eq!(url("", false), None);
     }

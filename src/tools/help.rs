@@ -1,4 +1,4 @@
-//! `decklog help`, `decklog version`, and the answer to a misspelt command.
+//! `decklog help`, `decklog version`, and the suggestion for a misspelt command.
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -13,7 +13,8 @@ use crate::tools::output::OutputArguments;
 use crate::tools::{ctl, terminal};
 
 const MORE: &str = "Run decklog help COMMAND for help on a command, or decklog --help for the server flags.";
-/// Words that other programs have taught, each with the words that follow `decklog` instead.
+/// Commands that users try because other tools have them, each with the arguments to `decklog` that are suggested
+/// instead.
 const COMMON_GUESSES: [(&str, &str); 7] = [
     ("etcdctl", "ctl"),
     ("etcdutl", "utl"),
@@ -33,9 +34,10 @@ struct Version {
     output: OutputArguments,
 }
 
-/// Runs `decklog help` with the arguments after its name. `run_tool` runs the command that they name.
+/// Runs `decklog help [COMMAND]`. For a command, it calls `run_tool` to run that command with `--help`.
 pub(super) fn run(args: &[OsString], run_tool: fn(Tool, Vec<OsString>) -> ExitCode) -> ExitCode {
-    // After a flag or `--`, a command could take `--help` for a value, and do its work.
+    // Drop all arguments from the first flag or `--` onwards. The command could otherwise take the appended `--help` as
+    // a value, and really run.
     let mut words = args.iter().take_while(|word| !word.as_encoded_bytes().starts_with(b"-"));
     let word = words.next().map_or("help".into(), |word| word.to_string_lossy());
     match Tool::named(&word) {
@@ -55,7 +57,8 @@ pub(super) fn version(args: Vec<OsString>) -> ExitCode {
     ))
 }
 
-/// Fails with the command that a word probably means. `None` for a flag, and for a word that resembles no command.
+/// Prints an error that suggests the command that `word` probably means, and returns the exit code. Returns `None`
+/// without printing if `word` is a flag or resembles no command.
 pub(super) fn suggest_command(word: &str) -> Option<ExitCode> {
     if word.starts_with('-') {
         return None;

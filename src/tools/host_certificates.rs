@@ -1,5 +1,8 @@
-//! After TLS has kept a tool from its cluster, prints the same command with the client certificates that kubeadm, k3s or
-//! RKE2 keep on this host. They give full access to Kubernetes' data, so they are never opened unless the user names them.
+//! Suggests the etcd client certificates that kubeadm, k3s or RKE2 keep on this host, after a tool has failed with a
+//! TLS error.
+//!
+//! The suggestion is the same command line with those files. The certificates give full access to Kubernetes' data, so
+//! they are never opened unless the user passes them.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -10,15 +13,16 @@ use rustix::io::Errno;
 use super::{shell, terminal};
 
 const FLAGS: [&str; 3] = ["--cacert", "--cert", "--key"];
-/// The beginnings of the names of variables that choose servers.
+/// Name prefixes of the environment variables that select servers. The suggested command repeats these variables.
 const KEPT_VARIABLES: [&str; 4] =
     ["ETCDCTL_ENDPOINT", "ETCDCTL_DISCOVERY_SRV", "ETCDCTL_CLUSTER", "AWS_ENDPOINT_URL"];
 
 struct Distribution {
     name: &'static str,
-    /// Other users than root see this folder, but perhaps not into it.
+    /// The directory that identifies the distribution. Users other than root can see that it exists, but may be unable
+    /// to enter it.
     dir: &'static str,
-    /// For `FLAGS`, below the folder.
+    /// The paths for `--cacert`, `--cert` and `--key`, relative to `dir`.
     files: [&'static str; 3],
     /// Where etcd serves its metrics, if its client port does not.
     metrics_url: Option<&'static str>,
@@ -47,7 +51,8 @@ const DISTRIBUTIONS: [Distribution; 3] = [
     },
 ];
 
-/// `program` and `args` are the command that has failed.
+/// Prints the failed command (`binary` and `args`) with the certificates of each distribution on this host, unless the
+/// command already used them.
 pub(super) fn suggest(binary: &Path, args: &[OsString]) {
     let words = [binary.as_os_str()].into_iter().chain(args.iter().map(OsString::as_os_str));
     let Some(words) = words.map(|word| word.to_str()).collect::<Option<Vec<_>>>() else { return };
@@ -74,8 +79,8 @@ pub(super) fn suggest(binary: &Path, args: &[OsString]) {
     }
 }
 
-/// The beginning of a command that repeats the variables that choose the servers. sudo would drop them, and the command
-/// would then reach the cluster of this host instead.
+/// Returns an `env NAME=VALUE ...` prefix that repeats the variables that select servers. sudo would drop them, and the
+/// suggested command would then reach this host's cluster instead of the intended one.
 fn env_prefix(all: impl Iterator<Item = (OsString, OsString)>) -> String {
     let settings = all.filter_map(|(name, value)| {
         let (name, value) = (name.to_str()?, value.to_string_lossy());
@@ -89,7 +94,8 @@ fn env_prefix(all: impl Iterator<Item = (OsString, OsString)>) -> String {
     }
 }
 
-/// The command with these files for `FLAGS` and with `https`. It has no secrets, so a password is asked for.
+/// Rewrites a command line to use `https`, and `files` for the certificate flags. Secrets are removed, so the new
+/// command prompts for any password.
 fn with_files(words: &[&str], files: &[String; 3]) -> String {
     let (options, rest) = words.split_at(words.iter().position(|word| *word == "--").unwrap_or(words.len()));
     let (mut options, mut command) = (options.iter().copied(), Vec::new());

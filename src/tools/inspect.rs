@@ -1,5 +1,5 @@
-//! `decklog inspect DIR` prints the contents of a data directory, and changes nothing in it. It reads a copy of the
-//! store, because the engine writes when it opens.
+//! `decklog inspect DIR` prints the contents of a data directory without modifying it. It reads a temporary copy of the
+//! store, because the storage engine writes to its files when it opens them.
 
 mod summary;
 
@@ -32,7 +32,7 @@ use crate::tools::terminal;
 use crate::wire::etcdserverpb::Member;
 use summary::{OmittedRecords, Summary};
 
-/// Size of the pieces in which files are copied.
+/// Size of the chunks in which files are copied.
 const COPY_CHUNK_BYTES: usize = 64 << 10;
 
 /// Show a data directory's IDs, WAL, store, tables and checksums without modifying it.
@@ -72,7 +72,8 @@ enum Error {
     Print(#[from] std::fmt::Error),
 }
 
-/// Runs the tool with the arguments after `inspect`. If data is damaged, it still prints everything, and then fails.
+/// Runs `decklog inspect` with the arguments after its name. If data is corrupt, it still prints everything, and then
+/// fails.
 pub fn run(args: Vec<OsString>) -> ExitCode {
     let args = std::iter::once(OsString::from("decklog inspect")).chain(args);
     let options = match Options::try_parse_from(args) {
@@ -96,16 +97,17 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
 
 #[derive(Default)]
 struct Report {
-    /// The first lines of the output.
+    /// The first lines of the output: the IDs and the summary of the member's progress.
     header: String,
     text: String,
-    /// The members of the JSON object, as far as they are known.
+    /// The fields of the JSON output that have been determined so far.
     json_fields: Value,
-    /// Whether to print every record of the log, and the commands of its entries.
+    /// Whether to print every WAL record and lease.
     records: bool,
+    /// Whether to print the commands in each WAL entry.
     entries: bool,
     omitted: OmittedRecords,
-    /// The expected owner of the log.
+    /// The member and cluster IDs that each WAL segment should have.
     owner: Option<Owner>,
     damaged: bool,
 }
@@ -129,7 +131,7 @@ impl Report {
         self.owner = Some(Owner { member, cluster });
         let paths = DataDirPaths::of(&options.directory, options.wal_dir.as_deref());
         let mut summary = Summary::default();
-        // One of them may be lost. The other one is then even more important.
+        // Inspect both the WAL and the store before returning an error. If one is lost, the other matters all the more.
         let wal_result = self.inspect_wal(&paths.wal_dir, &mut summary);
         let store_result = self.inspect_store(&paths.store(), &mut summary);
         write!(self.header, "member {:016x}, cluster {:016x}\n{summary}", member.0, cluster.0)?;
@@ -287,7 +289,7 @@ impl Report {
                     let size = value.iter().fold(0, |size: u32, byte| size << 8 | u32::from(*byte));
                     writeln!(self.text, "desired size: {size}")?;
                 }
-                // The rows of a downgrade and of a mixed cluster.
+                // One-byte keys hold the downgrade state and the mixed-cluster state.
                 Table::Member if key.len() == 1 => {
                     writeln!(self.text, "{}: {}", key.escape_ascii(), value.escape_ascii())?;
                 }
@@ -317,7 +319,7 @@ impl Report {
     }
 }
 
-/// The big-endian numbers in the value of a table row.
+/// Formats the value of a table row as a list of big-endian 64-bit integers.
 fn numbers(value: &[u8]) -> String {
     let numbers = value.chunks_exact(8).map(|bytes| {
         let bytes: [u8; 8] = bytes.try_into().expect("chunks of eight bytes");
@@ -333,21 +335,21 @@ fn copy_tree(from: &Path, to: &Path) -> std::io::Result<()> {
         let target = to.join(entry.file_name());
         let kind = entry.file_type()?;
         if entry.file_name() == "ballast" {
-            // This file only reserves disk space.
+            // The ballast file holds no data, and only reserves disk space.
             continue;
         }
         if kind.is_dir() {
             copy_tree(&entry.path(), &target)?;
         } else if kind.is_file() {
-            // Other kinds of files are not Decklog's. Reading from a pipe could block.
+            // Copy only regular files. Decklog creates no other kinds, and reading from a pipe could block.
             copy_file(&entry.path(), &target)?;
         }
     }
     Ok(())
 }
 
-/// Copies a file, with holes instead of zeros. Most of the zeros are space that log and store keep for later or have
-/// freed.
+/// Copies a file sparsely, leaving holes in place of all-zero chunks. Most zeros are space that the WAL and the store
+/// have preallocated or freed.
 fn copy_file(from: &Path, to: &Path) -> std::io::Result<()> {
     let (mut from, to) = (fs::File::open(from)?, private_file().open(to)?);
     let mut chunk = vec![0; COPY_CHUNK_BYTES];

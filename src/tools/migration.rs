@@ -1,4 +1,7 @@
-//! `decklog move`: guides the move of a running cluster from etcd to Decklog, and back.
+//! `decklog move`: guides the migration of a running cluster from etcd to Decklog, and its rollback.
+//!
+//! The cluster is in *mixed mode*, which allows etcd members, until the migration is finalized. A *blocker* is a reason
+//! why a step fails, or why no member may be stopped.
 
 mod blockers;
 mod hashes;
@@ -29,7 +32,7 @@ const HIDDEN_V2_DATA: &str = "This check cannot detect v2 data while the v2 API 
 const NOT_COMPARED: &str =
     "The data was not compared, because hashing pauses writes on etcd. Add --hash to compare it.\n";
 const NO_VOTER: &str = "a standby does not list the members: add a voter to --endpoints";
-/// How long the members get to apply a change of the mode.
+/// How long the members may take to apply a switch into or out of mixed mode.
 const MODE_CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -92,9 +95,9 @@ enum Error {
     NotApplied(String),
 }
 
-/// The result of a step. Its answer is yes if there is no obstacle.
+/// The result of a `decklog move` subcommand, which succeeds if there are no blockers.
 struct StepResult {
-    /// For the operator. It includes the obstacles.
+    /// The output for the operator, which includes the blockers.
     text: String,
     blockers: Vec<String>,
 }
@@ -193,7 +196,8 @@ async fn check(migration: &mut MigrationState) -> Result<StepResult, Error> {
     Ok(StepResult { text, blockers: [problems, limits].concat() })
 }
 
-/// Operators repeat this until it succeeds. So the checks that read all data run only when all others have passed.
+/// Runs `decklog move status`, which checks whether the next member may be stopped. Operators repeat the command until
+/// it succeeds, so the checks that read all data run only after the cheap ones have passed.
 async fn status(
     migration: &mut MigrationState,
     version_problems: Vec<String>,
@@ -240,7 +244,7 @@ async fn status(
     Ok(StepResult { text: members_table(migration) + &stage + &next, blockers: problems })
 }
 
-/// The steps by which members return to etcd with this cluster version.
+/// Returns the instructions for rolling members back to etcd with this cluster version.
 fn rollback_steps(migration: &MigrationState, version: &str) -> String {
     const STEPS: &str = "run decklog export DIR, and start etcd";
     let cause = match oldest_mixing_etcd(version) {
@@ -259,7 +263,9 @@ fn rollback_steps(migration: &MigrationState, version: &str) -> String {
     format!("{cause}, so etcd and Decklog cannot run in a mixed cluster: stop all members, then {STEPS}.\n")
 }
 
-/// Changes the mode, and waits until every member has all entries of the old form.
+/// Enters mixed mode with the etcd cluster version in `mixed`, or finalizes the migration if `mixed` is empty. The mode
+/// determines the format of raft entries, so this then waits until every member has applied all entries in the previous
+/// format.
 async fn set_mixed(client: &EtcdClient, migration: &mut MigrationState, mixed: &str) -> Result<(), Error> {
     let mut problems = migration.problems();
     let etcd = migration.responding().filter(|(_, state)| state.decklog.is_none());
@@ -282,7 +288,8 @@ async fn set_mixed(client: &EtcdClient, migration: &mut MigrationState, mixed: &
             }
             sleep(CHECK_INTERVAL).await;
         }
-        // This goes through the log, behind all that the member has proposed in the old form.
+        // Listing alarms goes through the raft log, so it completes after all entries that the member proposed in the
+        // previous format.
         state.client.call(pb::AlarmRequest::default()).await?;
     }
     let mut last = 0;

@@ -1,9 +1,10 @@
-//! The flag `-w` of Decklog's own commands: a report is text for people, or JSON for programs.
+//! The `-w` flag of Decklog's own commands, which selects text or JSON output.
 
 use clap::{Args, ValueEnum};
 use serde_json::Value;
 
-// `ETCDCTL_WRITE_OUT` is not read: it may name a format that only etcdctl has, and scripts that set it expect text here.
+// `ETCDCTL_WRITE_OUT` is ignored, because it may specify a format that only etcdctl supports, and scripts that set it
+// expect text from Decklog's own commands.
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct OutputArguments {
     /// Output format.
@@ -23,7 +24,7 @@ impl OutputArguments {
         self.write_out == Format::Json
     }
 
-    /// The chosen form of a report. JSON takes one line.
+    /// Renders a report in the selected format. JSON is printed as a single line.
     pub(crate) fn render(self, text: impl FnOnce() -> String, json: impl FnOnce() -> Value) -> String {
         if self.is_json() { format!("{}\n", json()) } else { text() }
     }

@@ -1,7 +1,8 @@
-//! Makes clap read a command line as etcd's tools do, which use Go's cobra and pflag.
+//! Makes clap parse a command line like etcd's tools, which use Go's cobra and pflag.
 //!
-//! Flags may be anywhere, also before their command. A switch takes `=false`. The last of repeated flags counts, and a
-//! value may begin with a dash. A unique prefix names a command. Errors have pflag's texts, and the exit code 1.
+//! Flags may appear anywhere, even before their subcommand. A boolean flag accepts `=false`. If a flag is repeated, the
+//! last one wins, and a value may start with a dash. A unique prefix selects a subcommand. Errors use pflag's messages
+//! and exit code 1.
 
 use std::any::TypeId;
 use std::ffi::{OsStr, OsString};
@@ -22,16 +23,16 @@ pub(crate) enum Shell {
     Powershell,
 }
 
-/// A command line, divided into the names of its commands and the rest.
+/// A command line, split into its subcommand names and the remaining arguments.
 pub(crate) struct SplitCommandLine {
     root: Command,
     pub(crate) commands: Vec<String>,
     pub(crate) rest: Vec<OsString>,
-    /// The word in the place of a command, if it names none.
+    /// The word found where a subcommand was expected, if it matches no subcommand.
     pub(crate) unknown: Option<String>,
 }
 
-/// Prints a script for a shell.
+/// Prints the shell completion script for the command `T`.
 pub(crate) fn completion<T: Parser>(shell: Shell) -> ExitCode {
     let shell = match shell {
         Shell::Bash => clap_complete::Shell::Bash,
@@ -47,7 +48,8 @@ pub(crate) fn completion<T: Parser>(shell: Shell) -> ExitCode {
 }
 
 impl SplitCommandLine {
-    /// The flags of `root` apply to all its commands.
+    /// Splits `args` according to the subcommands of `root`. The flags of `root` become global, so they apply to all
+    /// subcommands.
     pub(crate) fn new(root: Command, args: Vec<OsString>) -> Self {
         let root = adapt(root.mut_args(|flag| flag.global(true)));
         let (mut commands, mut rest, mut unknown) = (Vec::new(), Vec::new(), None);
@@ -64,7 +66,7 @@ impl SplitCommandLine {
                 }
                 rest.extend(takes_next_arg(&word, &flags).then(|| args.next()).flatten());
             } else if word.is_empty() {
-                // As in cobra, a quoted variable that is not set names no command.
+                // As in cobra, an empty argument, such as a quoted unset variable, is not treated as a subcommand.
             } else if word == "help" && commands.is_empty() {
                 rest.push("--help".into());
             } else if let Some(subcommand) = find_subcommand(command, &word) {
@@ -80,7 +82,7 @@ impl SplitCommandLine {
         Self { root, commands, rest, unknown }
     }
 
-    /// Removes the global flags other than `kept`, with their values. Returns whether there were any.
+    /// Removes all global flags except `kept`, with their values. Returns whether any were removed.
     pub(crate) fn drop_global_flags(&mut self, kept: &str) -> bool {
         let flags: Vec<_> = self.root.get_arguments().filter(|flag| flag.get_id() != kept).collect();
         let (mut args, mut has_dropped) = (std::mem::take(&mut self.rest).into_iter(), false);
@@ -102,7 +104,8 @@ impl SplitCommandLine {
         has_dropped
     }
 
-    /// For a command that uses no global flag. Their variables are not read, and no flag requires another one.
+    /// Prepares to parse a subcommand that uses no global flags. The global flags then ignore their environment
+    /// variables, and no longer require other flags.
     pub(crate) fn ignoring_global_flags(self) -> Self {
         Self {
             root: self.root.mut_args(|flag| flag.env(None).requires(Resettable::<clap::Id>::Reset)),
@@ -110,7 +113,8 @@ impl SplitCommandLine {
         }
     }
 
-    /// After help or an error, returns the exit code.
+    /// Parses the command line. For `--help` or invalid arguments, prints the help or the error, and returns the exit
+    /// code as `Err`.
     pub(crate) fn parse<T: Parser>(mut self) -> Result<(T, ArgMatches), ExitCode> {
         let name = [&[self.root.get_name().to_owned()], &self.commands[..]].concat().join(" ");
         let fail =
@@ -120,7 +124,7 @@ impl SplitCommandLine {
             if self.commands.is_empty() {
                 return Err(fail(text + &self.suggestion(word)));
             }
-            // cobra prints the help and succeeds, and scripts may depend on that.
+            // For an unknown nested subcommand, cobra prints the help and succeeds, and scripts may depend on that.
             terminal::print_error(&format!("Warning: {text}"));
             self.rest.clear();
         }
@@ -135,7 +139,7 @@ impl SplitCommandLine {
         })
     }
 
-    /// Prints nothing.
+    /// Runs clap on the command line, without printing help or errors.
     pub(crate) fn matches(&mut self) -> Result<ArgMatches, clap::Error> {
         let name = self.root.get_name().to_owned();
         let words = std::iter::once(&name).chain(&self.commands).map(OsString::from);
@@ -149,7 +153,7 @@ impl SplitCommandLine {
         nearest.map(|(_, name)| format!("\nDid you mean {name:?}?")).unwrap_or_default()
     }
 
-    /// In the words of pflag.
+    /// Returns pflag's message for a clap error.
     pub(crate) fn describe(&self, error: &clap::Error) -> String {
         let context = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
         let (flag, value) = (context(ContextKind::InvalidArg), context(ContextKind::InvalidValue));
@@ -189,7 +193,8 @@ fn find_subcommand<'a>(command: &'a Command, word: &str) -> Option<&'a Command> 
     command.find_subcommand(word).or_else(|| longer.next().filter(|_| longer.next().is_none()))
 }
 
-/// Whether the next word is the value of this flag. A flag of a later command is assumed to have one.
+/// Checks whether the flag in `word` takes the next argument as its value. A flag that is not in `flags`, such as one
+/// of a later subcommand, is assumed to take a value.
 fn takes_next_arg(word: &str, flags: &[&Arg]) -> bool {
     let is_match = |flag: &&Arg| matches_flag(flag, word);
     let is_switch =
@@ -198,7 +203,7 @@ fn takes_next_arg(word: &str, flags: &[&Arg]) -> bool {
     !is_switch && !has_value
 }
 
-/// Whether the word is this flag, with or without a value.
+/// Checks whether `word` is the long or short form of `flag`, with or without an attached value.
 fn matches_flag(flag: &Arg, word: &str) -> bool {
     match word.strip_prefix("--") {
         Some(long) => flag.get_long() == long.split('=').next(),
@@ -216,7 +221,8 @@ fn is_switch(flag: &Arg) -> bool {
 fn adapt(command: Command) -> Command {
     let ignores_words = !command.has_subcommands() && command.get_positionals().next().is_none();
     let command = command.args_override_self(true).disable_help_subcommand(true);
-    // All flags follow the last command. Only that one knows whether a flag has its companion.
+    // All flags are passed after the last subcommand, so only that subcommand can check whether a flag's required
+    // companion is present.
     let command = command.subcommand_negates_reqs(true);
     let command = command.mut_args(adapt_flag).mut_subcommands(adapt);
     let words = Arg::new("ignored").action(ArgAction::Append).value_parser(OsStringValueParser::new());
@@ -235,7 +241,7 @@ fn adapt_flag(flag: Arg) -> Arg {
     } else if kind == TypeId::of::<i64>() {
         flag.allow_hyphen_values(true).value_parser(go::parse_literal)
     } else if kind == TypeId::of::<PathBuf>() {
-        // An empty path is a value, too.
+        // clap's default path parser rejects an empty value, but pflag accepts one.
         flag.allow_hyphen_values(true).value_parser(OsStringValueParser::new().map(PathBuf::from))
     } else {
         flag.allow_hyphen_values(true)

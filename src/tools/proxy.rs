@@ -1,8 +1,8 @@
-//! `decklog gateway` and `decklog grpc-proxy`, which stand between clients and a cluster of Decklog or etcd.
+//! `decklog gateway` and `decklog grpc-proxy`, which forward client traffic to a Decklog or etcd cluster.
 //!
-//! Both give each connection of a client its own connection to one member, and pass on what arrives. They keep no keys,
-//! watches or leases, and repeat no request. This file has what they share: the process and its listeners.
-//! As in etcd, they read no variable for their flags.
+//! Both proxies give each client connection its own connection to one member, and forward the traffic. They store no
+//! keys, watches or leases, and never retry a request. As in etcd, their flags cannot be set through environment
+//! variables. This file contains what they share: the process lifecycle and the listeners.
 
 mod endpoints;
 pub(super) mod gateway;
@@ -28,7 +28,7 @@ use crate::tools::pflag::SplitCommandLine;
 use crate::tools::runtime;
 
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// Open files other than connections: listeners, certificates and lookups of names.
+/// The file descriptors reserved for everything except connections: listeners, certificate files and DNS lookups.
 const RESERVED_FILES: usize = 32;
 
 #[derive(Subcommand)]
@@ -44,7 +44,7 @@ enum Error {
     Listen { flag: &'static str, address: String, source: io::Error },
     #[error("{flag} is not supported: {remedy}")]
     Refused { flag: &'static str, remedy: &'static str },
-    /// Contains the words of etcd's error for this case.
+    /// The client certificate has a Common Name. The message includes the wording of etcd's error for this case.
     #[error(
         "--cert has non empty Common Name ({0:?}), so every caller without a token would act as that user; use a \
          certificate without a Common Name"
@@ -64,7 +64,7 @@ enum Error {
     System(#[from] io::Error),
 }
 
-/// Reads the command line, and runs `start` on one thread until a signal arrives.
+/// Parses the command line, and runs `start` on a single thread until it fails or a stop signal arrives.
 fn run<T: Parser>(args: Vec<OsString>, start: impl AsyncFnOnce(T) -> Result<Infallible, Error>) -> ExitCode {
     let flags = match SplitCommandLine::new(T::command(), args).parse::<T>() {
         Ok((flags, _)) => flags,
@@ -78,7 +78,7 @@ fn run<T: Parser>(args: Vec<OsString>, start: impl AsyncFnOnce(T) -> Result<Infa
             signal = signals.wait() => Ok::<_, Error>(signal),
         }
     };
-    // Errors follow the queued lines of the log.
+    // An error is printed through `logging`, so that it appears after the log lines that are still queued.
     match runtime::block_on(serve).unwrap_or_else(|error| Err(error.into())) {
         Ok(signal) => {
             tracing::info!(signal, "stopped");
@@ -92,7 +92,7 @@ fn run<T: Parser>(args: Vec<OsString>, start: impl AsyncFnOnce(T) -> Result<Infa
     }
 }
 
-/// Writes JSON lines to standard error, as etcd does.
+/// Starts logging JSON lines to standard error, as etcd does.
 fn start_logging(level: &str) -> Result<(), Error> {
     Ok(logging::begin(&LogConfig { level: level.to_owned(), json: true, outputs: Vec::new() })?)
 }
@@ -104,12 +104,14 @@ fn notify_systemd() {
 struct Listener {
     acceptor: Acceptor,
     address: SocketAddr,
-    /// Further clients wait, so that each accepted one has a file left for its member.
+    /// Limits the client connections, so that each has a file descriptor left for its member connection. Further
+    /// clients wait to be accepted.
     connection_slots: Arc<Semaphore>,
 }
 
 impl Listener {
-    /// As in Go, a port without a host means all addresses, and a name means its IPv4 address if it has one.
+    /// Binds a listener to `address`. As in Go, a port without a host means all addresses, and a host name resolves to
+    /// its IPv4 address if it has one.
     async fn open(flag: &'static str, address: &str) -> Result<Self, Error> {
         let open = async {
             let host = if address.starts_with(':') { "0.0.0.0" } else { "" };
@@ -124,7 +126,7 @@ impl Listener {
         open.await.map_err(|source| Error::Listen { flag, address: address.to_owned(), source })
     }
 
-    /// Serves each connection in its own task.
+    /// Accepts connections forever, and serves each one in its own task.
     async fn serve<F>(self, serve: impl Fn(Socket) -> F) -> Infallible
     where
         F: Future<Output = io::Result<()>> + Send + 'static,
@@ -140,7 +142,7 @@ impl Listener {
                     continue;
                 }
             };
-            // This fails only if the client has gone, which the first read reports, too.
+            // `set_nodelay` fails only if the client has disconnected, which the first read also reports.
             drop(socket.set_nodelay());
             let served = Box::pin(serve(socket));
             tokio::spawn(async move {

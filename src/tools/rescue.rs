@@ -1,9 +1,9 @@
-//! `decklog rescue DIR FILE` writes a snapshot of all that a damaged data directory still has, and names what is lost.
-//! It only reads that directory.
+//! `decklog rescue DIR FILE` writes a snapshot of everything that can be recovered from a corrupt data directory, and
+//! reports what is lost. It never modifies the directory.
 //!
-//! `remains` collects the intact data. `rebuild` copies it to a temporary store, and applies the log to it. `ledger`
-//! decides which keys are proven to be current.
-//! This file decides whether a snapshot is written, and `report` tells the result.
+//! `recovered` collects the intact changes from the store. `rebuild` copies them to a temporary store, and replays the
+//! WAL on top. `ledger` decides which keys are proven to be up to date. This file decides whether a snapshot is
+//! written, and `report` prints the result.
 
 mod ledger;
 mod rebuild;
@@ -31,7 +31,7 @@ use crate::tools::terminal;
 use rebuild::RebuiltState;
 use report::RescueReport;
 
-/// The exit code after a snapshot that lacks something.
+/// The exit code if a snapshot was written, but some data was lost.
 const PARTIAL: u8 = 3;
 
 /// Salvage a corrupt data directory into a snapshot and report what was lost. The directory is not modified.
@@ -92,7 +92,8 @@ enum Error {
 /// Runs `decklog rescue` with the arguments after its name.
 pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
     let options = Options::parse_from(std::iter::once("rescue".into()).chain(args));
-    // The storage engine panics on some damage. These panics become errors, and are not printed.
+    // The storage engine panics on some kinds of corruption. Those panics are caught and become errors, and this hook
+    // does not print them.
     process::abort_on_panic(|reason| {
         terminal::print_error(reason);
     });
@@ -126,7 +127,8 @@ impl Options {
         Ok(report)
     }
 
-    /// Refuses a snapshot that would be empty or open to everyone, unless a flag settles that.
+    /// Refuses to write a snapshot that would have no keys, or that may have lost its authentication, unless the user
+    /// passed `--keep-unproven` or `--allow-no-auth` respectively.
     fn check_consent(&self, report: &RescueReport) -> Result<(), Error> {
         let mut needs = Vec::new();
         if report.proven_keys == 0 && !report.unproven_keys.is_empty() && !self.keep_unproven {
@@ -147,14 +149,15 @@ impl Options {
         Err(Error::NeedsConsent(needs.join(" ")))
     }
 
-    /// The identity, which tells the layout of a directory, may be lost. So the store tells it here.
+    /// Returns the paths within the data directory. The identity file, which normally determines the layout, may be
+    /// lost, so the layout is inferred from the location of the store.
     fn paths(&self) -> Result<DataDirPaths, Error> {
         let mut paths = DataDirPaths::of(&self.data_dir, self.wal_dir.as_deref());
         if !paths.member_dir.exists() && paths.root.join(datadir::STORE).exists() {
             paths.member_dir = paths.root.clone();
             paths.wal_dir = self.wal_dir.clone().unwrap_or(paths.root.join(datadir::LOG));
         }
-        // Missing rights are no damage.
+        // Fail on a permission error, so that an unreadable directory is not mistaken for lost data.
         for dir in [paths.store(), paths.wal_dir.clone()] {
             if let Err(error) = dir.read_dir()
                 && error.kind() == ErrorKind::PermissionDenied
@@ -182,7 +185,8 @@ impl Options {
     }
 }
 
-/// Keeps a server from starting meanwhile. A lock that is lost or unusable does not prevent the rescue.
+/// Locks the data directory, so that no server starts during the rescue. A missing or unusable lock file does not
+/// prevent the rescue.
 fn lock(paths: &DataDirPaths) -> Result<Option<File>, Error> {
     let file = File::open(paths.member_dir.join(datadir::LOCK)).ok();
     match file.as_ref().map(File::try_lock_shared) {

@@ -1,5 +1,5 @@
-//! `decklog resize`: stores the wanted size of a cluster, and waits until the members fit it. The cluster does the work,
-//! so an interruption does no harm.
+//! `decklog resize`: stores a cluster's desired size, and waits until the membership matches it. The cluster itself
+//! adds and removes the members, so the command can safely be interrupted.
 
 mod hook;
 mod pods;
@@ -26,7 +26,7 @@ use pods::ReadyPods;
 use pre_stop::PreStopArguments;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// Far above any useful size.
+/// The largest accepted cluster size, far above any useful one.
 const MAX_SIZE: i64 = 99;
 
 /// Scale a cluster whose member names are numbered from 0, such as db-0 and db-1.
@@ -92,11 +92,11 @@ enum Error {
     Hook(#[from] HookRefusal),
 }
 
-/// How far the command has come.
+/// The progress of a resize, which is reported if the command times out.
 #[derive(Default)]
 struct ResizeProgress {
     is_stored: bool,
-    /// The last printed reason.
+    /// The most recently printed reason for waiting.
     waits_for: String,
 }
 
@@ -142,8 +142,10 @@ impl Resize {
         })
     }
 
-    /// Returns the members at the end. The size is set again before that. This request passes the leader's queue behind
-    /// any removal that an earlier size has caused, so the result lasts.
+    /// Stores the desired size, waits for the `--wait` condition, and returns the final member list.
+    ///
+    /// The size is set once more before returning. The leader queues that request behind any removal that an earlier
+    /// size triggered, so such a removal cannot invalidate the result afterwards.
     async fn reach_size(
         &self,
         client: &EtcdClient,
@@ -181,7 +183,7 @@ impl Resize {
         }
     }
 
-    /// `None` if the command has nothing more to wait for.
+    /// Describes what the command still waits for, or returns `None` if the `--wait` condition is met.
     fn remaining_work(&self, response: &SizeResponse) -> Option<String> {
         let size = self.size.filter(|_| self.wait != WaitFor::None)?;
         let members = &response.members;
@@ -231,7 +233,8 @@ impl ResizeProgress {
     }
 }
 
-/// The text of an error that may pass, such as those of a cluster that is starting.
+/// Returns the message of a transient error, such as one from a cluster that is still starting. A permanent error is
+/// returned as `Err`.
 fn transient_reason(error: client::Error) -> Result<String, Error> {
     if let client::Error::Refused(status) = &error {
         let is_transient =
@@ -248,7 +251,7 @@ fn transient_reason(error: client::Error) -> Result<String, Error> {
     Ok(without_prefix(&error))
 }
 
-/// The server's own errors begin with its name, which this command's name already has.
+/// Returns an error's message without the server's `decklog: ` prefix, because this command prints its own prefix.
 fn without_prefix(error: &impl ToString) -> String {
     error.to_string().trim_start_matches("decklog: ").to_owned()
 }

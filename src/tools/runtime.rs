@@ -1,4 +1,4 @@
-//! Runs the asynchronous work of a tool, on the thread that calls it.
+//! Runs a tool's future on the calling thread.
 
 use std::fmt::Display;
 use std::io;
@@ -8,7 +8,7 @@ use tokio::task::LocalSet;
 
 use crate::tools::terminal;
 
-/// Runs `decklog NAME` to its end. An error becomes one line, and the exit code of a failure.
+/// Runs the future of `decklog NAME` to completion. An error is printed as one line, and results in exit code 1.
 pub(crate) fn run<E: Display>(name: &str, work: impl Future<Output = Result<ExitCode, E>>) -> ExitCode {
     match block_on(work) {
         Ok(Ok(code)) => code,
@@ -17,10 +17,10 @@ pub(crate) fn run<E: Display>(name: &str, work: impl Future<Output = Result<Exit
     }
 }
 
-/// For a tool that reports errors in its own way. The work may use `spawn_local`. This does not wait for what the work
-/// leaves running, such as the lookup of a name that has timed out.
+/// Runs a future to completion, for tools that report errors themselves. The future may use `spawn_local`. Tasks that
+/// it leaves running, such as a DNS lookup that timed out, are not awaited.
 pub(crate) fn block_on<T>(work: impl Future<Output = T>) -> io::Result<T> {
-    // The work of a tool is large, and each layer around it would otherwise have its own copy on the stack.
+    // Box the future because it is large, and each wrapping future would otherwise put another copy on the stack.
     let work = Box::pin(work);
     crate::backup::block_on(async { LocalSet::new().run_until(work).await })
 }

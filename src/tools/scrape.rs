@@ -1,4 +1,4 @@
-//! The answer of `/metrics`, in the text format of Prometheus.
+//! Parses a `/metrics` response in the Prometheus text format.
 
 #[derive(Clone)]
 pub(super) struct Scrape(Vec<Series>);
@@ -11,7 +11,7 @@ pub(super) struct Series {
 }
 
 impl Scrape {
-    /// `None` if these are not the metrics of a member.
+    /// Parses a `/metrics` response. Returns `None` if it does not come from a Decklog or etcd member.
     pub fn parse(text: &str) -> Option<Self> {
         let series = text.lines().filter(|line| !line.starts_with('#')).filter_map(|line| {
             let (head, value) = line.rsplit_once(' ')?;
@@ -25,7 +25,7 @@ impl Scrape {
         self.0.iter().filter(move |series| series.name == name)
     }
 
-    /// The sum over all labels, or `None` if the metric is missing.
+    /// Returns the sum of all series of a metric, or `None` if the metric is missing.
     pub fn sum(&self, name: &'static str) -> Option<f64> {
         self.series(name).map(|series| series.value).reduce(|sum, value| sum + value)
     }
@@ -34,14 +34,14 @@ impl Scrape {
         self.series(name).next()?.label(label)
     }
 
-    /// `None` while the member starts.
+    /// Returns the member ID from `etcd_server_id`, or `None` while the member is starting.
     pub fn member_id(&self) -> Option<u64> {
         u64::from_str_radix(self.label("etcd_server_id", "server_id")?, 16).ok()
     }
 }
 
 impl Series {
-    /// Only for values without commas and quotes.
+    /// Returns the value of a label. This works only for values without commas and quotes.
     pub fn label(&self, name: &str) -> Option<&str> {
         self.labels
             .split(',')

@@ -1,6 +1,6 @@
-//! Commands that we print for the user to paste into a shell.
+//! Formats commands that are printed for the user to paste into a shell.
 
-/// The words as one command, each quoted if it needs that.
+/// Joins words into one shell command, quoting each word that needs it.
 pub(crate) fn command(words: impl IntoIterator<Item = impl AsRef<str>>) -> String {
     let is_plain = |character: char| character.is_ascii_alphanumeric() || "+,-./:=@_".contains(character);
     let quote = |word: &str| match !word.is_empty() && word.chars().all(is_plain) {

@@ -1,5 +1,5 @@
-//! `decklog snapshot`: saves, checks and restores snapshots. The file format is etcd's. Flags, output and exit codes
-//! are those of etcdctl and etcdutl.
+//! `decklog snapshot`: saves, verifies and restores snapshots in etcd's file format. Flags, output and exit codes match
+//! etcdctl and etcdutl.
 
 mod save;
 
@@ -17,10 +17,10 @@ use crate::tools::help_text::examples;
 use crate::tools::{runtime, terminal, utl};
 pub(super) use save::{SaveError, save_to};
 
-/// Pings find a dead server. A server may read for a long time before it sends the first bytes, so a timeout would not
-/// do.
+/// The interval of the keepalive pings that detect a dead server. A timeout would not work, because a healthy server
+/// may read for a long time before it sends the first bytes.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
-/// An exit code of etcdutl.
+/// etcdutl's exit code for invalid arguments.
 const BAD_ARGUMENTS: u8 = 128;
 
 /// Save, verify and restore snapshots in etcd's file format.
@@ -62,7 +62,7 @@ enum Command {
 #[derive(Args)]
 #[command(mut_arg("endpoints", |flag| flag.help("URL of a single server. If the scheme is omitted, any TLS flag enables TLS")))]
 #[command(mut_arg("dial_timeout", |flag| flag.default_value("10s")))]
-// The variable is meant for short requests, and must not end a transfer.
+// Ignore `ETCDCTL_COMMAND_TIMEOUT`, which is meant for short requests and must not abort a transfer.
 #[command(mut_arg("command_timeout", |flag| flag.env(None).help("Timeout for the transfer")))]
 struct SaveOptions {
     /// File to write.

@@ -1,4 +1,5 @@
-//! What the tools report about a standby. Only its own metrics have its lag and the result of its corruption checks.
+//! A standby's health, as the tools report it. Its lag and the result of its corruption checks are available only from
+//! its own metrics.
 
 use super::scrape::Scrape;
 use crate::net::client::EtcdClient;
@@ -13,7 +14,7 @@ pub(super) struct StandbyHealth {
 }
 
 impl StandbyHealth {
-    /// `None` unless these are the metrics of a standby.
+    /// Extracts the health from a member's metrics. Returns `None` if the member is not a standby.
     pub fn from_metrics(metrics: &Scrape) -> Option<Self> {
         (metrics.sum("decklog_standby")? > 0.0).then_some(Self {
             lag_seconds: metrics.sum("decklog_standby_lag_seconds")?,
@@ -21,7 +22,8 @@ impl StandbyHealth {
         })
     }
 
-    /// Also `None` if the client URL serves no metrics.
+    /// Fetches a standby's health from `/metrics`. Returns `None` if the member is not a standby, or its client URL
+    /// does not serve metrics.
     pub async fn fetch(member: &EtcdClient) -> Option<Self> {
         let page = member.get("/metrics", MAX_METRICS_BYTES).await.ok()?;
         Self::from_metrics(&Scrape::parse(&String::from_utf8_lossy(page.body()))?)

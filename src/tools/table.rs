@@ -1,6 +1,6 @@
-//! Tables and sizes, as etcd's tools print them.
+//! Formats tables and byte sizes in the style of etcd's tools.
 
-/// A table with borders. Heads are centred, and cells are aligned to the right.
+/// Renders a table with borders, centred headers and right-aligned cells.
 pub(crate) fn render(headers: &[&str], rows: &[Vec<String>]) -> String {
     let width = |(column, header): (usize, &&str)| {
         let cells = rows.iter().filter_map(|row| row.get(column));
@@ -28,7 +28,7 @@ pub(crate) fn render(headers: &[&str], rows: &[Vec<String>]) -> String {
     text + &border("└", "┴", "┘")
 }
 
-/// A size in powers of 1000, with one decimal below 10.
+/// Formats a byte count in powers of 1000, with one decimal place for amounts below 10.
 pub(crate) fn size(bytes: u64) -> String {
     if bytes < 1000 {
         return format!("{bytes} B");

@@ -1,5 +1,5 @@
-//! The temporary folder of a tool. It holds unencrypted data, so only its owner may enter it, and it is removed when the
-//! tool ends, also by a signal.
+//! Temporary directories for the tools. They hold unencrypted data, so only their owner can enter them, and they are
+//! removed when the tool exits, even on a signal.
 
 mod cleanup;
 
@@ -15,14 +15,15 @@ use crate::storage::disk::{fsync_parent, private_file};
 use crate::tools::{table, terminal};
 pub(crate) use cleanup::CleanupGuard;
 
-/// Dropping it deletes the folder.
+/// A private temporary directory, which is deleted on drop.
 pub(crate) struct TemporaryDir {
     dir: CleanupGuard,
-    /// Tells other runs that the folder is in use. The system releases it even after `kill -9`.
+    /// A lock on the directory, which shows other runs that it is in use. The kernel releases the lock even after `kill
+    /// -9`.
     _lock: File,
 }
 
-/// `$TMPDIR` does not suit the tool.
+/// The error if `$TMPDIR` cannot hold the tool's temporary copy of the data.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot store the copy in {parent}: {why}; set TMPDIR to another directory")]
 pub(crate) struct UnsuitableTempDir {
@@ -31,7 +32,8 @@ pub(crate) struct UnsuitableTempDir {
 }
 
 impl TemporaryDir {
-    /// A folder in `$TMPDIR`, with an absolute path. Warns about those that killed runs of this tool have left there.
+    /// Creates a directory in `$TMPDIR`, with an absolute path. Also warns about directories that killed runs of the
+    /// same tool have left there.
     pub fn for_tool(name: &str) -> Result<Self, UnsuitableTempDir> {
         let parent = std::env::var_os("TMPDIR").filter(|path| !path.is_empty()).unwrap_or("/tmp".into());
         let (parent, prefix) = (PathBuf::from(parent), format!("decklog-{name}-"));
@@ -40,7 +42,7 @@ impl TemporaryDir {
         path.and_then(Self::create).map_err(|error| UnsuitableTempDir { parent, why: error.to_string() })
     }
 
-    /// A folder next to a file that is to be written, and so on the same disk.
+    /// Creates a directory next to the output file `file`, so that both are on the same file system.
     pub fn beside(file: &Path) -> io::Result<Self> {
         let mut name = file.as_os_str().to_owned();
         name.push(format!(".{:016x}.part", rand::random::<u64>()));
@@ -55,7 +57,8 @@ impl TemporaryDir {
         UnsuitableTempDir { parent: self.path().parent().unwrap_or(self.path()).to_owned(), why: why.into() }
     }
 
-    /// Refuses to fill the disk, which a member of production may use, too.
+    /// Fails if the file system has less than `needed_bytes` free. The tool must not fill the disk, because a
+    /// production member may share it.
     pub fn check_space(&self, needed_bytes: u64) -> Result<(), UnsuitableTempDir> {
         // Some file systems do not report their size.
         let disk = rustix::fs::statvfs(self.path()).ok().filter(|disk| disk.f_blocks > 0);
@@ -67,7 +70,7 @@ impl TemporaryDir {
         Err(self.unsuitable(format!("it has {free} free, and the copy needs {needed}")))
     }
 
-    /// Writes a snapshot in this folder, and gives it the name `file` when it is complete and durable.
+    /// Writes a snapshot in this directory, and renames it to `file` once it is complete and fsynced.
     pub fn save_snapshot(&self, source: SnapshotSource, file: &Path) -> Result<(), etcd_files::Error> {
         let io_error = |source| etcd_files::Error::Io { path: file.display().to_string(), source };
         let path = self.path().join("snapshot");
@@ -82,20 +85,22 @@ impl TemporaryDir {
     fn create(path: PathBuf) -> io::Result<Self> {
         let dir = CleanupGuard::create(path)?;
         let lock = File::open(dir.path())?;
-        // On a file system without such locks, other runs cannot get one either, and name nothing.
+        // Ignore a failed lock. On a file system without locks, other runs cannot lock the directory either, so they do
+        // not report it as abandoned.
         lock.lock().unwrap_or_default();
         Ok(Self { dir, _lock: lock })
     }
 }
 
-/// A run locks its folder before it writes data. So a folder with data and without a lock belongs to no run.
+/// Warns about temporary directories that earlier runs left behind. A run locks its directory before it writes data, so
+/// a directory that has data but is unlocked is abandoned.
 fn warn_about_abandoned_dirs(parent: &Path, prefix: &str) {
     for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
         let path = entry.path();
         if entry.file_name().to_string_lossy().starts_with(prefix)
             && path.read_dir().is_ok_and(|mut entries| entries.next().is_some())
             && File::open(&path).is_ok_and(|dir| dir.try_lock_shared().is_ok())
-            // Its run may have removed it just now.
+            // The run that owned the directory may have just removed it.
             && path.exists()
         {
             terminal::print_error(&format!(

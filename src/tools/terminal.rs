@@ -1,4 +1,5 @@
-//! Output of the command-line tools. An output that is closed or full causes no panic.
+//! Input and output for the command-line tools. Unlike `println!`, printing does not panic if the output is closed or
+//! full.
 
 mod password;
 
@@ -10,7 +11,8 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 pub(crate) use password::{handle_signal, restore_echo};
 
-/// Prints a result. A failed write is a failure, unless the reader has closed its pipe early, as `head` does.
+/// Prints `text` to standard output, and returns the exit code. A write error is a failure, unless the reader closed
+/// its pipe early, as `head` does.
 pub fn print(text: &str) -> ExitCode {
     let mut stdout = io::stdout().lock();
     match stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) {
@@ -21,21 +23,21 @@ pub fn print(text: &str) -> ExitCode {
     }
 }
 
-/// Prints a line on standard error, if that is possible, and returns the exit code of a failure.
+/// Prints a line to standard error, ignoring write errors, and returns `ExitCode::FAILURE`.
 pub fn print_error(line: &str) -> ExitCode {
-    // There is no other place to report an error.
+    // If standard error cannot be written, there is nowhere left to report that.
     io::stderr().write_all(format!("{line}\n").as_bytes()).unwrap_or_default();
     ExitCode::FAILURE
 }
 
-/// Prints a line for a person at a terminal. Scripts do not get it, so they see the same output as with etcd's tools.
+/// Prints a hint only if standard error is a terminal, so that scripts see the same output as with etcd's tools.
 pub(crate) fn hint(text: &str) {
     if io::stderr().is_terminal() {
         print_error(&format!("Hint: {text}"));
     }
 }
 
-/// Prints a prompt and reads a line. A terminal does not show it.
+/// Prints a prompt and reads a line from standard input. On a terminal, the input is not echoed.
 pub(crate) fn prompt_password(prompt: &str) -> io::Result<String> {
     let read_password = || {
         print(prompt);
@@ -49,7 +51,7 @@ pub(crate) fn prompt_password(prompt: &str) -> io::Result<String> {
     Ok(line)
 }
 
-/// Reads a line of text from standard input, without its end. It is empty at the end of the input.
+/// Reads a line from standard input, without its line ending. Returns an empty string at the end of the input.
 pub(crate) fn read_line() -> io::Result<String> {
     let mut line = Vec::new();
     io::stdin().lock().read_until(b'\n', &mut line)?;
@@ -59,7 +61,7 @@ pub(crate) fn read_line() -> io::Result<String> {
     Ok(line.trim_end_matches(['\r', '\n']).to_owned())
 }
 
-/// Removes the byte order mark with which editors on Windows begin a file.
+/// Removes the UTF-8 byte order mark that Windows editors put at the start of a file. Fails for UTF-16 text.
 pub(crate) fn strip_bom(mut text: Vec<u8>) -> io::Result<Vec<u8>> {
     match text.as_slice() {
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => Err(io::Error::other("the input is UTF-16; save it as UTF-8")),
@@ -68,14 +70,15 @@ pub(crate) fn strip_bom(mut text: Vec<u8>) -> io::Result<Vec<u8>> {
     }
 }
 
-/// A bar on standard error, if that is a terminal. Dropping it removes it. `counts` is a template of indicatif.
+/// Returns a progress bar, which is drawn on standard error if that is a terminal, and cleared on drop. `counts` is an
+/// indicatif template for the text next to the bar.
 pub(crate) fn progress(total: u64, counts: &str) -> ProgressBar {
     let style = ProgressStyle::with_template(&format!("{{wide_bar}} {counts}, {{eta}} left"));
     ProgressBar::new(total).with_style(style.expect("the templates are constants"))
 }
 
-/// The progress of work that may take minutes: a bar on a terminal, and elsewhere a line now and then, for the log of
-/// a job.
+/// Shows the progress of work that may take minutes. On a terminal it draws a bar. Elsewhere, such as in a job's log
+/// output, it prints a line at regular intervals.
 pub(crate) struct ByteProgress {
     work: &'static str,
     bar: ProgressBar,
@@ -100,7 +103,8 @@ impl ByteProgress {
     }
 }
 
-/// Like `progress`, for work of an unknown length.
+/// Returns a spinner for work of unknown length. It is drawn on standard error if that is a terminal, and cleared on
+/// drop.
 pub(crate) fn spinner(message: String) -> ProgressBar {
     let spinner = ProgressBar::new_spinner().with_message(message);
     spinner.enable_steady_tick(Duration::from_millis(100));

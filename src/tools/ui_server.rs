@@ -1,7 +1,8 @@
-//! `decklog ui`: serves the console on loopback, for a cluster of Decklog or etcd.
+//! `decklog ui`: serves the web console on loopback, for a Decklog or etcd cluster.
 //!
-//! The page acts with the credentials of the flags. So each request for data needs the secret from the printed link.
-//! It travels in a header, which the pages of other sites cannot set. Other local users do not know it.
+//! The console acts with the credentials from the command line, so every request for data must include the secret from
+//! the printed link. The secret is sent in a header, which pages from other sites cannot set, and other local users do
+//! not know it.
 
 mod members;
 mod relay;
@@ -40,10 +41,10 @@ use members::poll_members;
 
 const SECRET_HEADER: &str = "decklog-secret";
 const SECRET_LENGTH: usize = 32;
-/// Further connections wait. A browser opens six.
+/// The most concurrent connections; further ones wait to be accepted. A browser opens six.
 const MAX_CONNECTIONS: usize = 256;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// The page waits this long for a member that does not answer.
+/// How long the console waits for each member's status.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_METRICS_BYTES: usize = 16 << 20;
 const NO_SECRET: &str = "Open the full link printed by decklog ui. The link changes on every start.\n";
@@ -78,10 +79,10 @@ enum Error {
     Listen(u16, io::Error),
 }
 
-/// The console for one cluster.
+/// The HTTP server that serves the web console for one cluster.
 pub(super) struct ConsoleServer {
     listener: TcpListener,
-    /// What the head of the page calls the cluster.
+    /// The labels for the cluster in the page header: its endpoints, or a description of a temporary copy.
     names: Vec<String>,
     secret: String,
     read_only: bool,
@@ -116,7 +117,8 @@ fn new_secret() -> String {
 }
 
 impl ConsoleServer {
-    /// The console of `decklog open`. It names the source, so that nobody takes the copy for a cluster.
+    /// Creates the console for `decklog open`. The page header shows `source`, so that nobody mistakes the temporary
+    /// copy for a live cluster.
     pub(super) async fn for_copy(client: EtcdClient, source: &str, read_only: bool) -> io::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let (names, members) = (
@@ -130,14 +132,14 @@ impl ConsoleServer {
         Ok(format!("http://{}/ui/#secret={}", self.listener.local_addr()?, self.secret))
     }
 
-    /// Needs a `LocalSet`.
+    /// Accepts and serves connections forever. Must run within a tokio `LocalSet`.
     pub(super) async fn serve(self) -> Infallible {
         let console = Rc::new(self);
         let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         loop {
             let permit = permits.clone().acquire_owned().await.expect("the semaphore is never closed");
             let Ok((socket, _)) = console.listener.accept().await else {
-                // The client has gone, or file descriptors are short.
+                // The client has disconnected, or the process is out of file descriptors.
                 tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             };
@@ -148,7 +150,7 @@ impl ConsoleServer {
                 // With a timer, hyper closes connections that send no request.
                 let mut server = http1::Builder::new();
                 let served = server.timer(TokioTimer::new()).serve_connection(TokioIo::new(socket), service);
-                // Browsers hang up at any time.
+                // Ignore connection errors, because browsers disconnect at any time.
                 drop((served.await, permit));
             });
         }

@@ -1,4 +1,4 @@
-//! `decklog du` and `decklog top`: who fills the store, and who loads it.
+//! `decklog du` and `decklog top`: show which prefixes fill the store, and which prefixes and clients cause the load.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -91,7 +91,8 @@ fn run(
     runtime::run(name, async { work.await.map_err(|error| explain(&error)) })
 }
 
-/// The two commands that show what fills a member of etcd, which cannot report that itself. `du` are the arguments for it.
+/// Returns two shell commands that save a snapshot and run `decklog du` on it, with the arguments in `du`. They are
+/// suggested for etcd, which cannot report its usage.
 pub(super) fn du_by_snapshot(access: &AccessArguments, endpoint: &str, du: &[String]) -> [String; 2] {
     const FILE: &str = "decklog-du.db";
     let save =
@@ -123,7 +124,8 @@ impl Du {
             }
             space => space?,
         };
-        // People leave out the last slash.
+        // Users often omit the trailing slash. If the only child is the prefix plus a slash, show the children of that
+        // instead.
         if let ([only], Some(typed)) = (&space.children[..], &self.query.prefix)
             && space.other_children == 0
             && only.prefix.strip_suffix(b"/") == Some(typed.as_encoded_bytes())

@@ -1,5 +1,5 @@
-//! etcdutl: the commands that work on files instead of a server. Flags, output and exit codes are those of etcdutl 3.7.
-//! Snapshots have etcd's format, and data directories have Decklog's. No command changes a file of bbolt.
+//! etcdutl: the commands that work on files instead of a running server. Flags, output and exit codes match etcdutl
+//! 3.7. Snapshots are in etcd's format, and data directories are in Decklog's. No command modifies a bbolt file.
 
 mod directory;
 mod file;
@@ -25,8 +25,9 @@ pub(crate) use directory::is_decklog_dir;
 pub(crate) use file::{lock, status};
 pub(crate) use restore::{MemberArguments, RestoreOptions, check_file, restore, warn_about_connection_flags};
 
-/// Exit codes of etcdutl, other than 1.
+/// etcdutl's exit code for an unsupported output format.
 const BAD_OUTPUT: u8 = 4;
+/// etcdutl's exit code for invalid arguments.
 const BAD_ARGUMENTS: u8 = 128;
 const LOCK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -186,7 +187,7 @@ impl Error {
     }
 }
 
-/// Runs the tool with the arguments after the name of the program.
+/// Runs etcdutl with the arguments after the binary's name.
 pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
     let Options { write_out, timeout, command } =
         match pflag::SplitCommandLine::new(Options::command(), args).parse() {
@@ -221,7 +222,7 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
     }
 }
 
-/// Prints a line on standard error, where etcdutl has its log. Returns the empty output.
+/// Prints a line to standard error, where etcdutl writes its log output. Returns an empty string for standard output.
 fn print_to_stderr(line: String) -> String {
     terminal::print_error(line.trim_end());
     String::new()
@@ -231,7 +232,7 @@ fn warn(text: &str) {
     terminal::print_error(&format!("Warning: {text}"));
 }
 
-/// etcd's version without its last number.
+/// Returns the major and minor parts of the compatible etcd version, such as "3.7".
 fn api_version() -> &'static str {
     ETCD_VERSION.rsplit_once('.').map_or(ETCD_VERSION, |(minor, _)| minor)
 }
@@ -247,12 +248,12 @@ fn only_file<'a>(files: &'a [PathBuf], command: &'static str) -> Result<&'a Path
     }
 }
 
-/// Repeats an attempt while it fails with `InUse`. A timeout of 0 is no limit.
+/// Retries `attempt` while it fails with `Error::InUse`, for up to `timeout`. A timeout of 0 waits indefinitely.
 fn wait_until_free<T>(timeout: Duration, attempt: impl Fn() -> Result<T, Error>) -> Result<T, Error> {
     let started = Instant::now();
     loop {
         match attempt() {
-            // A wait for a file lock cannot have a time limit.
+            // Poll, because a blocking wait for a file lock cannot time out.
             Err(Error::InUse(_)) if timeout.is_zero() || started.elapsed() < timeout => {
                 std::thread::park_timeout(LOCK_INTERVAL);
             }

@@ -1,24 +1,25 @@
-//! The committed instruction counts of `benches/guard`, and their comparison with new ones. The module is in the
-//! library, because a bench cannot run tests of its own.
+//! Compares the instruction counts that `benches/guard` measures with the committed baseline. This module is part of
+//! the library because a bench target cannot run unit tests.
 
 use std::collections::BTreeMap;
 
-/// The allowed deviation from the baseline. A case above it fails, and a case below it prints a hint. Two runs of the
-/// same sources differ by up to 2.4 %. The causes are hash seeds, memory addresses and threads of the store.
+/// The allowed deviation from the baseline. A case that is more expensive by more than this fails, and one that is
+/// cheaper by more than this prints a hint. Two runs of the same sources differ by up to 2.4 %, because of hash seeds,
+/// memory addresses and the store's threads.
 const TOLERANCE_PERCENT: u128 = 10;
-/// Pairs of cases. The second may cost no more than the first, within the tolerance. It reads from a store 100 times as
-/// large, or at an older revision.
+/// Pairs of cases in which the second must cost no more than the first, within the tolerance. The second case reads the
+/// same page from a store that is 100 times as large, or at an older revision.
 const EQUAL_COST_PAIRS: [(&str, &str); 2] =
     [("range-page-of-1000", "range-page-of-101000"), ("range-page-of-101000", "range-older-page-of-101000")];
 
-/// The instructions of one operation of a case.
+/// The number of instructions that one operation of a benchmark case executes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Count {
     pub case: String,
     pub instructions: u64,
 }
 
-/// The committed file.
+/// The contents of the committed baseline file.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Baseline {
     /// The output of `rustc --version`.
@@ -26,12 +27,12 @@ pub struct Baseline {
     pub counts: Vec<Count>,
 }
 
-/// The result of a comparison.
+/// The result of comparing new instruction counts with the baseline.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Verdict {
-    /// One line for each case.
+    /// The report, with one line for each case.
     pub lines: Vec<String>,
-    /// The number of cases that cost too much, or that only one side has.
+    /// The number of cases that cost too much, or that are missing from either the baseline or the new counts.
     pub failures: usize,
 }
 
@@ -121,12 +122,12 @@ impl Baseline {
     }
 }
 
-/// Whether a count exceeds the tolerance.
+/// Checks whether the count `now` exceeds `before` by more than the tolerance.
 fn exceeds_tolerance(now: u64, before: u64) -> bool {
     u128::from(now) * 100 > u128::from(before) * (100 + TOLERANCE_PERCENT)
 }
 
-/// The line of one case, and whether it fails.
+/// Returns the report line for one case, and whether the case fails.
 fn compare_case(case: &str, before: u64, now: u64) -> (String, bool) {
     let percent = (now as f64 / before as f64 - 1.0) * 100.0;
     let line = format!("{case}: {now} instructions, baseline {before}, {percent:+.1} %");

@@ -1,4 +1,4 @@
-//! The encoded requests of each case.
+//! Builds the encoded requests for each workload (`Case`).
 
 use bytes::Bytes;
 use prost::Message;
@@ -19,10 +19,10 @@ pub const LEASE_GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
 pub const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
 pub const PREFIX: &[u8] = b"bench/";
-/// In the mixed case, one out of this many requests is a put.
+/// In the `mixed` workload, one out of this many requests is a put, on average.
 const MIXED_PUT_EVERY: u32 = 5;
 
-/// Makes the requests of one client. The same seed gives the same requests.
+/// Generates the requests of one client. The same seed produces the same requests.
 pub struct RequestGenerator {
     case: Case,
     serializable: bool,
@@ -63,7 +63,7 @@ impl RequestGenerator {
         }
     }
 
-    /// The next request, with the path of its method.
+    /// Returns the gRPC method path and the encoded message of the next request.
     pub fn next(&mut self) -> (&'static str, Bytes) {
         let number = self.random.random_range(0..self.keys);
         match self.case {
@@ -132,7 +132,7 @@ impl RequestGenerator {
             .into()
     }
 
-    /// A request to watch a key.
+    /// Returns an encoded request that creates a watch on the key with this number.
     pub fn watch(&self, number: u64) -> Bytes {
         let create = pb::WatchCreateRequest { key: self.key(number), ..Default::default() };
         let union = pb::watch_request::RequestUnion::CreateRequest(create);

@@ -1,5 +1,6 @@
-//! The gRPC client of the load tool. It shares the cores with the server, so it works directly on h2, and copies no
-//! answer that arrives in one frame. Like Go's client, it sends the frames that are ready in one system call.
+//! The gRPC client of `decklog bench`. The tool may share CPU cores with the server, so this client uses h2 directly,
+//! and does not copy a response that arrives in one frame. Like Go's client, it sends all frames that are ready in one
+//! system call.
 
 use std::future::poll_fn;
 use std::io::{self, Cursor};
@@ -25,10 +26,10 @@ use crate::net::Target;
 use crate::net::client::{ChannelOptions, DEADLINE_EXCEEDED};
 use crate::wire::{PREFIX_BYTES, put_prefix};
 
-/// A message after its prefix.
+/// A gRPC length prefix followed by its message.
 type Framed = Chain<Cursor<[u8; PREFIX_BYTES]>, Bytes>;
 
-/// A client on one connection. Its clones share the connection, which is opened again when it has ended.
+/// A gRPC client on one connection. Clones share the connection, which is reopened if it has closed.
 #[derive(Clone)]
 pub struct Client {
     sender: SendRequest<Framed>,
@@ -36,7 +37,8 @@ pub struct Client {
 }
 
 struct SharedConnection {
-    /// Locked while a new connection is opened, so that all clones get the same one.
+    /// The most recently opened connection. The lock is held while reconnecting, so that all clones get the same new
+    /// connection.
     newest: Mutex<SendRequest<Framed>>,
     authority: Authority,
     settings: CallSettings,
@@ -45,21 +47,21 @@ struct SharedConnection {
 pub struct CallSettings {
     pub target: Target,
     pub channel: ChannelOptions,
-    /// Only after a login.
+    /// The authentication token to send with each call, or `None` for unauthenticated calls.
     pub token: Option<HeaderValue>,
     pub call_timeout: Option<Duration>,
 }
 
-/// The messages of a response. Dropping it cancels the call.
+/// The response messages of one call. Dropping this value cancels the call.
 pub struct ResponseMessages {
     body: RecvStream,
-    /// The status of a response without a body.
+    /// The gRPC status in the response headers, which only a response without a body has.
     status: Option<Status>,
-    /// The unread part of the last frame.
+    /// The unread part of the most recent DATA frame.
     frame: Bytes,
-    /// The beginning of a message that spans frames.
+    /// The bytes received so far of a message that spans several frames.
     partial: BytesMut,
-    /// The task that sends the requests of a stream.
+    /// The task that sends the requests of a streaming call. Dropping the set aborts the task.
     requests: Option<JoinSet<()>>,
 }
 
@@ -84,7 +86,8 @@ impl Client {
         .await
     }
 
-    /// Calls a method and drops the answer as it arrives. Keeping an answer of 300 MB would load the machine.
+    /// Calls a method and discards the response as it arrives. Buffering a 300 MB response would add load to the
+    /// machine under test.
     ///
     /// # Errors
     /// The status of a failed call.
@@ -109,7 +112,7 @@ impl Client {
     ) -> Result<ResponseMessages, Status> {
         let (response, mut body) = self.open(path).await?;
         let mut requests = JoinSet::new();
-        // The response reports a failure of these writes.
+        // Send errors are ignored here, because reading the response reports them.
         requests.spawn(async move {
             let mut messages = pin!(messages);
             while let Some(message) = messages.next().await
@@ -163,7 +166,7 @@ impl ResponseMessages {
         Ok(Self { body, status, frame: Bytes::new(), partial: BytesMut::new(), requests: None })
     }
 
-    /// The next message, or `None` at the end. A call that is dropped loses nothing.
+    /// Returns the next message, or `None` at the end of the stream. Cancel-safe: dropping the future loses no data.
     ///
     /// # Errors
     /// The status of a failed call.
@@ -199,7 +202,7 @@ impl ResponseMessages {
     }
 }
 
-/// Saves the copy of all headers that a `Status` makes.
+/// Checks whether the trailers report success. This avoids building a `Status`, which would copy all headers.
 fn is_ok(trailers: &HeaderMap) -> bool {
     trailers.get("grpc-status").is_some_and(|code| code == "0")
 }
@@ -210,10 +213,10 @@ async fn open_connection(settings: &CallSettings) -> io::Result<SendRequest<Fram
     let mut builder = h2::client::Builder::new();
     builder.initial_window_size(channel.stream_window_bytes).enable_push(false);
     builder.initial_connection_window_size(ChannelOptions::CONNECTION_WINDOW_BYTES);
-    // Until the server has told its limit.
+    // Allow only one stream until the server has announced its own limit.
     builder.initial_max_send_streams(1);
     let (sender, connection) = builder.handshake(stream).await.map_err(io::Error::other)?;
-    // The calls report a failure.
+    // A connection error is ignored here, because the calls on the connection report it.
     tokio::spawn(async move { drop(output.drive(pin!(connection)).await) });
     Ok(sender)
 }
@@ -237,13 +240,15 @@ fn framed(message: Bytes) -> Framed {
     Cursor::new(prefix).chain(message)
 }
 
-/// The length of an uncompressed message with its prefix, if `beginning` has that prefix.
+/// Returns the length of a message including its prefix, or `None` unless `data` starts with the complete prefix of an
+/// uncompressed message.
 fn framed_bytes(data: &[u8]) -> Option<usize> {
     let [0, length @ ..] = *data.first_chunk::<PREFIX_BYTES>()? else { return None };
     Some(PREFIX_BYTES + u32::from_be_bytes(length) as usize)
 }
 
-/// Takes the next message with its prefix. If it is incomplete, all of `frame` is moved to `begun`.
+/// Removes and returns the next message, including its prefix. If the message is incomplete, moves all of `frame` to
+/// `partial` and returns `None`.
 fn take_message(partial: &mut BytesMut, frame: &mut Bytes) -> Option<Bytes> {
     if let Some(bytes) = framed_bytes(frame).filter(|bytes| partial.is_empty() && *bytes <= frame.len()) {
         return Some(frame.split_to(bytes));

@@ -1,3 +1,3 @@
-//! A codec that does not decode answers, under its released path.
+//! Re-exports `RawCodec`, which does not decode responses, at the path where the public API has it.
 
 pub use crate::wire::RawCodec;

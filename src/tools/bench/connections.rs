@@ -10,7 +10,7 @@ use crate::net::client::{self, AccessArguments, ChannelOptions, ClientIdentity};
 use crate::net::login::log_in;
 use crate::tools::terminal;
 
-/// Why no connection could be made.
+/// Why the tool could not connect to a server or log in.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error(transparent)]
@@ -21,7 +21,7 @@ pub enum Error {
     LogIn(#[from] Status),
 }
 
-/// The servers under load, and the way to reach them.
+/// The servers to benchmark, with the settings and credentials for connecting to them.
 #[derive(Clone)]
 pub struct TargetServers {
     pub endpoints: Vec<String>,
@@ -44,7 +44,7 @@ impl TargetServers {
         &self.identity
     }
 
-    /// Opens some connections, and shares them among `count` clients.
+    /// Opens `connections` connections, and returns `count` clients that share them.
     ///
     /// # Errors
     /// When a server cannot be reached, or refuses the login.
@@ -52,12 +52,14 @@ impl TargetServers {
         Ok(self.connect(connections.max(1)).await?.into_iter().cycle().take(count).collect())
     }
 
-    /// Opens a connection for each of `count` clients. The servers are used in turn, with one login.
+    /// Returns `count` clients, each with its own connection. The endpoints are used round-robin, and all clients share
+    /// one login.
     ///
     /// # Errors
     /// When a server cannot be reached, or refuses the login.
     pub async fn connect(&self, count: usize) -> Result<Vec<Client>, Error> {
-        // A channel finds out whether the server speaks gRPC, and names the remedy if not.
+        // Connect with a regular channel first, because it detects a server that does not speak gRPC and suggests a
+        // fix.
         let (mut targets, mut first) = (Vec::new(), None);
         for endpoint in self.endpoints.iter().take(count) {
             let target = self.channel.target(endpoint)?;

@@ -1,4 +1,4 @@
-//! The resource usage of processes, as the kernel reports it.
+//! Reads the resource usage of processes from `/proc`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,9 +11,9 @@ const TICK: Duration = Duration::from_millis(10);
 /// The resource usage of processes since they started.
 #[derive(Debug, Default)]
 pub struct UsageCounters {
-    /// In whole ticks, including threads that have ended.
+    /// The total CPU time, in whole ticks. It includes threads that have exited.
     cpu: Duration,
-    /// Each live thread, to the nanosecond.
+    /// The name and usage of each live thread, by thread ID. These CPU times have nanosecond precision.
     threads: BTreeMap<u32, (String, Usage)>,
 }
 
@@ -21,12 +21,12 @@ pub struct UsageCounters {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
     pub cpu: Duration,
-    /// Voluntary and involuntary ones. Those of threads that ended in between are missing.
+    /// Voluntary and involuntary context switches. Threads that exited between the two readings are not included.
     pub context_switches: u64,
 }
 
 impl UsageCounters {
-    /// The sum for several processes. `None` if there are none, or if one cannot be read.
+    /// Reads the combined usage of several processes. Returns `None` if `pids` is empty or a process cannot be read.
     pub fn read(pids: &[u32]) -> Option<Self> {
         let mut total = Self::default();
         for pid in pids {
@@ -34,7 +34,8 @@ impl UsageCounters {
             for task in fs::read_dir(format!("/proc/{pid}/task")).ok()? {
                 let task = task.ok()?;
                 let id = task.file_name().to_str()?.parse().ok()?;
-                // A thread that ends after the listing is only part of the process's time.
+                // A thread that exits after the directory listing is skipped. Its CPU time still counts in the process
+                // total.
                 if let Some(usage) = Usage::read_thread(&task.path()) {
                     let name = fs::read_to_string(task.path().join("comm")).unwrap_or_default();
                     total.threads.insert(id, (name.trim_end().to_owned(), usage));
@@ -44,17 +45,18 @@ impl UsageCounters {
         if pids.is_empty() { None } else { Some(total) }
     }
 
-    /// The usage since an earlier reading of the same processes. The sum of the live threads is exact to the
-    /// nanosecond. If threads have ended, the process's time in ticks is larger, and is used instead.
+    /// Returns the usage since an earlier reading of the same processes. The CPU time is the sum over the live threads,
+    /// which is exact to the nanosecond. If threads have exited, the process's time in ticks is larger, and is used
+    /// instead.
     pub fn since(&self, before: &Self) -> Usage {
         let mut total = Usage::default();
         self.by_thread_since(before).values().for_each(|usage| total.add(usage));
-        // Either reading may lack part of a tick.
+        // Subtract one tick, because each reading is rounded down and the difference could be too high.
         let ticks = self.cpu.saturating_sub(before.cpu).saturating_sub(TICK);
         Usage { cpu: total.cpu.max(ticks), ..total }
     }
 
-    /// The same for the live threads, by their names.
+    /// Returns the usage of the live threads since an earlier reading, summed by thread name.
     pub fn by_thread_since(&self, before: &Self) -> BTreeMap<String, Usage> {
         let mut by_name = BTreeMap::<_, Usage>::new();
         for (id, (name, usage)) in &self.threads {
@@ -86,29 +88,30 @@ impl Usage {
     }
 }
 
-/// User and system time of a process since it started, including threads that have ended.
+/// Returns the user and system time of a process since it started, including threads that have exited.
 fn cpu_of(pid: u32) -> Option<Duration> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The name can contain anything. In the fields after it, the times are the 12th and 13th.
+    // The process name in parentheses can contain any character. The two times are the 12th and 13th fields after it.
     let (_, fields) = text.rsplit_once(')')?;
     let mut times = fields.split_whitespace().skip(11).map(str::parse::<u32>);
     Some(TICK * (times.next()?.ok()? + times.next()?.ok()?))
 }
 
-/// Resident memory of the processes in bytes. `None` if there are none, or if one cannot be read.
+/// Returns the total resident memory of the processes in bytes, or `None` if `pids` is empty or a process cannot be
+/// read.
 pub fn resident_bytes(pids: &[u32]) -> Option<u64> {
     if pids.is_empty() { None } else { pids.iter().map(|pid| resident_bytes_of(*pid)).sum() }
 }
 
 fn resident_bytes_of(pid: u32) -> Option<u64> {
-    // Other files count pages, whose size differs between ARM servers.
+    // `status` reports kB. The other `/proc` files count pages, whose size differs between ARM servers.
     let text = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let kib = text.lines().find_map(|line| line.strip_prefix("VmRSS:"))?.trim().strip_suffix(" kB")?;
     Some(kib.parse::<u64>().ok()? << 10)
 }
 
-/// Bytes of page cache that the processes have dirtied. The kernel counts whole folios, so the device may receive less.
-/// `None` if there are none, or if one cannot be read.
+/// Returns the bytes of page cache that the processes have dirtied, or `None` if `pids` is empty or a process cannot be
+/// read. The kernel counts whole folios, so the device may receive less.
 pub fn written_bytes(pids: &[u32]) -> Option<u64> {
     if pids.is_empty() { None } else { pids.iter().map(|pid| written_bytes_of(*pid)).sum() }
 }
@@ -122,7 +125,7 @@ fn written_bytes_of(pid: u32) -> Option<u64> {
 mod tests {
     use super::*;
 
-    /// Prevents this bug: when a thread ended, its whole usage was subtracted from that of the others.
+    /// Regression test: when a thread exits, its earlier usage must not be subtracted from that of the other threads.
     #[test]
     fn an_ended_thread_does_not_reduce_the_usage() {
         let usage = |millis| Usage { cpu: Duration::from_millis(millis), context_switches: millis };

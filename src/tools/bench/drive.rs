@@ -1,4 +1,5 @@
-//! Runs a load: fill, warm up, measure. Each client has its own task and its own tally.
+//! Runs a workload: fills the store, warms up, and measures. Each client has its own task and its own counters
+//! (`Tally`).
 
 use std::io::IsTerminal;
 use std::sync::Arc;
@@ -24,10 +25,10 @@ use super::watching::WatcherLag;
 use super::{BenchOptions, Case, watching};
 use crate::wire::etcdserverpb as pb;
 
-/// Puts in flight while the store is filled.
+/// The number of concurrent puts while the store is filled.
 const FILL_CLIENTS: usize = 64;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How long clients may take to notice that measuring is over.
+/// How long to wait for the clients to finish after the measurement has ended.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const DAY_SECONDS: f64 = 86_400.0;
 
@@ -36,12 +37,13 @@ pub struct LoadRun {
     pub options: BenchOptions,
     measuring: AtomicBool,
     stopped: watch::Sender<bool>,
-    /// Operations since measuring began.
+    /// The number of operations completed since the measurement started.
     completed: AtomicU64,
-    /// With a fixed rate: the start of the run, and the number of the next operation.
+    /// The start of the run. With `--rate`, operation N is due N / rate seconds after this time.
     started_at: Instant,
+    /// With `--rate`, the number of the next operation to schedule.
     next_operation: AtomicU64,
-    /// The next key to fill.
+    /// The number of the next key that the fill writes.
     next_key: AtomicU64,
 }
 
@@ -63,7 +65,7 @@ impl LoadRun {
         !*self.stopped.borrow()
     }
 
-    /// Waits until measuring is over.
+    /// Waits until the measurement has ended.
     pub async fn stopped(&self) {
         self.stopped.subscribe().wait_for(|stopped| *stopped).await.expect("`self` holds the sender");
     }
@@ -72,7 +74,7 @@ impl LoadRun {
         self.measuring.load(Ordering::Relaxed)
     }
 
-    /// Counts an operation if it ends while measuring.
+    /// Records a completed operation, unless it completes outside the measurement period.
     pub fn count(&self, tally: &mut Tally, took: Duration) {
         if self.is_measuring() {
             tally.record_success(took);
@@ -80,7 +82,8 @@ impl LoadRun {
         }
     }
 
-    /// Counts delivered events while measuring. For watch-fanout they are also the operations.
+    /// Records delivered events, unless they arrive outside the measurement period. For watch-fanout, each event also
+    /// counts as an operation.
     pub fn count_events(&self, tally: &mut Tally, events: u64) {
         if self.is_measuring() {
             tally.events += events;
@@ -91,9 +94,9 @@ impl LoadRun {
         }
     }
 
-    /// Waits until the next operation is due, and returns the time from which its latency counts. Without a rate,
-    /// that is now. A client on time starts when its timer fires, up to a millisecond late, and counts from then. A
-    /// late client counts from the time when it should have started.
+    /// Waits until the next operation is due, and returns the time from which its latency is measured. Without
+    /// `--rate`, that is the current time. A client that is on schedule measures from when its timer fires, which is up
+    /// to a millisecond late. A client that is behind schedule measures from the time at which it should have started.
     pub async fn due(&self) -> Instant {
         let Some(rate) = self.options.rate else {
             return Instant::now();
@@ -107,7 +110,8 @@ impl LoadRun {
         Instant::now()
     }
 
-    /// Like `due`, but returns `None` when the run ends first.
+    /// Waits until the next operation is due, and returns the time from which its latency is measured. Returns `None`
+    /// if the run stops first.
     pub(super) async fn due_while_running(&self) -> Option<Instant> {
         tokio::select! {
             biased;
@@ -240,7 +244,7 @@ fn progress(options: &BenchOptions) -> ProgressBar {
     ProgressBar::new(options.total.unwrap_or(options.seconds.ceil() as u64))
 }
 
-/// Puts keys that no other client has put.
+/// Writes keys until all have been written. The clients share a counter, so each key is written once.
 async fn fill(shared: Arc<LoadRun>, mut client: Client, requests: RequestGenerator) -> Tally {
     let mut tally = Tally::default();
     while shared.is_running() {
@@ -286,7 +290,7 @@ async fn renew(shared: &LoadRun, mut client: Client, tally: &mut Tally) -> Resul
     let message: Bytes = pb::LeaseKeepAliveRequest { id: granted.id }.encode_to_vec().into();
     let (sender, receiver) = mpsc::channel(1);
     let ended = || Status::unknown("the stream ended");
-    // The first renewal is sent before the call, because etcd sends no headers until it answers one.
+    // Queue the first renewal before starting the call, because etcd sends no headers until it responds to a renewal.
     sender.try_send(message.clone()).map_err(|_full| ended())?;
     let mut responses = client.stream(cases::KEEP_ALIVE, ReceiverStream::new(receiver)).await?;
     responses.message().await?.ok_or_else(ended)?;

@@ -34,9 +34,9 @@ use lists::ListOptions;
 use phase::Phase;
 use pods::RunningPods;
 
-/// Samples that wait to be counted. A full queue delays the callers.
+/// The capacity of the queue of latency samples. When the queue is full, the clients wait.
 const MAX_QUEUED_SAMPLES: usize = 4096;
-/// Puts in flight while the store is filled.
+/// The number of concurrent puts while the store is filled.
 const FILL_CLIENTS: u64 = 64;
 
 /// The size of a large cluster, by its nodes.
@@ -53,7 +53,7 @@ pub enum Profile {
     Large,
 }
 
-/// The defaults of an option for the three profiles, as clap takes them.
+/// Builds the `default_value_ifs` table that gives an option one default for each `--profile`.
 fn by_profile([small, medium, large]: [&'static str; 3]) -> [(&'static str, &'static str, &'static str); 3] {
     [("profile", "5000", small), ("profile", "30000", medium), ("profile", "100000", large)]
 }
@@ -135,7 +135,7 @@ pub struct KubeReport {
 }
 
 impl KubeReport {
-    /// Answered requests of the steady phase.
+    /// Returns the number of successful requests in the steady phase.
     pub fn operations(&self) -> u64 {
         self.phases.iter().filter(|phase| phase.name == "steady").map(Phase::operations).sum()
     }
@@ -172,7 +172,7 @@ pub async fn drive(
     let (started, informers) = start("start", options, servers, clock).await?;
     let mut phases = vec![filled, started, steady(options, servers, clock, informers).await?];
     if options.profile.is_none() {
-        // The steady phase has ended its watches, and with them their connections.
+        // The steady phase has closed its watches and their connections, as an API server does when it stops.
         phases.push(start("restart", options, servers, clock).await?.0);
     }
     Ok(KubeReport { options: options.clone(), phases })
@@ -212,7 +212,7 @@ async fn fill(
     Ok(phase::measure("fill", &options.pids, received, None, None).await)
 }
 
-/// Lists and watches every resource, each on its own connection.
+/// Simulates the startup of an API server: lists and watches every resource, each on its own connection.
 async fn start(
     name: &'static str,
     options: &KubeOptions,
@@ -233,7 +233,8 @@ async fn start(
     Ok((phase, informers))
 }
 
-/// Runs the cluster. All its tasks end when this returns.
+/// Runs the steady phase, which simulates normal cluster operation. All of its tasks are aborted when this function
+/// returns.
 async fn steady(
     options: &KubeOptions,
     servers: &TargetServers,
@@ -254,7 +255,7 @@ async fn steady(
         };
         Ok::<_, tonic::Status>((cluster::register_nodes(options, &callers).await, running))
     };
-    // These requests would fill the queue of samples, which has no other reader yet.
+    // Discard samples during the preparation. Nothing else reads the sample queue yet, so it would fill up and block.
     let objects = tokio::select! {
         objects = prepare => objects?,
         _ = phase::collect(&mut received, None, None) => unreachable!("this function has a sender"),
@@ -266,7 +267,7 @@ async fn steady(
         log
     });
     cluster::spawn(options, callers, objects, &mut tasks);
-    // Samples of the warm-up are dropped.
+    // Discard the samples of the warm-up.
     phase::collect(&mut received, Some(Duration::from_secs_f64(options.warm_up)), None).await;
     let time = Some(Duration::from_secs_f64(options.seconds));
     Ok(phase::measure("steady", &options.pids, received, time, compactions.as_deref()).await)

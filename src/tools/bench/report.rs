@@ -11,10 +11,10 @@ use super::cpu::Usage;
 /// The longest latency that is recorded: one minute. Latencies have three significant digits.
 const MAX_NANOSECONDS: u64 = 60_000_000_000;
 
-/// The counts of one client.
+/// The latencies and counters of one client, or the sum of several clients.
 pub struct Tally {
     pub latencies: Histogram<u64>,
-    /// Operations without an error. For watch-fanout, each delivered event is one.
+    /// The number of successful operations. For watch-fanout, each delivered event counts as one.
     pub operations: u64,
     /// Events delivered to watchers.
     pub events: u64,
@@ -54,9 +54,9 @@ pub struct LoadReport {
     pub case: String,
     pub tally: Tally,
     pub took: Duration,
-    /// The usage of the servers while measuring.
+    /// The resource usage of the servers during the measurement.
     pub used: Option<Usage>,
-    /// The usage of this tool. Close to one whole CPU, the tool is the bottleneck.
+    /// The resource usage of this tool. If it approaches one whole CPU, the tool is the bottleneck.
     pub used_by_tool: Option<Usage>,
     pub resident_bytes: Option<u64>,
 }

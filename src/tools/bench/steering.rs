@@ -1,4 +1,5 @@
-//! Lets another program decide when to measure: from the first line on standard input until the input ends.
+//! Implements `--steered`, which lets another process decide when to measure: from the first line on standard input
+//! until EOF.
 
 use std::io::BufRead;
 
@@ -11,16 +12,16 @@ enum Stage {
     Ended,
 }
 
-/// The stage that standard input has reached.
+/// Tracks whether standard input has signalled the start or the end of the measurement.
 pub struct Steering(watch::Receiver<Stage>);
 
 impl Steering {
-    /// Reads on a separate thread. The process can end without waiting for it.
+    /// Starts reading standard input on a separate thread, so that the process can exit without waiting for the read.
     pub fn from_stdin() -> Self {
         let (sender, receiver) = watch::channel(Stage::Waiting);
         std::thread::spawn(move || {
             let mut lines = std::io::stdin().lock().lines();
-            // An unreadable input also leads to `Ended`.
+            // A read error also ends the measurement.
             let first_line = lines.next();
             sender.send_replace(if first_line.is_some() { Stage::Started } else { Stage::Ended });
             for _more in lines.map_while(Result::ok) {}

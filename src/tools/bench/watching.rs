@@ -1,4 +1,4 @@
-//! The cases with watchers, and the puts for them.
+//! The watch workloads: their watchers, and the puts that generate the events.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,9 +16,10 @@ use super::connections::TargetServers;
 use super::drive::LoadRun;
 use super::report::Tally;
 
-/// Responses that a stream with `--read-rate` reads between two pauses.
+/// With `--read-rate`, the number of responses that a stream reads between two pauses.
 const RESPONSES_PER_PAUSE: u32 = 50;
-/// The bytes that such a stream takes ahead. With the usual window, the server would not notice that it is slow.
+/// The HTTP/2 stream window with `--read-rate`. The default window is so large that the server would not notice that
+/// the watcher is slow.
 const SLOW_WINDOW_BYTES: u32 = 1 << 20;
 
 /// Options that let the watchers of watch-fanout and watch-keys fall behind.
@@ -34,8 +35,9 @@ pub(super) struct WatcherLag {
 
 /// Opens the streams and starts the puts for watch-fanout and watch-keys.
 ///
-/// A put starts when all watchers have the events of an earlier put. So every server delivers the same number of
-/// events for each put. A server gets at most `ahead` puts ahead of its watchers.
+/// A put starts only when all watchers have received the events of an earlier put, so every server delivers the same
+/// number of events per put. The writers run at most `--ahead` or `--writers` puts ahead of the watchers, whichever is
+/// larger.
 ///
 /// # Errors
 /// When the server cannot be reached, or a watch cannot be created.
@@ -82,14 +84,15 @@ pub(super) async fn spawn(
     if ahead == 0 {
         tasks.spawn(write);
     } else {
-        // On the thread of the watchers, each put would still wait until the events are read.
+        // Run the writers on their own thread. On the watchers' thread, each put would still wait until the events are
+        // read.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         tasks.spawn_blocking(move || runtime.block_on(write));
     }
     Ok(())
 }
 
-/// Opens a stream of watchers, and waits until all of them are created.
+/// Opens a watch stream, sends the create requests, and waits until all watchers have been created.
 async fn watch(mut client: Client, creates: Vec<Bytes>) -> Result<ResponseMessages, Status> {
     let watchers = creates.len();
     // The stream stays open after the last request.
@@ -152,7 +155,7 @@ async fn put_watched(
             () = &mut stopped => return tally,
             permits = window.acquire_many(events_per_put) => permits,
         };
-        // Each event returns a permit.
+        // The watchers give back one permit for each event that they receive.
         permits.expect("the semaphore is never closed").forget();
         let (path, message) = requests.next();
         let put = async { (shared.due().await, client.unary(path, message).await) };
@@ -172,7 +175,7 @@ async fn put_watched(
     }
 }
 
-/// Watches a key of its own, puts it and waits for the event. One put at a time.
+/// Runs one watch-latency client, which watches its own key, and repeatedly writes the key and waits for the event.
 pub async fn measure_event_latency(
     shared: Arc<LoadRun>,
     mut client: Client,
@@ -203,7 +206,7 @@ pub async fn measure_event_latency(
     tally
 }
 
-/// Counts the events of an answer without decoding them. They are field 11, length-delimited.
+/// Counts the events in an encoded `WatchResponse` without decoding them. Each event is a length-delimited field 11.
 fn events_in(mut message: &[u8]) -> usize {
     let mut events = 0;
     while let Ok((tag, wire)) = prost::encoding::decode_key(&mut message) {

@@ -19,7 +19,8 @@ use crate::wire::etcdserverpb::{
     CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest, RangeRequest,
 };
 
-/// Names, writers, writes per second of `perf`, and keys of `datascale`.
+/// The sizes for `--load`. Each has its names, the number of writers, the writes per second for `perf`, and the number
+/// of keys for `datascale`.
 const LOADS: [([&str; 2], usize, u32, u64); 4] = [
     (["s", "small"], 50, 150, 10_000),
     (["m", "medium"], 200, 1000, 100_000),
@@ -75,7 +76,7 @@ struct Check {
 
 #[derive(Default)]
 struct Results {
-    /// Of each successful write.
+    /// The latency of each successful write, in seconds.
     seconds: Vec<f64>,
     errors: BTreeMap<String, usize>,
 }
@@ -161,7 +162,8 @@ impl Check {
         ))
     }
 
-    /// Puts a random key at each turn. A signal ends the turns, so that the keys are still deleted.
+    /// Writes one random key for each item of `ticks`. SIGINT or SIGTERM only stops the writes, so that the caller can
+    /// still delete the keys.
     async fn write(
         &self,
         ticks: impl Stream<Item = ()>,
@@ -205,7 +207,7 @@ impl Check {
         Ok(())
     }
 
-    /// In bytes.
+    /// Reads the resident memory of the first endpoint, in bytes, from its `/metrics`.
     async fn resident_bytes(&self, when: &str) -> CtlResult<f64> {
         let options = &self.client.settings().channel;
         let target = options.target(&self.client.endpoints()[0])?;
@@ -230,7 +232,7 @@ impl Results {
     }
 }
 
-/// Prints the verdict of a failed check. The exit code shows it even without a reader.
+/// Prints the verdict of a failed check, and returns an exit with the code `FAILED`, even if standard output is closed.
 fn failed(verdict: String) -> Exit {
     print(verdict).err().unwrap_or(Exit::quiet(FAILED)).with_code(FAILED)
 }

@@ -1,4 +1,5 @@
-//! The rules for `ETCDCTL_` variables. A variable together with its flag is an error. An unknown one gets a warning.
+//! Checks the `ETCDCTL_` environment variables. Setting both a variable and its flag is an error, and an unknown
+//! variable causes a warning.
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, CommandFactory};
@@ -7,11 +8,12 @@ use super::Line;
 use super::failure::{CtlResult, Exit, FAILED};
 use crate::tools::terminal;
 
-/// Variables that are no global flags, each with the command that reads it.
+/// The `ETCDCTL_` variables that do not correspond to a global flag, each with the command that reads it.
 const COMMAND_VARIABLES: [(&str, &str); 3] =
     [("cluster", "endpoint"), ("watch_key", "watch"), ("watch_range_end", "watch")];
 
-/// Lets flags override their variables. The chart's pods set it, because they have no shell to unset one.
+/// The variable that lets flags override their `ETCDCTL_` variables. The Helm chart's pods set it, because they have no
+/// shell with which to unset a variable.
 const FLAGS_OVERRIDE: &str = "DECKLOG_FLAGS_OVERRIDE";
 
 pub(super) fn check(matches: &ArgMatches) -> CtlResult {
@@ -34,7 +36,7 @@ pub(super) fn check(matches: &ArgMatches) -> CtlResult {
                 .iter()
                 .any(|(id, command)| is_variable_for(id) && matches.subcommand_name() == Some(command))
         {
-            // Its value may be a secret.
+            // Print only the variable's name, because its value may be a secret.
             terminal::print_error(&format!("Warning: unrecognized environment variable {variable}"));
         }
     }

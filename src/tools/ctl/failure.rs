@@ -1,4 +1,5 @@
-//! How a command fails: the line `Error:` and the exit code are etcdctl's. A cause is printed on a line before.
+//! Reports command failures. The `Error:` line and the exit code match etcdctl's. If the underlying cause is known, a
+//! `Cause:` line precedes the `Error:` line.
 
 use std::fmt::Display;
 use std::process::ExitCode;
@@ -18,15 +19,15 @@ const BAD_ARGUMENTS: u8 = 128;
 
 pub(super) type CtlResult<T = ()> = Result<T, Exit>;
 
-/// The early end of a command.
+/// An early exit from a command, with its exit code and error message.
 pub(super) struct Exit {
     code: u8,
-    /// Empty if nothing is printed.
+    /// The message for the `Error:` line. If it is empty, that line is omitted.
     text: String,
     cause: Option<String>,
 }
 
-/// Turns other errors into an `Exit`.
+/// Converts any displayable error into an `Exit` with the given exit code.
 pub(super) trait ExitWith<T> {
     fn exit_with(self, code: u8) -> CtlResult<T>;
 }
@@ -50,7 +51,7 @@ impl Exit {
         Self::new(BAD_ARGUMENTS, text)
     }
 
-    /// For flags from which no client can be made.
+    /// Converts an error from building a client out of the connection flags, and chooses its exit code.
     pub(super) fn from_settings_error(error: Error) -> Self {
         match error {
             Error::Tls(_) | Error::Token | Error::TwoPasswords | Error::PasswordFile { .. } => {
@@ -73,7 +74,8 @@ impl Exit {
         Self { text: reword(self.text), ..self }
     }
 
-    /// Prints the cause, and returns the text. For commands that continue after a failure.
+    /// Prints the `Cause:` line, if there is one, and returns the error message. Commands that continue after a failure
+    /// use this to print the message in their own format.
     pub(super) fn into_text(self) -> String {
         if let Some(cause) = self.cause {
             terminal::print_error(&format!("Cause: {cause}"));
@@ -112,12 +114,13 @@ impl From<prost::DecodeError> for Exit {
     }
 }
 
-/// Whether the server has refused a request with this error.
+/// Checks whether the server rejected the request with the error `expected`.
 pub(super) fn is_refusal(error: &Error, expected: ClientError) -> bool {
     matches!(error, Error::Refused(status) if status.message() == expected.text())
 }
 
-/// Go's client prints only the text of the errors that it knows.
+/// Formats a status as etcd's Go client does: only the message for a known etcd error, and the `rpc error` form for all
+/// others.
 fn status_text(status: &Status) -> String {
     if ClientError::ALL.iter().any(|known| known.text() == status.message()) {
         return status.message().to_owned();
@@ -129,7 +132,8 @@ fn status_text(status: &Status) -> String {
     format!("rpc error: code = {code} desc = {}", status.message())
 }
 
-/// Exactly `N` arguments, or the error `text`.
+/// Returns the arguments as an array if there are exactly `N`. Otherwise, returns a usage error with the message
+/// `text`.
 pub(super) fn exactly<const N: usize, T>(words: Vec<T>, text: &str) -> CtlResult<[T; N]> {
     words.try_into().map_err(|_words| Exit::usage(text))
 }

@@ -1,4 +1,4 @@
-//! The format `fields`: one line for each field, as `"Name" : value`.
+//! The `fields` output format, which prints one `"Name" : value` line per field.
 
 use std::fmt::Display;
 
@@ -37,7 +37,7 @@ impl FieldLines {
         self.plain(name, go::quote(value))
     }
 
-    /// Of a member or a cluster.
+    /// Adds a member or cluster ID, in hexadecimal if `--hex` is set.
     pub(super) fn id(&mut self, name: &str, id: u64) -> &mut Self {
         if self.hex { self.plain(name, format!("{id:x}")) } else { self.plain(name, id) }
     }
@@ -55,7 +55,7 @@ impl FieldLines {
         self.plain("RaftTerm", header.raft_term)
     }
 
-    /// `prefix` comes before each name.
+    /// Adds the fields of each key-value pair, with `prefix` prepended to each field name.
     pub(super) fn pairs<'a>(
         &mut self,
         prefix: &str,

@@ -1,4 +1,4 @@
-//! The lines that `txn` and `watch -i` read, and the signals that end a command.
+//! Reads and splits the input lines of `txn` and `watch -i`, and handles the signals that stop a command.
 
 use std::ffi::OsString;
 use std::io::{self, BufRead};
@@ -10,7 +10,8 @@ use tokio::sync::mpsc;
 use super::failure::{CtlResult, Exit, ExitWith, FAILED, INVALID_INPUT};
 use crate::tools::{go, terminal};
 
-/// A thread reads them, so that the connection is served while a user types.
+/// The lines of standard input. A separate thread reads them, so that the connection stays responsive while a user
+/// types.
 pub(super) struct InputLines(mpsc::Receiver<io::Result<Vec<u8>>>);
 
 impl InputLines {
@@ -20,7 +21,7 @@ impl InputLines {
             for number in 1_u64.. {
                 let mut line = Vec::new();
                 let read = io::stdin().lock().read_until(b'\n', &mut line);
-                // A last line without its end may have been cut off.
+                // Discard a last line that has no newline, because it may be truncated.
                 let is_end = read.is_ok() && line.pop() != Some(b'\n');
                 let line = read.and_then(|_| if number == 1 { terminal::strip_bom(line) } else { Ok(line) });
                 if is_end || sender.blocking_send(line).is_err() {
@@ -32,18 +33,19 @@ impl InputLines {
         Ok(Self(lines))
     }
 
-    /// Without the end of the line. Safe to cancel.
+    /// Returns the next line without its newline, or an error at EOF. Cancel-safe.
     pub(super) async fn next(&mut self) -> CtlResult<Vec<u8>> {
         self.next_or(|end| end).await
     }
 
-    /// Like `next`. `explain` gets the error for the end of the input.
+    /// Returns the next line without its newline. At EOF, returns the error after passing it through `on_eof`, which
+    /// can add an explanation.
     pub(super) async fn next_or(&mut self, on_eof: fn(Exit) -> Exit) -> CtlResult<Vec<u8>> {
         self.0.recv().await.ok_or_else(|| on_eof(Exit::new(INVALID_INPUT, "EOF")))?.exit_with(INVALID_INPUT)
     }
 }
 
-/// Removes white space from both ends, also that of Unicode, as Go does. The other bytes need not be UTF-8.
+/// Trims Unicode white space from both ends, as Go does. The remaining bytes need not be valid UTF-8.
 pub(super) fn trim(text: &[u8]) -> &[u8] {
     let first = text.utf8_chunks().next().map_or("", |chunk| chunk.valid());
     let text = &text[first.len() - first.trim_start().len()..];
@@ -52,7 +54,7 @@ pub(super) fn trim(text: &[u8]) -> &[u8] {
     &text[..text.len() - (last.len() - last.trim_end().len())]
 }
 
-/// Divides a line at spaces. A word may be in single quotes, or in double quotes with Go's escapes.
+/// Splits a line into words at white space. A word may be in single quotes, or in double quotes with Go's escapes.
 pub(super) fn words(line: &[u8]) -> CtlResult<Vec<OsString>> {
     let (mut words, mut rest) = (Vec::new(), line.trim_ascii_start());
     while let [first, after @ ..] = rest {
@@ -74,7 +76,8 @@ pub(super) fn words(line: &[u8]) -> CtlResult<Vec<OsString>> {
     Ok(words)
 }
 
-/// From now on, SIGINT and SIGTERM complete the future instead of ending the process.
+/// Installs handlers for SIGINT and SIGTERM, so that these signals complete the returned future instead of terminating
+/// the process.
 pub(super) fn stop_signal() -> CtlResult<impl Future<Output = ()>> {
     let mut interrupt = terminal::handle_signal(SignalKind::interrupt()).exit_with(FAILED)?;
     let mut terminate = terminal::handle_signal(SignalKind::terminate()).exit_with(FAILED)?;

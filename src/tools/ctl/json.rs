@@ -1,4 +1,5 @@
-//! The format `json`. It is that of Go's structs, not of protobuf: numbers have no quotes, and enums are numbers.
+//! The `json` output format. It follows Go's encoding of etcd's structs, not protobuf's JSON mapping: numbers are not
+//! quoted, and enums are numbers.
 
 use std::sync::LazyLock;
 
@@ -14,7 +15,7 @@ use crate::wire::DESCRIPTORS;
 static POOL: LazyLock<DescriptorPool> =
     LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).expect("the build has made the descriptors"));
 
-/// A value whose objects keep the order of their fields.
+/// A JSON value whose objects preserve the order of their fields.
 pub(super) enum GoJson {
     Plain(serde_json::Value),
     List(Vec<GoJson>),
@@ -30,7 +31,7 @@ pub(super) fn bytes(bytes: &[u8]) -> GoJson {
     plain(BASE64_STANDARD.encode(bytes))
 }
 
-/// Go prints a list that has never had an item as `null`.
+/// Returns a JSON list, or `null` if there are no items, as Go prints a nil slice.
 pub(super) fn list_or_null(items: impl Iterator<Item = GoJson>) -> GoJson {
     let items: Vec<_> = items.collect();
     if items.is_empty() { GoJson::Plain(serde_json::Value::Null) } else { GoJson::List(items) }
@@ -40,7 +41,7 @@ pub(super) fn object<const N: usize>(fields: [(&str, GoJson); N]) -> GoJson {
     GoJson::Object(Vec::new()).with(fields)
 }
 
-/// Leaves out the fields that have their default.
+/// Converts a protobuf message to JSON, omitting the fields that have their default value.
 pub(super) fn message<M: NamedMessage>(message: &M) -> GoJson {
     encoded(M::NAME, &message.encode_to_vec())
 }
@@ -55,7 +56,7 @@ pub(super) fn encoded(name: &str, bytes: &[u8]) -> GoJson {
 
 fn from_message(message: &DynamicMessage) -> GoJson {
     let fields = message.fields().map(|(field, value)| match field.containing_oneof() {
-        // Of all responses, only the operations of a transaction have one.
+        // The only `oneof` in any response is the result of a transaction's operation, which Go names `Response`.
         Some(_) => ("Response".to_owned(), object([(field.name(), from_value(value))])),
         None => (field.name().to_owned(), from_value(value)),
     });
@@ -86,7 +87,7 @@ impl GoJson {
         self
     }
 
-    /// Turns the ids of members and clusters into hexadecimal strings.
+    /// Converts all member and cluster IDs to hexadecimal strings.
     pub(super) fn with_hex_ids(self) -> Self {
         let field = |(name, value): (String, Self)| match (name.as_str(), value) {
             ("ID" | "cluster_id" | "member_id", Self::Plain(id)) => {
@@ -103,7 +104,7 @@ impl GoJson {
 
     pub(super) fn into_line(self) -> CtlResult<String> {
         let mut line = serde_json::to_string(&self).exit_with(FAILED)?;
-        // Go escapes these for HTML. They occur only in strings.
+        // Go escapes these characters for HTML. In JSON they can occur only inside strings, so replacing them is safe.
         for letter in ['<', '>', '&', '\u{2028}', '\u{2029}'] {
             if line.contains(letter) {
                 line = line.replace(letter, &format!("\\u{:04x}", u32::from(letter)));

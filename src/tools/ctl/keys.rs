@@ -1,4 +1,4 @@
-//! `get`, `put`, `del` and `compaction`. A transaction uses the same flags and output for its operations.
+//! The `get`, `put`, `del` and `compaction` commands. `txn` reuses their flags and output for its operations.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, IsTerminal, Read};
@@ -22,7 +22,8 @@ use crate::wire::etcdserverpb::{
     RangeResponse,
 };
 
-/// As a key, the first one. As the end of a range, no end.
+/// A single zero byte. As a key, it is the lowest possible key. As a range end, it means that the range has no upper
+/// bound.
 pub(super) const ZERO: Bytes = Bytes::from_static(&[0]);
 const DELETE_DELAY: Duration = Duration::from_secs(2);
 const NO_VALUE: &str = "put command needs 1 argument and input from stdin or 2 arguments";
@@ -130,7 +131,7 @@ pub(super) fn bytes_of(word: &OsStr) -> Bytes {
     Bytes::copy_from_slice(word.as_encoded_bytes())
 }
 
-/// The first key and the end of all keys with a prefix.
+/// Returns the key and range end that cover all keys with this prefix.
 pub(crate) fn prefix_range(prefix: Bytes) -> (Bytes, Bytes) {
     let end = span(&prefix).1.unwrap_or(ZERO);
     (if prefix.is_empty() { ZERO } else { prefix }, end)
@@ -219,7 +220,8 @@ impl GetFlags {
             _ => return Err(Exit::new(BAD_FEATURE, format!("bad sort order {order}"))),
         };
         let target = match target.to_uppercase().as_str() {
-            // The keys have this order anyway. Asking for it would make etcd read beyond the limit.
+            // Results are in ascending key order by default. Requesting that order would make etcd read beyond the
+            // limit.
             "" | "KEY" if order == SortOrder::Ascend => return Ok((SortOrder::None, SortTarget::Key)),
             "" | "KEY" => SortTarget::Key,
             "VALUE" => SortTarget::Value,
@@ -264,7 +266,7 @@ async fn streamed(client: &EtcdClient, request: RangeRequest) -> CtlResult<Range
 }
 
 impl PutFlags {
-    /// `input` returns the value, if it is not an argument.
+    /// Builds the put request. If the value is not among the arguments, calls `input` to get it.
     pub(super) fn request(&self, input: impl FnOnce() -> Option<Vec<u8>>) -> CtlResult<PutRequest> {
         let (key, value) = match (&self.words[..], self.ignore_value) {
             ([], _) => return Err(Exit::usage(NO_VALUE)),
@@ -302,7 +304,8 @@ impl PutFlags {
 }
 
 impl DelFlags {
-    /// Gives the user time to interrupt the deletion of a range.
+    /// Builds the delete request. For `KEY END` without `--range`, first prints a warning and waits, so that the user
+    /// can interrupt the deletion.
     pub(super) async fn request(&self) -> CtlResult<DeleteRangeRequest> {
         if self.words.len() > 2 {
             return Err(needs_key("del"));

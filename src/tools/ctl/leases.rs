@@ -1,4 +1,4 @@
-//! `lease`, and the renewal of a lease for as long as a command runs.
+//! The `lease` commands, and the loop that keeps a lease alive while a command runs.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::wire::etcdserverpb::{
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, ResponseHeader,
 };
 
-/// The pause after a renewal that a server has refused.
+/// The minimum time between sending a renewal that fails and sending the next one.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Subcommand)]
@@ -100,7 +100,8 @@ impl LeaseVerb {
     }
 }
 
-/// Renews a lease that has just got `ttl` seconds. Ends when the lease is gone, or its time has passed without a renewal.
+/// Keeps alive a lease that was just granted or renewed for `ttl` seconds, and passes each renewal to `report`. Returns
+/// when the lease no longer exists, or when its TTL has passed without a successful renewal.
 pub(super) async fn renew(
     client: &EtcdClient,
     id: i64,
@@ -108,7 +109,7 @@ pub(super) async fn renew(
     report: impl Fn(&LeaseKeepAliveResponse) -> CtlResult,
 ) -> CtlResult {
     let lifetime = Duration::from_secs(ttl.clamp(1, u32::MAX.into()).unsigned_abs());
-    // A silent server leaves time for another one.
+    // Time out each renewal after a third of the TTL, so that there is time to try another endpoint if a server hangs.
     let client = client.with_timeout(Some(lifetime / 3));
     let (mut expiry, mut next) = (Instant::now() + lifetime, Instant::now() + lifetime / 3);
     while next < expiry {
@@ -129,12 +130,13 @@ pub(super) async fn renew(
     Ok(())
 }
 
-/// Go's `%016x`, which prints a sign.
+/// Formats a lease ID like Go's `%016x`, which prints a negative number with a minus sign.
 pub(super) fn hex(id: i64) -> String {
     if id < 0 { format!("-{:015x}", id.unsigned_abs()) } else { format!("{id:016x}") }
 }
 
-/// Commands take the id of a lease in hexadecimal, but `-w json` prints it in decimal.
+/// Parses a hexadecimal lease ID. If that fails for a decimal ID, which is what `-w json` prints, shows its hexadecimal
+/// form as a hint.
 pub(super) fn parse_id(text: &str) -> Result<i64, String> {
     go::parse_int(text, 16).inspect_err(|_| {
         if let Ok(id) = text.parse::<u64>() {
@@ -156,7 +158,8 @@ fn bad_connection(error: client::Error) -> Exit {
     Exit::from(error).with_code(BAD_CONNECTION)
 }
 
-/// etcdctl puts the fields of the header among the others. Its `protobuf` has only the header.
+/// Adds the JSON and protobuf output of a lease response. As in etcdctl, the JSON has the header's fields at the top
+/// level, followed by `more`, and the protobuf output contains only the header.
 fn lease_output<const N: usize>(
     printer: Printer,
     header: Option<ResponseHeader>,

@@ -1,5 +1,6 @@
-//! `lock` and `elect`. Each contender puts a key with its lease below the name, and the oldest key wins. All of etcd's
-//! clients use this layout, so they exclude each other.
+//! The `lock` and `elect` commands. Each contender writes a key with its lease under the prefix `NAME/`. These keys
+//! form a queue, and the oldest one holds the lock or leadership. All of etcd's clients use this layout, so they
+//! exclude each other.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
@@ -21,9 +22,9 @@ use crate::wire::etcdserverpb::{
     LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest, RangeResponse,
 };
 
-/// In seconds.
+/// The lease TTL in seconds for `elect`, and for `lock` if `--ttl` is not positive.
 const SESSION_TTL: i64 = 60;
-/// If the release takes longer, the key ends with its lease.
+/// The timeout for revoking the lease on release. If it is exceeded, the key is deleted when the lease expires.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Args)]
@@ -46,7 +47,7 @@ pub(super) struct ElectFlags {
     listen: bool,
 }
 
-/// A place in the queue for a name.
+/// This process's entry in the queue for a lock or an election: its key, and the lease that keeps the key alive.
 struct Claim {
     client: EtcdClient,
     queue: (Bytes, Bytes),
@@ -74,7 +75,8 @@ impl LockFlags {
             let revision = acquired.header.unwrap_or_default().revision.to_string();
             let variables =
                 [("ETCD_LOCK_KEY", OsStr::from_bytes(&claim.key).into()), ("ETCD_LOCK_REV", revision.into())];
-            // A signal does not release the lock while the command runs.
+            // Signals are ignored while the user's command runs, so that the lock is not released before the command
+            // exits.
             let mut done = pin!(watch::execute(command, &variables));
             tokio::select! {
                 done = &mut done => return done,
@@ -116,13 +118,14 @@ impl Claim {
         Ok(Self { client: client.with_timeout(None), queue, key, lease: lease.id, ttl: lease.ttl })
     }
 
-    /// Renews the lease, and ends when it is lost.
+    /// Keeps the lease alive, and returns only when the lease is lost.
     async fn renew_until_expired(&self) {
-        // Only a report could fail.
+        // `renew` fails only if its callback does, and this callback cannot fail.
         drop(leases::renew(&self.client, self.lease, self.ttl, |_| Ok(())).await);
     }
 
-    /// Joins the queue, and waits until all older keys are gone. Returns the own key.
+    /// Joins the queue, and waits until all older keys have been deleted. Returns the response to a read of this
+    /// claim's key.
     async fn acquire(&self, value: Bytes) -> CtlResult<RangeResponse> {
         let put = PutRequest { key: self.key.clone(), value, lease: self.lease, ..PutRequest::default() };
         let created = self.client.call(put).await?.header.unwrap_or_default().revision;
@@ -147,7 +150,8 @@ impl Claim {
         }
     }
 
-    /// Wins, prints the key, and keeps it until a signal.
+    /// Acquires the lock or leadership, prints its key, and holds it until SIGINT or SIGTERM. Fails with the message
+    /// `expired` if the lease is lost.
     async fn hold(&self, value: Bytes, printer: Printer, expired: &str) -> CtlResult {
         let mut stop = pin!(input::stop_signal()?);
         let held = async {
@@ -175,7 +179,7 @@ fn queue_range(name: &OsStr) -> (Bytes, Bytes) {
     prefix_range([name.as_bytes(), b"/"].concat().into())
 }
 
-/// The oldest or the newest key.
+/// Returns a request for the oldest key in the queue (`Ascend`) or the newest (`Descend`).
 fn first_key_request(queue: &(Bytes, Bytes), order: SortOrder) -> RangeRequest {
     let ((key, range_end), sort_target) = (queue.clone(), SortTarget::Create.into());
     RangeRequest {
@@ -188,7 +192,7 @@ fn first_key_request(queue: &(Bytes, Bytes), order: SortOrder) -> RangeRequest {
     }
 }
 
-/// Prints each leader, and each new proposal of a leader.
+/// Prints each leader of the election, and each new value that the leader proclaims.
 async fn observe(client: &EtcdClient, queue: (Bytes, Bytes), printer: Printer) -> CtlResult {
     let mut printed = 0;
     'leaders: loop {

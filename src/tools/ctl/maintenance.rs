@@ -1,4 +1,4 @@
-//! `endpoint`, `defrag`, `alarm` and `snapshot save`: the state of single members.
+//! The `endpoint`, `defrag`, `alarm` and `snapshot save` commands, which inspect and maintain individual members.
 
 use std::path::PathBuf;
 use std::time::Instant;
@@ -104,18 +104,19 @@ pub(super) enum SnapshotVerb {
     Restore,
 }
 
-/// An endpoint with its client, or with the reason why it has none.
+/// An endpoint's address with its client, or with the error that prevented creating the client or logging in.
 type Endpoint = (String, CtlResult<EtcdClient>);
 
 struct Health {
     endpoint: String,
     took: String,
-    /// Empty if the endpoint is healthy.
+    /// Why the endpoint is unhealthy. Empty if the endpoint is healthy.
     error: String,
 }
 
 impl EndpointChoice {
-    /// A client for each endpoint. None has connected yet.
+    /// Returns an unconnected client for each endpoint. With `--cluster`, the endpoints are the client URLs of all
+    /// members.
     async fn clients(&self, context: &Context) -> CtlResult<Vec<Endpoint>> {
         let client = context.unconnected_client().await?;
         let mut endpoints = client.endpoints();
@@ -138,7 +139,8 @@ async fn log_in((endpoint, client): Endpoint) -> Endpoint {
     (endpoint, async { logged_in(client?).await }.await)
 }
 
-/// A failed login is a failure of its endpoint. It ends the command only if no endpoint is left.
+/// Logs in to all endpoints concurrently. A failed login is recorded as that endpoint's error, and fails the whole
+/// command only if every endpoint has failed.
 async fn log_in_to_all(endpoints: Vec<Endpoint>) -> CtlResult<Vec<Endpoint>> {
     let mut endpoints = join_all(endpoints.into_iter().map(log_in)).await;
     if !endpoints.is_empty() && endpoints.iter().all(|(_, client)| client.is_err()) {
@@ -171,7 +173,8 @@ impl EndpointFlags {
     }
 }
 
-/// Returns the responses, and the last failure.
+/// Sends a request to all endpoints concurrently, and prints each failure. Returns the successful responses and the
+/// message of the last failure.
 async fn call_all<C: UnaryCall + Copy>(
     clients: Vec<Endpoint>,
     request: C,
@@ -208,7 +211,7 @@ async fn health(endpoint: Endpoint) -> Health {
     let read = client.call(RangeRequest { key: "health".into(), ..RangeRequest::default() }).await;
     let took = go::duration(start.elapsed());
     let error = match read {
-        // A refusal shows that the cluster works, too.
+        // A permission error counts as healthy, because it also shows that the cluster serves requests.
         Err(error) if !is_refusal(&error, ClientError::PermissionDenied) => Exit::from(error).into_text(),
         _ => match client.call(AlarmRequest::default()).await {
             Ok(found) if found.alarms.is_empty() => String::new(),
@@ -261,7 +264,7 @@ fn print_health(printer: Printer, all: &[Health]) -> CtlResult {
 fn status_row((endpoint, status): &(String, StatusResponse)) -> Vec<String> {
     let (id, downgrade) =
         (status.header.unwrap_or_default().member_id, status.downgrade_info.clone().unwrap_or_default());
-    // Like etcdctl, this shows the quota -1, which means none, as the largest possible size.
+    // As in etcdctl, a quota of -1 (no quota) is shown as the largest possible size.
     let size = |bytes: i64| table::size(bytes.cast_unsigned());
     let used = (i128::from(status.db_size_in_use) * 100).checked_div(status.db_size.into()).unwrap_or(100);
     vec![

@@ -1,4 +1,4 @@
-//! `member`, `move-leader` and `downgrade`: changes of the cluster itself.
+//! The `member`, `move-leader` and `downgrade` commands, which manage the cluster itself.
 
 use clap::{Args, Subcommand};
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -135,7 +135,7 @@ fn id_argument(words: Vec<String>) -> CtlResult<u64> {
         .map_err(|error| Exit::usage(format!("bad member ID arg ({error}), expecting ID in Hex")))
 }
 
-/// Refuses the URLs that etcdctl refuses. The server judges the others.
+/// Splits `--peer-urls`, and rejects the URLs that etcdctl rejects. All other validation is left to the server.
 fn parse_peer_urls(flag: Option<String>) -> CtlResult<Vec<String>> {
     let urls =
         flag.filter(|urls| !urls.is_empty()).ok_or_else(|| Exit::usage("member peer urls not provided"))?;

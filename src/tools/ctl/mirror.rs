@@ -1,4 +1,5 @@
-//! `make-mirror`: copies the keys of one revision to another cluster, and then each later change.
+//! The `make-mirror` command, which copies the keys at one revision to another cluster, and then replicates each later
+//! change.
 
 use std::cell::Cell;
 use std::ffi::OsString;
@@ -103,7 +104,8 @@ impl MirrorFlags {
         }
     }
 
-    /// It has the time limits of the source, and none of its credentials.
+    /// Returns a logged-in client for the destination cluster. It inherits the source's timeouts, but none of its
+    /// credentials.
     async fn destination(&self, endpoint: String, context: &Context) -> CtlResult<EtcdClient> {
         let mut connection = context.connection.clone();
         let flags = &mut connection.access;
@@ -127,7 +129,7 @@ impl Mirror {
         }
     }
 
-    /// Returns the revision that was copied.
+    /// Copies all keys with the prefix, reading them at a single revision, and returns that revision.
     async fn copy_keys(&self) -> CtlResult<i64> {
         let (key, range_end) = prefix_range(self.prefix.clone());
         let mut request = RangeRequest { key, range_end, limit: PAGE_KEYS, ..RangeRequest::default() };
@@ -151,7 +153,8 @@ impl Mirror {
         }
     }
 
-    /// The changes of a revision stay one transaction, unless they are too many.
+    /// Watches the source from revision `first`, and applies each change to the destination. The changes of one
+    /// revision are applied in one transaction, unless they exceed `--max-txn-ops`.
     async fn copy_changes(&self, first: i64) -> CtlResult {
         let mut watch = ResumingWatch::for_range(&self.source, prefix_range(self.prefix.clone()), first);
         let operation = |(kind, pair): &(EventType, KeyValue)| RequestOp {

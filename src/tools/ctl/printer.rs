@@ -1,4 +1,5 @@
-//! Prints results. A command offers the forms that it has, and only the chosen one is made.
+//! Prints command results. A command supplies a renderer for each output format that it supports, and only the one for
+//! the selected format runs.
 
 use std::io::{self, ErrorKind, Write};
 
@@ -33,14 +34,15 @@ pub(super) struct Printer {
     name: &'static str,
 }
 
-/// The forms of one result. A later form replaces an earlier one of the same format.
+/// Builds the output of one result in the selected format. If several renderers are given for that format, the last one
+/// wins.
 #[must_use]
 pub(super) struct OutputBuilder {
     printer: Printer,
     rendered: Option<CtlResult<Vec<u8>>>,
 }
 
-/// The format `simple` of keys and values, which may have any bytes.
+/// The output of keys and values in the `simple` format. It is not a `String`, because they may contain any bytes.
 pub(super) struct SimpleLines {
     bytes: Vec<u8>,
     hex: bool,
@@ -57,7 +59,7 @@ impl Printer {
         OutputBuilder { printer: self, rendered: None }
     }
 
-    /// Begins with the forms `json` and `protobuf` of a response.
+    /// Returns an output builder that already supports the `json` and `protobuf` formats for this response.
     pub(super) fn message(self, response: &impl NamedMessage) -> OutputBuilder {
         self.output().json(|| json::message(response)).protobuf(response)
     }
@@ -75,7 +77,7 @@ impl OutputBuilder {
         self
     }
 
-    /// The format `simple`, as one line.
+    /// Sets the output for the `simple` format to a single line.
     pub(super) fn line(self, line: impl Into<Vec<u8>>) -> Self {
         self.render_if_selected(OutputFormat::Simple, || Ok([line.into(), vec![b'\n']].concat()))
     }
@@ -108,7 +110,7 @@ impl OutputBuilder {
         self.render_if_selected(OutputFormat::Protobuf, || Ok(message.encode_to_vec()))
     }
 
-    /// The format `table`, and `simple` with commas between the cells.
+    /// Sets the output for the `table` format, and for the `simple` format, which separates the cells with commas.
     pub(super) fn rows(self, columns: &[&str], rows: &[Vec<String>]) -> Self {
         let output = self.lines(rows.iter().map(|row| row.join(", ")));
         output.render_if_selected(OutputFormat::Table, || Ok(table::render(columns, rows).into_bytes()))
@@ -127,7 +129,7 @@ impl SimpleLines {
         self.bytes.push(b'\n');
     }
 
-    /// A key or a value.
+    /// Adds a key or a value as one line, with `\xNN` escapes if `--hex` is set.
     pub(super) fn data(&mut self, bytes: &[u8]) {
         if self.hex {
             self.line(bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect::<String>());
@@ -146,7 +148,8 @@ impl SimpleLines {
     }
 }
 
-/// Prints in any format. When the reader has closed its pipe, as `head` does, the command ends quietly.
+/// Writes bytes to standard output. If the reader has closed the pipe, as `head` does, the command exits silently with
+/// code 0.
 pub(super) fn print(bytes: impl AsRef<[u8]>) -> CtlResult {
     let mut stdout = io::stdout().lock();
     stdout.write_all(bytes.as_ref()).and_then(|()| stdout.flush()).map_err(|error| match error.kind() {

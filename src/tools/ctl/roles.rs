@@ -1,4 +1,4 @@
-//! `role`: roles and their permissions.
+//! The `role` commands, which manage roles and their permissions.
 
 use std::ffi::OsString;
 
@@ -144,7 +144,7 @@ fn permission_range(
     key: &OsString,
     end: Option<&OsString>,
 ) -> CtlResult<(Bytes, Bytes)> {
-    // As in etcdctl, an empty key has no end, so it grants nothing more than the flags say.
+    // As in etcdctl, END is ignored if the key is empty. Only `--prefix` or `--from-key` then makes it a range.
     match (end.filter(|_| !key.is_empty()), choice.prefix, choice.from_key) {
         (None, true, true) => Err(Exit::usage("--from-key and --prefix flags are mutually exclusive")),
         (None, false, false) if key.is_empty() => Ok((ZERO, Bytes::new())),

@@ -1,4 +1,5 @@
-//! `txn`: reads comparisons and two lists of operations, and sends them as one transaction.
+//! The `txn` command, which reads comparisons and two lists of operations from standard input, and sends them as one
+//! transaction.
 
 use clap::{Args, CommandFactory, FromArgMatches, Parser};
 
@@ -76,7 +77,7 @@ async fn next_of_part(lines: &mut InputLines) -> CtlResult<Option<Vec<u8>>> {
     Ok(Some(input::trim(&line).to_vec()).filter(|line| !line.is_empty()))
 }
 
-/// Reads a line such as `mod("key") > "0"`.
+/// Parses a comparison such as `mod("key") > "0"`.
 fn comparison(line: &[u8]) -> CtlResult<Compare> {
     let text = String::from_utf8_lossy(line);
     let malformed = |why: &str| Exit::new(INVALID_INPUT, format!("malformed comparison: {text}{why}"));

@@ -1,4 +1,4 @@
-//! `auth` and `user`.
+//! The `auth` and `user` commands.
 
 use clap::{ArgAction, Subcommand};
 
@@ -202,7 +202,7 @@ impl UserVerb {
     }
 }
 
-/// Prints a response that has only a header.
+/// Prints a response that contains only a header. The `simple` format prints `line` instead.
 pub(super) fn confirm(
     printer: Printer,
     response: &impl NamedMessage,
@@ -232,7 +232,7 @@ async fn get(name: String, detail: bool, context: &Context) -> CtlResult {
     Ok(())
 }
 
-/// The first word of the first line, as in etcdctl.
+/// Reads a password from standard input. As in etcdctl, only the first word of the first line is used.
 fn read_password() -> CtlResult<String> {
     let line = terminal::read_line().exit_with(FAILED)?;
     let mut words = line.split_whitespace();

@@ -1,4 +1,5 @@
-//! `watch`: prints changes, and may run a command for each. With `-i`, it reads its watches from standard input.
+//! The `watch` command, which prints changes and can run a command for each event. With `-i`, it reads watch requests
+//! from standard input.
 
 use std::ffi::OsString;
 use std::process::{Command, ExitStatus, Stdio};
@@ -134,7 +135,8 @@ async fn interact(context: &Context, env_range: &[OsString]) -> CtlResult {
                 match flags.request(env_range) {
                     Ok(request) => {
                         let mut watch = ResumingWatch::new(&client, request, progress.clone());
-                        // A later line may ask for its progress.
+                        // Create the watch before reading the next line, which may be a `progress` request for this
+                        // watch.
                         let created = watch.create().await;
                         watches.push(follow(created.map(|()| watch), context.printer, flags.command));
                     }
@@ -146,7 +148,7 @@ async fn interact(context: &Context, env_range: &[OsString]) -> CtlResult {
     }
 }
 
-/// Prints the responses until the server ends the watch.
+/// Prints the responses of a watch, and runs `command` for each event, until the watch is canceled.
 async fn follow(watch: CtlResult<ResumingWatch>, printer: Printer, command: Vec<OsString>) -> CtlResult {
     let failed = |exit: Exit| {
         terminal::print_error(&format!("watch was canceled ({})", exit.into_text()));
@@ -228,7 +230,7 @@ async fn run_for_event(command: &[OsString], revision: i64, event: &Event) -> Ct
     })
 }
 
-/// Runs a user's command without input. A failure has the exit code of the command.
+/// Runs a user's command with an empty standard input. If the command fails, the returned error has its exit code.
 pub(super) async fn execute(words: &[OsString], variables: &[(&str, OsString)]) -> CtlResult {
     let [executable, args @ ..] = words else { return Ok(()) };
     let mut command = Command::new(executable);

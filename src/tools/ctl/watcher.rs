@@ -1,4 +1,4 @@
-//! A watch that survives the loss of its server. It continues at the next revision, so no event is lost or repeated.
+//! A watch that reconnects when its server fails. It resumes at the next revision, so no event is lost or repeated.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,10 +17,10 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
 pub(super) struct ResumingWatch {
     client: EtcdClient,
-    /// Its revision is that of the next event.
+    /// The request that creates or resumes the watch. Its `start_revision` advances to the next revision to receive.
     request: WatchCreateRequest,
     responses: Option<ResponseStream<WatchResponse>>,
-    /// Each change asks the server for its progress.
+    /// Each notification on this channel sends a progress request to the server.
     progress: Arc<watch::Sender<()>>,
 }
 
@@ -42,7 +42,7 @@ impl ResumingWatch {
         Self::new(client, request, Arc::default())
     }
 
-    /// Waits until a server has the watch.
+    /// Creates the watch unless it is already open, and waits until a server has confirmed it.
     pub(super) async fn create(&mut self) -> CtlResult {
         let request = |union| WatchRequest { request_union: Some(union) };
         let progress_requests = || {
@@ -72,7 +72,8 @@ impl ResumingWatch {
         Ok(())
     }
 
-    /// After a response that is `canceled`, the watch has ended.
+    /// Returns the next response, and reconnects after a temporary error. A response with `canceled` set is the last
+    /// one.
     pub(super) async fn next(&mut self) -> CtlResult<WatchResponse> {
         loop {
             self.create().await?;
@@ -95,7 +96,8 @@ impl ResumingWatch {
         }
     }
 
-    /// The changes of the next response. `None` if the server has ended the watch, as after a compaction.
+    /// Returns the events of the next response, or `None` if the server has canceled the watch, for example after a
+    /// compaction.
     pub(super) async fn changes(&mut self) -> CtlResult<Option<Vec<(EventType, KeyValue)>>> {
         let response = self.next().await?;
         let changes = response.events.iter().map(|event| change(&event.decode()?));

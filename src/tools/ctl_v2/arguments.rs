@@ -181,7 +181,8 @@ pub(super) struct DirectoryArguments {
     pub ttl: u64,
 }
 
-/// The value of a flag, or else that of its variable. An empty one counts as not set.
+/// Returns the flag's value, or the environment variable's value if the flag is not set. An empty value counts as not
+/// set.
 pub(super) fn flag_or_env(flag: &Option<String>, variable: &str) -> Option<String> {
     flag.clone().into_iter().chain(std::env::var(variable).ok()).find(|value| !value.is_empty())
 }

@@ -1,4 +1,4 @@
-//! Sends a v2 request to one endpoint after the other. A write that may have arrived is never repeated.
+//! Sends a v2 request, trying the endpoints in order. A write that may have reached a server is never retried.
 
 use std::io;
 use std::path::PathBuf;
@@ -24,10 +24,10 @@ use crate::tools::terminal;
 
 const DEFAULT_ENDPOINTS: &str = "http://127.0.0.1:2379,http://127.0.0.1:4001";
 const MAX_RESPONSE_BYTES: usize = 2 << 30;
-/// A proxy may answer with a page of its own.
+/// The size limit for the response to `/version`. It is generous, because a proxy may return its own error page.
 const MAX_VERSION_BYTES: usize = 1 << 20;
 
-/// A request, with its parameters.
+/// A v2 API request: its method, path and form-encoded parameters.
 #[derive(Clone)]
 pub(super) struct KeyCall {
     method: Method,
@@ -66,7 +66,7 @@ impl KeyCall {
         if is_set { self.with(name, "true") } else { self }
     }
 
-    /// 0 counts as not set.
+    /// Adds a numeric parameter, unless it is 0, which means that it is not set.
     pub fn number(self, name: &str, number: u64) -> Self {
         if number == 0 { self } else { self.with(name, &number.to_string()) }
     }
@@ -119,7 +119,8 @@ impl V2Endpoints {
         })
     }
 
-    /// Replaces the endpoints by those that the members advertise. They stay if the server does not tell.
+    /// Replaces the endpoints with the client URLs that the members advertise. If the response lists none, the
+    /// endpoints stay unchanged.
     pub async fn sync(&mut self) -> Result<(), V2Failure> {
         let call = KeyCall { method: Method::GET, path: "/v2/members".to_owned(), form: String::new() };
         let response = timeout(self.total_timeout, self.send(&call, self.timeout)).await;
@@ -144,7 +145,8 @@ impl V2Endpoints {
         KeyResponse::parse(&response.unwrap_or(Err(V2Failure::Deadline))?)
     }
 
-    /// `None` if the server has ended the wait without an event.
+    /// Sends a watch request and waits for its event without a timeout. Returns `None` if the server finishes the
+    /// response without an event.
     pub async fn wait(&self, call: &KeyCall) -> Result<Option<KeyResponse>, V2Failure> {
         let response = self.send(call, Duration::MAX).await?;
         if response.status().is_success() && response.body().is_empty() {
@@ -154,7 +156,7 @@ impl V2Endpoints {
         }
     }
 
-    /// `limit` is for the answer of each endpoint.
+    /// Tries each endpoint until one responds. `limit` is the timeout for each endpoint's response.
     async fn send(&self, call: &KeyCall, limit: Duration) -> Result<Response<Bytes>, V2Failure> {
         let (mut errors, is_read) = (Vec::new(), call.method == Method::GET);
         for url in &self.urls {
@@ -201,8 +203,9 @@ impl V2Endpoints {
         collect_response(self.explain_error(response, &target).await?, MAX_RESPONSE_BYTES).await
     }
 
-    /// A member that does not serve closes the connection without an answer, and a write could then not be repeated.
-    /// So a write follows a read on the same connection.
+    /// Opens a connection for `call`. For a write, first reads `/version` on that connection. A member that is not
+    /// serving closes connections without responding, and a write that had been sent there could not be retried at
+    /// another endpoint.
     async fn connect(&self, target: &Target, call: &KeyCall) -> io::Result<HttpConnection> {
         let mut connection = HttpConnection::open(target, &self.tls).await?;
         if call.method == Method::GET {
@@ -215,7 +218,8 @@ impl V2Endpoints {
         }
     }
 
-    /// Replaces the error of a closed connection by the server's own reason, if it gives one.
+    /// If `result` is an error, such as a closed connection, asks the server why it is not ready. Returns that reason
+    /// as the error, if the server gives one.
     async fn explain_error<T>(&self, result: io::Result<T>, target: &Target) -> io::Result<T> {
         let Err(error) = result else { return result };
         let reason = NotReady::query(target, &self.tls).await;

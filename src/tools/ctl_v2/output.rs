@@ -1,4 +1,4 @@
-//! Answers and failures, as the v2 etcdctl prints them. JSON has its fields in Go's order.
+//! Formats responses and failures as the v2 etcdctl does. JSON output has its fields in the same order as Go's.
 
 use std::process::ExitCode;
 
@@ -50,17 +50,17 @@ pub(super) struct KeyError {
 }
 
 pub(super) enum V2Failure {
-    /// An error of this program, before any request.
+    /// A local error that occurred before any request was sent.
     Plain(String),
-    /// The name of a missing argument.
+    /// A required argument is missing. Holds the argument's name.
     Missing(&'static str),
     Refused(KeyError),
-    /// The status of an answer that is not of the v2 API.
+    /// The response is not valid v2 API JSON. Holds its HTTP status.
     NotV2(StatusCode),
-    /// The error of each endpoint.
+    /// No endpoint served the request. Holds the error of each endpoint that was tried.
     Unavailable(Vec<String>),
     Deadline,
-    /// The members could not be listed.
+    /// Fetching the member list to update the endpoints failed.
     Sync(Box<V2Failure>),
 }
 
@@ -100,7 +100,8 @@ impl KeyResponse {
         }
     }
 
-    /// The names in a directory, or the name of a file. `suffix` follows the names of directories.
+    /// Returns the output of `ls`: the keys in a directory, or the key itself if it is not a directory. `suffix` is
+    /// appended to directory names.
     pub fn listing(&self, suffix: &str) -> String {
         fn add(directory: &PrintedNode, suffix: &str, lines: &mut String) {
             for node in directory.nodes.iter().flatten() {
@@ -151,7 +152,7 @@ impl V2Failure {
     }
 }
 
-/// Go also escapes the characters that mean something in HTML.
+/// Serializes a value as Go does, which also escapes the characters that are special in HTML.
 fn go_json(value: &impl Serialize) -> String {
     let text = serde_json::to_string(value).expect("a struct is valid JSON");
     let escape = |text: String, letter: char| text.replace(letter, &format!("\\u{:04x}", u32::from(letter)));

@@ -1,7 +1,7 @@
-//! The checks of who serves: `unreachable`, `quorum`, `lag` and `network`.
+//! The availability checks: `unreachable`, `quorum`, `lag` and `network`.
 //!
-//! One outage shows in many ways. A member without a leader also lags, lacks links, and cannot finish a login. So each
-//! check here leaves a member to the one that is nearest to the cause.
+//! One outage has many symptoms: a member without a leader also lags, lacks peer connections, and cannot complete a
+//! login. To report each cause once, a check skips a member if another check is closer to the cause.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,7 @@ const CHECK_PEERS: &str = "check the network between members and their peer cert
 const CHECK_MEMBER: &str = "Check its disk, CPU and connection to the leader.";
 const RECOVERY: &str = "docs/quorum-loss.md";
 
-/// The findings that concern the member list, or several members.
+/// Adds the availability findings that concern the member list or several members.
 pub(super) fn check_cluster(cluster: &ClusterState, report: &mut Report) {
     let ClusterState { servers, members, .. } = cluster;
     if members.is_empty() && servers.iter().any(|server| server.state().is_some()) {
@@ -28,7 +28,8 @@ pub(super) fn check_cluster(cluster: &ClusterState, report: &mut Report) {
             report.add(check, finding, Some(name_of(member)));
         }
     }
-    // The sides of a split have no links, and their voters do not add up.
+    // The sides of a split brain are not connected, and their voters cannot be counted together, so the remaining
+    // checks would mislead.
     if split(cluster).is_some() {
         return;
     }
@@ -57,7 +58,8 @@ pub(super) fn unreachable(
                 .push(Finding::skipped("A standby does not accept logins.", "Add a voter to --endpoints."));
             return Some(());
         }
-        // The check `standby` reports the cause, such as authentication, with which a standby cannot check a token.
+        // The `standby` check reports the unmet requirement. An example is authentication, because a standby cannot
+        // verify etcd's tokens.
         Err(Failure::Call(_)) if server.unmet_requirement().is_some() => return None,
         Err(_) if waits_for_leader(server, cluster) || is_out_of_reach(server, cluster) => {
             return None;
@@ -98,7 +100,8 @@ pub(super) fn unreachable(
     Some(())
 }
 
-/// A server that has answered the TLS handshake is running, so starting it is no remedy.
+/// Returns the remedy for a connection error. After a TLS error, the server is evidently running, so the remedy must
+/// not be to start it.
 fn connection_remedy(cause: &str) -> &'static str {
     if cause.ends_with("has expired") {
         "Renew the certificate."
@@ -132,8 +135,10 @@ fn quorum_remedy() -> String {
     )
 }
 
-/// Whether a member gives no status only because it has no leader. Without a member list, the metrics of a silent
-/// endpoint cannot be told from those of another member.
+/// Checks whether a member returned no status only because it has no leader.
+///
+/// Without a member list, metrics cannot be matched to an endpoint that timed out, so any server without a leader
+/// counts.
 fn waits_for_leader(server: &Server, cluster: &ClusterState) -> bool {
     match server.last.state {
         Err(Failure::Silent) if cluster.members.is_empty() => {
@@ -144,15 +149,17 @@ fn waits_for_leader(server: &Server, cluster: &ClusterState) -> bool {
     }
 }
 
-/// Whether the way from here is at fault, as behind a tunnel. A read has then proved that more voters serve than the
-/// doctor has reached, and those that it has reached are connected to this one.
+/// Checks whether the server seems to be running, but is unreachable from this host, for example behind a tunnel.
+///
+/// The evidence is that a linearizable read succeeded although the doctor reached fewer voters than a quorum, and that
+/// no serving voter reports a missing connection to this server.
 pub(super) fn is_out_of_reach(server: &Server, cluster: &ClusterState) -> bool {
     let is_down = |server: &Server| matches!(server.last.state, Err(Failure::Connection(_)));
     let is_reached = |voter: &&pb::Member| cluster.server_of(voter.id).is_some_and(|server| !is_down(server));
     let is_linked = |member: &pb::Member| cluster.serving().all(|other| !lacks_link(other, member.id));
     is_down(server)
         && !server.is_endpoint
-        // An expired certificate keeps all clients out, wherever they are.
+        // An expired certificate locks out all clients, not only those on this host.
         && !matches!(&server.last.state, Err(Failure::Connection(cause)) if cause.contains("has expired"))
         && cluster.has_quorum()
         && cluster.voters().filter(is_reached).count() < cluster.quorum()
@@ -205,7 +212,7 @@ pub(super) fn lag(server: &Server, cluster: &ClusterState, findings: &mut Vec<Fi
             "The applied index is {}, but another member was already at {target} when this run started.",
             status.raft_applied_index
         );
-        // A voter has clients, whose reads fail.
+        // A lagging voter is worse than a lagging learner, because its clients' reads fail.
         findings.push(if status.is_learner {
             Finding::warning(text, CHECK_MEMBER)
         } else {
@@ -215,7 +222,8 @@ pub(super) fn lag(server: &Server, cluster: &ClusterState, findings: &mut Vec<Fi
     Some(())
 }
 
-/// The entry that a member should have reached, if it is behind although it has a leader.
+/// Returns the raft index that a member should have applied by now, or `None` unless the member lags although it has a
+/// leader. The index is the highest that any member had applied in the first sample.
 fn catch_up_index(server: &Server, cluster: &ClusterState) -> Option<u64> {
     // A linearizable read proves that the member has caught up.
     let state = server.state().filter(|state| state.read.is_err() && !server.lacks_leader())?;
@@ -226,7 +234,7 @@ fn catch_up_index(server: &Server, cluster: &ClusterState) -> Option<u64> {
         .then_some(target)
 }
 
-/// The finding for a member to which no URL has led.
+/// Returns the check name and the finding for a listed member that was not found at any URL.
 fn missing_member_finding(member: &pb::Member, cluster: &ClusterState) -> Option<(&'static str, Finding)> {
     if member.is_standby() {
         let finding =
@@ -249,7 +257,8 @@ fn missing_member_finding(member: &pb::Member, cluster: &ClusterState) -> Option
         );
         return Some(("unreachable", Finding::skipped(text, "Add its address to --endpoints.")));
     }
-    // Without a quorum, a removal fails, and the finding of the survivors names a voter that has never started.
+    // Without quorum, the suggested `member remove` would fail. The surviving members' `quorum` finding already
+    // mentions a voter that has never started.
     let mut voters =
         cluster.servers.iter().filter_map(Server::state).filter(|state| !state.status.is_learner);
     if voters.all(|state| state.read.is_err()) {
@@ -265,10 +274,14 @@ fn missing_member_finding(member: &pb::Member, cluster: &ClusterState) -> Option
     })
 }
 
-/// A voter that has lost its data returns as a learner, so it needs a free place under `--max-learners`. With fewer than
-/// three voters, that loss ends the quorum anyway. A learner that is down or lags has a finding of its own.
+/// Returns a warning if the cluster has reached `--max-learners`, because a voter that loses its data must rejoin as a
+/// learner.
+///
+/// There is no warning below three voters, where such a loss breaks quorum anyway. A learner that is down or lags is
+/// not counted, because it has its own finding.
 fn learner_limit_finding(cluster: &ClusterState) -> Option<Finding> {
-    // Any voter may lead, and apply its own limit. etcd and older releases do not report theirs.
+    // Any voter may become the leader and enforce its own limit, so the lowest limit counts. etcd and older Decklog
+    // releases do not report a limit.
     let limits: Option<Vec<_>> =
         cluster.serving().map(|voter| voter.metric("decklog_max_learners")).collect();
     let limit = limits?.into_iter().reduce(f64::min)?;
@@ -297,7 +310,8 @@ fn learner_limit_finding(cluster: &ClusterState) -> Option<Finding> {
     (cluster.voters().count() >= 3 && learners.len() as f64 >= limit).then(|| Finding::warning(text, remedy))
 }
 
-/// Followers serve without a link to each other, but cannot elect one of them when the leader fails.
+/// Warns about serving voters that are not connected to each other. Such followers serve normally, but may be unable to
+/// elect a new leader when the current one fails.
 fn check_peer_links(cluster: &ClusterState, report: &mut Report) {
     let serving = || cluster.serving().filter_map(|server| Some((server, server.member.as_ref()?)));
     let mut pairs = BTreeSet::new();
@@ -318,7 +332,7 @@ fn check_peer_links(cluster: &ClusterState, report: &mut Report) {
     }
 }
 
-/// Whether both samples show that the server has no connection to this member.
+/// Checks whether both samples show that `server` has no peer connection to the member with this ID.
 fn lacks_link(server: &Server, member: u64) -> bool {
     let id = format!("{member:x}");
     [&server.first, &server.last].iter().all(|sample| {

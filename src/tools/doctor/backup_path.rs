@@ -1,9 +1,10 @@
-//! Reports a backup directory whose path includes shell syntax. Such a backup works, but may share the data's volume.
+//! Reports a backup directory whose path includes unexpanded shell syntax. The backup works, but may be on the same
+//! volume as the member's data.
 
 use super::cluster_state::Server;
 use super::report::Finding;
 
-/// Earlier releases lack the metric, and get no finding.
+/// Returns a warning if `--backup-to` includes shell syntax. Earlier releases lack the metric, and get no warning.
 pub(super) fn finding(server: &Server) -> Option<Finding> {
     (server.metric("decklog_backup_path_has_shell_syntax")? > 0.0).then(|| {
         Finding::warning(

@@ -46,7 +46,8 @@ pub(super) fn summary(cluster: &ClusterState) -> String {
     let newest = serving().max_by_key(|state| state.status.raft_term);
     let leader = newest.and_then(|state| members.get(&state.status.leader));
     let (seen, voters, quorum) = (cluster.serving_voters(), cluster.voters().count(), cluster.quorum());
-    // If some members could not be asked, a count would make a healthy cluster seem to lack its quorum.
+    // If some members could not be queried, a plain count of serving voters would suggest that a healthy cluster lacks
+    // quorum.
     let count = match seen {
         1.. if seen < quorum => {
             format!(" The cluster has quorum, although only {seen} of {voters} voters could be queried.")
@@ -67,8 +68,9 @@ pub(super) fn summary(cluster: &ClusterState) -> String {
     )
 }
 
-/// The name of each in JSON, and its sentence. These are no findings, because a young cluster has had no compaction,
-/// and snapshots are a backup, too.
+/// Returns the protections that the cluster does not use (compaction, continuous backup), each as its JSON name and a
+/// sentence for the text report. They are not findings, because a new cluster has not compacted yet, and snapshots are
+/// also a valid backup.
 pub(super) fn unused_protections(cluster: &ClusterState) -> Vec<(&'static str, &'static str)> {
     let is_unused = |metric| {
         let values = cluster.servers.iter().filter_map(|server| server.metric(metric));
@@ -81,6 +83,7 @@ pub(super) fn unused_protections(cluster: &ClusterState) -> Vec<(&'static str, &
     all.into_iter().filter(|(metric, _)| is_unused(*metric)).map(|(_, words)| words).collect()
 }
 
+/// Returns a finding if the responses of two servers prove that they do not belong to one consistent cluster.
 pub(super) fn split(cluster: &ClusterState) -> Option<Finding> {
     let servers = &cluster.servers;
     let mut pairs = servers.iter().flat_map(|one| servers.iter().map(move |other| (one, other)));
@@ -99,14 +102,17 @@ pub(super) fn split(cluster: &ClusterState) -> Option<Finding> {
     Some(Finding::problem(text, if share_raft_log { remedy } else { SPLIT_REMEDY }))
 }
 
-/// Clusters that were founded with equal flags have equal ids. So this also looks for answers that one cluster cannot
-/// give, whatever writes, elections and changes of members happen during the run.
+/// Returns the evidence, as the end of a sentence, that two servers do not belong to one consistent cluster.
+///
+/// Clusters that were bootstrapped with the same flags have the same cluster ID. So this also looks for responses that
+/// a single cluster cannot give, whatever writes, elections and membership changes happen during the run.
 fn split_evidence(one: &Server, other: &Server, cluster: &ClusterState) -> Option<String> {
     let ids = [one.state()?, other.state()?].map(|state| state.header().cluster_id);
     if ids[0] != ids[1] {
         return Some(format!("belong to different clusters, {:x} and {:x}", ids[0], ids[1]));
     }
-    // The check `standby` reports this. The voters and their clients are not affected.
+    // A diverged standby is not a split brain: the voters and their clients are unaffected, and the `standby` check
+    // reports it.
     if one.standby_health().is_some_and(|health| health.has_diverged) {
         return None;
     }
@@ -134,7 +140,8 @@ fn avoids_leading(server: &Server) -> bool {
     server.metric("decklog_avoid_leading") > Some(0.0)
 }
 
-/// Such a leader hands over only to a voter that runs Decklog without the flag.
+/// Warns if the leader has `--avoid-leading` although it could transfer leadership. The transfer requires a voter that
+/// runs Decklog without the flag.
 fn check_avoid_leading(cluster: &ClusterState, report: &mut Report) -> Option<()> {
     let is_leader =
         |server: &&Server| server.state().map(|state| state.status.leader) == server.last.member_id();
@@ -187,7 +194,8 @@ fn names_by_hash(cluster: &ClusterState) -> BTreeMap<String, BTreeSet<String>> {
     names_by(cluster, |server| Some(format!("hash {}", hashes?.get(&server.url)?.value)))
 }
 
-/// A standby beside etcd is left out, because it is no sign of an unfinished move.
+/// Groups the member names by server and version, such as "etcd 3.5.21". If any member runs etcd, standbys are omitted,
+/// because a Decklog standby of an etcd cluster does not indicate an unfinished migration.
 fn names_by_version(cluster: &ClusterState) -> BTreeMap<String, BTreeSet<String>> {
     let has_etcd = cluster.servers.iter().any(Server::is_etcd);
     names_by(cluster, |server| {

@@ -1,4 +1,4 @@
-//! All that a run has learnt about a cluster. The checks read nothing else.
+//! Everything that a doctor run has collected about a cluster. The checks use no other input.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
@@ -12,39 +12,41 @@ use crate::wire::usage::Share;
 
 pub(super) struct ClusterState {
     pub servers: Vec<Server>,
-    /// The members that the servers list, by id.
+    /// The members in the servers' member lists, by ID.
     pub members: BTreeMap<u64, pb::Member>,
-    /// With `--hash`: the hashes by the URL of each server that serves, or why there are none.
+    /// The data hash of each serving voter by URL, or the reason why hashing failed. `None` without `--hash`.
     pub hashes: Option<Result<BTreeMap<String, DataHash>, String>>,
     pub stale_read: Option<StaleRead>,
-    /// The end of the certificate in `--cert`.
+    /// When the client certificate in `--cert` expires.
     pub client_certificate_expiry: Option<SystemTime>,
     pub now: SystemTime,
 }
 
-/// A linearizable read that gave a lower revision than another server had shown before it began.
+/// A linearizable read that returned a lower revision than a server had returned before the read started.
 pub(super) struct StaleRead {
-    /// The URLs of that other server and of the one that has served the read, each with its revision.
+    /// The URL of the server that returned the higher revision first, and that revision.
     pub ahead: (String, i64),
+    /// The URL of the server that served the stale read, and the revision that it returned.
     pub behind: (String, i64),
 }
 
-/// Whatever is at one URL. Several URLs may lead to the same member.
+/// The results of sampling one URL. Several URLs may lead to the same member.
 pub(super) struct Server {
     pub url: String,
-    /// The user has named the URL.
+    /// Whether the user passed this URL as an endpoint.
     pub is_endpoint: bool,
-    /// The member that answers there. If none does, the one that advertises the URL.
+    /// The member that responded at this URL or, if none did, the member that advertises the URL.
     pub member: Option<pb::Member>,
     pub first: Sample,
     pub last: Sample,
-    /// Whether other hosts can read without a certificate and a login, if that is known.
+    /// Whether other hosts can read without a certificate or login. `None` if unknown.
     pub allows_anonymous: Option<bool>,
-    /// The bytes of all keys. Only the fullest member of a nearly full cluster is asked.
+    /// The live and history bytes of all keys. Fetched only from the fullest member, and only if it is near its quota.
     pub usage: Option<Share>,
-    /// The commands that show the same for etcd.
+    /// Two shell commands that save a snapshot and run `decklog du` on it. They are suggested for etcd, which cannot
+    /// report its usage.
     pub du_by_snapshot: [String; 2],
-    /// With `--hash`. It can be compared with the hashes of the voters, if they have given any.
+    /// A standby's data hash, fetched with `--hash`. If the voters returned hashes, it is for the same revision.
     pub standby_hash: Option<DataHash>,
 }
 
@@ -69,7 +71,8 @@ impl ClusterState {
         self.serving().map(|server| server.last.member_id()).collect::<BTreeSet<_>>().len()
     }
 
-    /// A linearizable read proves a quorum, however few members the doctor has reached.
+    /// Checks whether any voter served a linearizable read, which proves quorum even if the doctor reached only a few
+    /// members.
     pub fn has_quorum(&self) -> bool {
         self.serving().next().is_some()
     }
@@ -84,12 +87,13 @@ impl Server {
         self.last.state.as_ref().ok()
     }
 
-    /// The state of a voter that has answered a linearizable read.
+    /// Returns the state from the last sample, if this server is a voter and served a linearizable read.
     pub fn serving(&self) -> Option<&MemberState> {
         self.state().filter(|state| state.read.is_ok())
     }
 
-    /// A standby does not list the members, so without a voter only its metrics identify it.
+    /// Checks whether this server is a standby, according to the member list or its metrics. A standby does not return
+    /// the member list, so only its metrics identify it if no voter responded.
     pub fn is_standby(&self) -> bool {
         self.member.as_ref().is_some_and(pb::Member::is_standby) || self.standby_health().is_some()
     }
@@ -98,7 +102,7 @@ impl Server {
         StandbyHealth::from_metrics(self.metrics()?)
     }
 
-    /// The requirement for a standby that its etcd cluster does not meet.
+    /// Returns the requirement for standbys that this standby's etcd cluster fails to meet, as reported by `/readyz`.
     pub fn unmet_requirement(&self) -> Option<&str> {
         self.last.not_ready.as_ref()?.reason_of("standby")
     }
@@ -110,7 +114,8 @@ impl Server {
         }
     }
 
-    /// A member that still starts has metrics, too, but they are all zero.
+    /// Returns the metrics from the last sample, or `None` if the member is still starting, because all its values are
+    /// then zero.
     pub fn metrics(&self) -> Option<&Scrape> {
         self.last.metrics.as_ref().filter(|metrics| metrics.member_id().is_some())
     }
@@ -119,12 +124,13 @@ impl Server {
         self.metrics()?.sum(name)
     }
 
-    /// The growth of a counter between the samples. A counter with labels is missing until it first counts.
+    /// Returns how much a counter grew between the two samples. A missing counter counts as zero, because one with
+    /// labels appears only after its first increment.
     pub fn increase(&self, name: &'static str) -> Option<f64> {
         Some(self.metrics()?.sum(name).unwrap_or(0.0) - self.first.metrics.as_ref()?.sum(name).unwrap_or(0.0))
     }
 
-    /// Its name and its version.
+    /// Returns "Decklog" or "etcd", and the version that the server runs.
     pub fn name_and_version(&self) -> Option<(&'static str, &str)> {
         let label = |name, label| self.metrics()?.label(name, label);
         let (decklog, etcd) = match self.state() {
@@ -144,7 +150,7 @@ pub(super) fn name_of(member: &pb::Member) -> String {
     if member.name.is_empty() { format!("{:x}", member.id) } else { member.name.clone() }
 }
 
-/// Whether a server with this URL listens for other hosts.
+/// Checks whether a server that advertises this URL accepts connections from other hosts.
 pub(super) fn is_exposed(url: &str) -> bool {
     UrlScope::of(url) != UrlScope::LocalHost
 }

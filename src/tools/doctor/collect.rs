@@ -1,7 +1,8 @@
-//! Finds the members of a cluster, and samples each of them twice.
+//! Discovers the members of a cluster, and samples each of them twice.
 //!
-//! The first round asks the given URLs, and the second one the other members that those list. After a pause, the third
-//! round asks all again. A round asks its servers at once, so members that hang cost one time limit together.
+//! Round one samples the URLs from the command line. Round two samples the other members that those servers list. After
+//! a pause (`--interval`), round three samples all servers again. Each round queries its servers concurrently, so any
+//! number of hung members cost only one timeout per round.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -24,15 +25,16 @@ use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::kv_client::KvClient;
 use crate::wire::usage::SpaceRequest;
 
-/// Members with further URLs are reported as skipped.
+/// The most advertised client URLs that are sampled. Members whose URLs exceed this limit are reported as skipped.
 const MAX_ADVERTISED_URLS: usize = 64;
-/// For the reads that run during the pause.
+/// Timeout for the reads that run during the pause between the two samples.
 const PAUSE_READ_TIMEOUT: Duration = Duration::from_secs(5);
 const USAGE_TIMEOUT: Duration = Duration::from_secs(3);
-/// One pair of rounds without a burst of writes between them is enough to show a difference.
+/// How many rounds of linearizable reads look for a stale read. Two consecutive rounds without a burst of writes
+/// between them are enough to find one.
 const READ_ROUNDS: usize = 20;
 
-/// A server with its first sample.
+/// A server's probe (its address and client), with the first sample that it took.
 type SampledProbe = (Probe, Sample);
 
 pub(super) async fn collect_state(arguments: &Arguments) -> Result<ClusterState, Error> {
@@ -73,7 +75,8 @@ pub(super) async fn collect_state(arguments: &Arguments) -> Result<ClusterState,
                 Some(id) => members.get(&id),
                 None => members.values().find(|member| member.client_ur_ls.iter().any(is_here)),
             };
-            // A server without a state may be a URL for metrics.
+            // A URL that returned no status may serve only metrics, so the suggested snapshot command uses the first
+            // endpoint instead.
             let source = if last.state.is_ok() { &probe.url } else { &endpoints[0] };
             Server {
                 url: probe.url.clone(),
@@ -130,8 +133,8 @@ async fn sample_endpoints(client: &EtcdClient, metrics_urls: &[String]) -> Resul
     }
 }
 
-/// Adds the listed members that have not answered yet. A learner refuses logins, so this round uses the token of an
-/// endpoint that has answered, and repeats the endpoints whose own login has failed.
+/// Samples the listed members that have not responded yet, and adds them to `sampled`. A learner rejects logins, so
+/// this round reuses the token from an endpoint that responded, and also retries the endpoints whose own login failed.
 async fn sample_other_members(
     member_clients: &MemberClients,
     options: &ChannelOptions,
@@ -158,7 +161,8 @@ async fn sample_other_members(
             probes.push(Probe { target, client: member_clients.client_for(url), url: url.clone() });
         }
     }
-    // Through a tunnel, a member's `localhost` is the user's machine, where an unrelated cluster may run.
+    // Through a tunnel, a member's advertised `localhost` URL leads to the user's machine, where an unrelated cluster
+    // may run.
     let is_unrelated = |(probe, first): &SampledProbe| {
         let is_foreign =
             |state: &MemberState| known.iter().all(|header| header.cluster_id != state.header().cluster_id);
@@ -169,10 +173,13 @@ async fn sample_other_members(
     sampled.extend(poll(probes, options).await.into_iter().filter(|poll| !is_unrelated(poll)));
 }
 
-/// Each round of reads begins when the one before has ended, so no member may answer with a lower revision than any has
-/// shown. The two samples are too far apart for that: the writes between them hide what a member lacks.
+/// Looks for a linearizable read that returns a lower revision than some member returned earlier.
+///
+/// Each round of reads starts after the previous one has finished, so a healthy cluster never returns such a revision.
+/// The two samples are too far apart for this test, because the writes between them hide the revisions that a member
+/// lacks.
 async fn find_stale_read(sampled: &[SampledProbe]) -> Option<StaleRead> {
-    // etcd 3.4 answers this kind of read without asking the leader.
+    // Skip etcd 3.4, which serves a linearizable `MemberList` without contacting the leader.
     let serving = sampled.iter().filter(|(_, first)| {
         first.state.as_ref().is_ok_and(|state| {
             state.read.is_ok()
@@ -196,7 +203,8 @@ async fn find_stale_read(sampled: &[SampledProbe]) -> Option<StaleRead> {
     None
 }
 
-/// This reads the whole index, so only one member is asked, and only if the answer decides a finding.
+/// Fetches the live and history bytes of the fullest member, if it runs Decklog. The request scans the whole index, so
+/// it goes to only one member, and only if that member is near its quota.
 async fn fetch_usage(servers: &mut [Server], sampled: &[SampledProbe]) -> Option<()> {
     let url =
         space::fullest(servers).filter(|server| server.state().is_some() && !server.is_etcd())?.url.clone();
@@ -218,7 +226,8 @@ async fn poll(probes: Vec<Probe>, options: &ChannelOptions) -> Vec<SampledProbe>
     probes.into_iter().zip(samples).collect()
 }
 
-/// A member that is cut off may have an old list, so its list counts only if nobody serves.
+/// Returns the union of the member lists in the samples, by member ID. A partitioned member may have an outdated list,
+/// so lists from members that do not serve are used only if no member serves.
 fn listed_members<'a>(samples: impl Iterator<Item = &'a Sample>) -> BTreeMap<u64, pb::Member> {
     let states = samples.filter_map(|sample| sample.state.as_ref().ok());
     let (serving, others): (Vec<_>, Vec<_>) = states.partition(|state| state.read.is_ok());
@@ -226,8 +235,8 @@ fn listed_members<'a>(samples: impl Iterator<Item = &'a Sample>) -> BTreeMap<u64
     states.iter().flat_map(|state| &state.members).map(|member| (member.id, member.clone())).collect()
 }
 
-/// Keeps all endpoints, and every server that has given its state. Any other URL of one of these members only
-/// contributes its metrics, and the reason why the member does not serve.
+/// Merges servers that are different URLs of one member. Every endpoint, and every server that returned its status, is
+/// kept. Any other URL of the same member contributes only its metrics, and the reason why the member is not serving.
 fn merge_duplicates(servers: Vec<Server>, metrics_urls: &[String]) -> Vec<Server> {
     let (mut kept, mut others): (Vec<_>, Vec<_>) =
         servers.into_iter().partition(|server| server.state().is_some() || server.is_endpoint);
@@ -244,14 +253,15 @@ fn merge_duplicates(servers: Vec<Server>, metrics_urls: &[String]) -> Vec<Server
                 same.last.metrics = same.last.metrics.take().or(other.last.metrics);
             }
             None if other.member.is_some() || metrics_urls.contains(&other.url) => kept.push(other),
-            // The member was removed during the run.
+            // The URL matches no listed member, so its member was removed during the run.
             None => {}
         }
     }
     kept
 }
 
-/// Tries to count one key without a certificate and a login, unless the member is only on loopback.
+/// Checks whether other hosts can read from the member without a certificate or login, by trying to count one key. A
+/// member with only local URLs is not queried. Returns `None` if the result is inconclusive.
 async fn allows_anonymous(
     (probe, first): &SampledProbe,
     members: &BTreeMap<u64, pb::Member>,

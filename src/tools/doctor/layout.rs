@@ -1,4 +1,4 @@
-//! Fits the report to its output: the width of a terminal, and colour.
+//! Formats the report for its output device: wraps text to the terminal's width, and adds colour.
 
 use std::io::{self, IsTerminal};
 
@@ -6,9 +6,9 @@ use clap::builder::styling::Style;
 
 use crate::net::client::printable;
 
-/// For files and pipes. Longer lines are hard to read on a wide terminal, too.
+/// The line width for files and pipes, and the maximum for terminals, because longer lines are hard to read.
 const MAX_COLUMNS: usize = 100;
-/// Below this width, the text is not aligned with its heading.
+/// On terminals narrower than this, a finding's text gets a small indent instead of being aligned with its heading.
 const NARROW_COLUMNS: usize = 70;
 
 #[derive(Clone, Copy)]
@@ -24,7 +24,7 @@ impl Layout {
         if !io::stdout().is_terminal() {
             return Self::PLAIN;
         }
-        // A serial line or a new container reports a width of 0.
+        // A serial console or a newly started container reports a width of 0.
         let columns = rustix::termios::tcgetwinsize(io::stdout()).map_or(0, |size| usize::from(size.ws_col));
         let variable = |name| std::env::var_os(name).unwrap_or_default();
         Self {
@@ -37,13 +37,13 @@ impl Layout {
         if self.has_colour { format!("{style}{text}{style:#}") } else { text.to_owned() }
     }
 
-    /// The indent of the text below a heading that begins in this column.
+    /// Returns the indent for text below a heading that starts at `column`.
     pub fn indent_below(self, column: usize) -> usize {
         if self.columns < NARROW_COLUMNS { 2 } else { column }
     }
 
-    /// Breaks the text between words. A command in backticks stays on one line, so that it can be copied. If it is too
-    /// long for that, its lines end with the shell's backslash.
+    /// Wraps `text` at word boundaries. A command in backticks stays on one line, so that it can be copied. A command
+    /// that is too long for one line is split with the shell's backslash continuation.
     pub fn wrapped(self, indent: usize, text: &str) -> String {
         let available = self.columns.saturating_sub(indent);
         let text = printable(text);
@@ -79,7 +79,7 @@ fn split_command(command: &str, available: usize) -> Vec<String> {
     lines
 }
 
-/// Splits at the spaces that are not between two quotes.
+/// Splits `text` at spaces, except inside a pair of `quote` characters.
 fn words(text: &str, quote: char) -> impl Iterator<Item = &str> {
     let (mut is_quoted, mut is_escaped) = (false, false);
     let is_break = move |character: char| {

@@ -1,6 +1,7 @@
-//! The checks of one member. Their thresholds follow `deploy/alerts.yaml`.
+//! The checks that run on each member. Their thresholds follow `deploy/alerts.yaml`.
 //!
-//! A check returns `None` as soon as it lacks a fact, and is then reported as skipped. Its findings so far stay.
+//! A check returns `None` as soon as data that it needs is missing, and is then reported as skipped. Findings that it
+//! has already added are kept.
 
 use super::availability::{is_out_of_reach, lag, quorum, unreachable};
 use super::cluster_checks::{self, SPLIT_REMEDY};
@@ -14,7 +15,7 @@ use crate::tools::scrape::Scrape;
 
 type Check = fn(&Server, &ClusterState, &mut Vec<Finding>) -> Option<()>;
 
-/// Scripts rely on these names.
+/// The per-member checks with their names. The names must not change, because scripts read them from the output.
 const CHECKS: [(&str, Check); 15] = [
     ("unreachable", unreachable),
     ("split", split),
@@ -33,14 +34,17 @@ const CHECKS: [(&str, Check); 15] = [
     ("memory", memory),
 ];
 
-/// At a sick member, these checks would all report one cause. `sickness` reports it once.
+/// The checks that would all report the same cause on an unhealthy member. They are skipped there, and
+/// `unhealthy_finding` reports the cause once.
 const UNHEALTHY_SYMPTOMS: [&str; 4] = ["unreachable", "quorum", "lag", "disk"];
 
 const DAY_SECONDS: f64 = 86_400.0;
 const CERTIFICATE_DAYS: f64 = 14.0;
-/// With fewer flushes between the samples, the whole uptime is judged.
+/// With fewer WAL fsyncs than this between the two samples, the `disk` check evaluates the member's whole uptime
+/// instead.
 const MIN_FLUSHES: f64 = 100.0;
-/// The alert waits ten minutes before it fires. Here, this count keeps one hiccup from being a finding.
+/// The fewest slow WAL fsyncs that cause a finding, so that one latency spike does not. The corresponding alert instead
+/// waits ten minutes before it fires.
 const MIN_SLOW_FLUSHES: f64 = 10.0;
 
 pub(super) fn check(server: &Server, cluster: &ClusterState, report: &mut Report) {
@@ -60,7 +64,8 @@ pub(super) fn check(server: &Server, cluster: &ClusterState, report: &mut Report
     }
 }
 
-/// `end` is the earliest end in the chain of the certificate, in seconds since 1970.
+/// Returns a finding if a certificate has expired or expires soon. `expires_at` is the earliest expiry in its chain, as
+/// a Unix timestamp in seconds.
 pub(super) fn expiry(certificate: &str, expires_at: f64, cluster: &ClusterState) -> Option<Finding> {
     const REMEDY: &str =
         "Renew the certificate. If its own expiry is later, renew the intermediate or root CA.";
@@ -91,7 +96,7 @@ fn skipped_finding(server: &Server, cluster: &ClusterState) -> Finding {
     }
 }
 
-/// The finding for a sick member, after the name of its check.
+/// If the member is unhealthy, returns the name of the check that reports this, and the finding.
 fn unhealthy_finding(server: &Server) -> Option<(&'static str, Finding)> {
     let text = match &server.last.state {
         _ if !server.last.is_unhealthy() => return None,
@@ -108,7 +113,8 @@ fn unhealthy_finding(server: &Server) -> Option<(&'static str, Finding)> {
     Some((check, Finding::problem(text, remedy)))
 }
 
-/// Decklog also sees a rival that is not among the endpoints. `cluster_checks` compares those that are.
+/// Reports a split brain that a Decklog member has detected itself, which works even if the conflicting cluster is not
+/// among the endpoints. `cluster_checks::split` finds conflicts among the sampled servers.
 fn split(server: &Server, cluster: &ClusterState, findings: &mut Vec<Finding>) -> Option<()> {
     if !server.is_etcd()
         && server.last.metrics.as_ref()?.sum("decklog_split_brain")? > 0.0
@@ -150,7 +156,8 @@ fn disk(server: &Server, _: &ClusterState, findings: &mut Vec<Finding>) -> Optio
     Some(())
 }
 
-/// All flushes of the log, and the slow ones. The histogram has no bound at the alert's 10 ms, so this takes the next.
+/// Returns the total number of WAL fsyncs, and the number that took over 16 ms. The alert's threshold is 10 ms, but the
+/// histogram has no such bucket, so the next larger one is used.
 fn flush_counts(metrics: &Scrape) -> Option<(f64, f64)> {
     let all = metrics.sum("etcd_disk_wal_fsync_duration_seconds_count")?;
     let mut buckets = metrics.series("etcd_disk_wal_fsync_duration_seconds_bucket");
@@ -163,7 +170,7 @@ fn uptime_minutes(server: &Server, cluster: &ClusterState) -> Option<f64> {
 
 fn elections(server: &Server, cluster: &ClusterState, findings: &mut Vec<Finding>) -> Option<()> {
     const CHANGES: &str = "etcd_server_leader_changes_seen_total";
-    // The counter includes the first leader after the start.
+    // Subtract one, because the counter includes the first leader that the member saw after startup.
     let (all, minutes) = (server.metric(CHANGES)? - 1.0, uptime_minutes(server, cluster)?);
     let text = match server.increase(CHANGES)? {
         recent if recent > 1.0 => format!("The leader changed {recent} times during this run."),
@@ -252,7 +259,8 @@ fn backup(server: &Server, cluster: &ClusterState, findings: &mut Vec<Finding>) 
     findings.extend(super::backup_path::finding(server));
     let remedy =
         "The member's logs show the cause. Check the backup target, then run `decklog backup verify`.";
-    // A member that cannot reach the target does not learn that another one has saved its writes.
+    // Use the newest save by any member, because a member that cannot reach the backup target does not learn that
+    // another member has saved its writes.
     let saves =
         cluster.servers.iter().filter_map(|any| any.metric("decklog_backup_last_save_timestamp_seconds"));
     let is_saving = unix_seconds(cluster.now) - saves.fold(0.0, f64::max) < 120.0;
@@ -276,7 +284,7 @@ fn memory(server: &Server, _: &ClusterState, findings: &mut Vec<Finding>) -> Opt
     if server.is_etcd() {
         return Some(());
     }
-    // Releases without this metric lack the counters, too.
+    // Skip the check on releases without this metric, because they also lack the memory pressure counters.
     server.metric("decklog_memory_limit_bytes")?;
     let remedy = "Find the client with `decklog top`. For memory requirements, see docs/sizing.md.";
     let seconds = server.last.taken.duration_since(server.first.taken).as_secs_f64();

@@ -1,4 +1,4 @@
-//! The findings of a run, as text and as JSON. A finding that several members share appears once.
+//! Renders the findings of a doctor run as text or JSON. A finding that several members share appears once.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -10,15 +10,15 @@ use super::cluster_state::ClusterState;
 use super::layout::Layout;
 use super::{cluster_checks, member_checks, standby};
 
-/// After the level.
+/// The column at which a finding's heading starts, after its level, such as `WARNING`.
 const HEADING_COLUMN: usize = 9;
-/// Where the packages install the manual.
+/// The directory in which the Decklog packages install the manual.
 const MANUAL_DIR: &str = "/usr/share/doc/decklog/docs/";
 
 pub(super) struct Report {
     summary: String,
     unused_protections: Vec<(&'static str, &'static str)>,
-    /// The gravest first.
+    /// The findings, sorted with the most severe first.
     pub findings: Vec<(Finding, Subject)>,
 }
 
@@ -26,13 +26,13 @@ pub(super) struct Report {
 pub(super) struct Finding {
     pub level: Level,
     text: String,
-    /// May be empty for a skipped check.
+    /// How to fix the cause. May be empty for a skipped check.
     remedy: String,
 }
 
 pub(super) struct Subject {
     check: &'static str,
-    /// Empty for the whole cluster.
+    /// The names of the affected members. Empty if the finding concerns the whole cluster.
     members: BTreeSet<String>,
 }
 
@@ -106,12 +106,13 @@ impl Report {
         let mut text = layout.wrapped(0, &self.summary);
         let sentences: Vec<_> = self.unused_protections.iter().map(|(_, sentence)| *sentence).collect();
         text += &layout.wrapped(0, &sentences.join(" "));
-        // A member without a status has a problem that says why. Its skipped checks are only a remark there.
+        // A member that returned no status already has a finding that explains why. Its skipped checks are folded into
+        // a one-line remark under that finding.
         let (folded, shown): (Vec<_>, Vec<_>) =
             self.findings.iter().partition(|(finding, _)| *finding == Finding::without_status());
         let mut without_status: BTreeSet<_> =
             folded.iter().flat_map(|(_, subject)| &subject.members).collect();
-        // One cause often skips many checks.
+        // Merge identical findings under one heading, because one cause often skips many checks.
         for group in shown.chunk_by(|one, other| one.0 == other.0 && one.1.members == other.1.members) {
             let (finding, Subject { members, .. }) = group[0];
             let mut heading = joined(group.iter().map(|(_, subject)| subject.check));
@@ -143,7 +144,8 @@ impl Report {
     }
 }
 
-/// Remedies name the pages as they are in the sources and in a release's archive.
+/// Rewrites the `docs/` paths in a remedy to point to the installed manual, if there is one. The relative paths are
+/// correct in the source tree and in a release archive.
 fn with_manual_path(remedy: &str) -> String {
     match Path::new(MANUAL_DIR).is_dir() {
         true => remedy.replace(" docs/", &format!(" {MANUAL_DIR}")),

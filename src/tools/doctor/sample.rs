@@ -1,7 +1,7 @@
-//! Asks one server for its state, within a time limit.
+//! Takes one sample of one server within a timeout: its gRPC status, metrics and certificate expiry.
 //!
-//! No call here adds an entry to the log, except for the login. That rules out the list of alarms, `AuthStatus` and
-//! `/health`, which some or all versions of etcd answer through their log.
+//! Apart from the login, no request here appends an entry to the raft log. That rules out listing alarms, `AuthStatus`
+//! and `/health`, which some or all etcd versions serve through the raft log.
 
 use std::io::{self, ErrorKind};
 use std::time::{Duration, SystemTime};
@@ -15,12 +15,14 @@ use crate::tools::scrape::Scrape;
 use crate::wire::console::{PrefixQuotasRequest, PrefixQuotasResponse};
 use crate::wire::etcdserverpb as pb;
 
-/// A run has three rounds of samples and one pause, which together must stay below 30 seconds.
+/// Timeout for one sample. A doctor run has three rounds of samples and one pause, which together must stay below 30
+/// seconds.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(7);
-/// The part of it that is left to tell a silent server from a host that cannot be reached.
+/// The part of `SAMPLE_TIMEOUT` that is reserved for a plain connection attempt, which distinguishes a hung server from
+/// an unreachable host.
 const PORT_CHECK_TIME: Duration = Duration::from_secs(1);
 const MAX_PAGE_BYTES: usize = 16 << 20;
-/// The most that a member lists.
+/// The most prefix quotas that a member returns in one response.
 const MAX_QUOTAS: i64 = 1000;
 const TIMED_OUT: &str = "the request timed out";
 
@@ -29,49 +31,52 @@ pub(super) struct Sample {
     pub taken: Instant,
     pub state: Result<MemberState, Failure>,
     pub metrics: Option<Scrape>,
-    /// What `/readyz` says, if the metrics show no leader or a standby.
+    /// The failed checks from `/readyz`. Fetched only if the metrics show that the member has no leader or is a
+    /// standby.
     pub not_ready: Option<NotReady>,
-    /// The end of the certificate that the server has presented.
+    /// When the TLS certificate that the server presented expires.
     pub certificate_expiry: Option<SystemTime>,
 }
 
-/// The answers by gRPC.
+/// What a member reported over gRPC.
 #[derive(Clone)]
 pub(super) struct MemberState {
     pub status: pb::StatusResponse,
-    /// `None` for etcd.
+    /// The member's Decklog version, or `None` if it runs etcd.
     pub decklog_version: Option<String>,
-    /// It runs Decklog, and allows members that run etcd.
+    /// Whether the member runs Decklog in a mixed cluster, which allows etcd members.
     pub is_mixed: bool,
-    /// Empty if the server refuses to list them, as a learner does.
+    /// The server's member list. Empty if the server refuses to return it, as a learner does.
     pub members: Vec<pb::Member>,
-    /// Only from a member of Decklog that serves.
+    /// The prefix quotas and their usage. Fetched only from a Decklog member that served the linearizable read.
     pub quotas: Option<PrefixQuotasResponse>,
-    /// The result of a linearizable read. If it has succeeded, the other fields are from after it.
+    /// The result of a linearizable read. If the read succeeded, `status`, `members` and `quotas` are at least as
+    /// recent as the read.
     pub read: Result<(), String>,
 }
 
-/// Why a server has not given its state.
+/// Why a server did not return its status.
 #[derive(Clone)]
 pub(super) enum Failure {
     Connection(String),
-    /// Its port accepts connections, but nothing answers there.
+    /// The server's port accepts connections, but the server does not respond.
     Silent,
-    /// The member has not finished its start, or is sick.
+    /// The member is still starting, or is unhealthy.
     NotServing(NotReady),
-    /// The server has refused the password or the token, or wants one.
+    /// The server rejected the password or token, or requires one.
     Login(String),
-    /// The server speaks gRPC, but the login or a call has failed for another reason.
+    /// The server speaks gRPC, but the login or a request failed for a reason other than bad credentials.
     Call(String),
-    /// The doctor may not ask, which says nothing about the member's health.
+    /// The doctor lacks permission to get the status, or must not send credentials to this URL. This says nothing about
+    /// the member's health.
     NotAllowed(String),
 }
 
-/// The way to one server.
+/// The address and client with which one server is sampled.
 pub(super) struct Probe {
     pub url: String,
     pub target: Target,
-    /// The error says why the server is asked only by HTTP, which carries no password or token.
+    /// The gRPC client, or the reason why this server is queried only over HTTP, which sends no password or token.
     pub client: Result<EtcdClient, String>,
 }
 
@@ -84,7 +89,8 @@ impl Probe {
             self.fetch_http_pages(options, deadline),
             timeout_at(deadline, self.certificate_expiry(options)),
         );
-        // The system accepts connections even for a frozen process, so only a missing page reveals one that is not called.
+        // The kernel accepts connections even for a frozen process. If the doctor may not query the server over gRPC,
+        // only a `/metrics` timeout reveals that it hangs.
         if matches!(state, Err(Failure::NotAllowed(_)))
             && metrics.as_ref().is_err_and(|error| error.kind() == ErrorKind::TimedOut)
         {
@@ -98,14 +104,14 @@ impl Probe {
         {
             sample.state = Err(Failure::NotServing(reason));
         }
-        // Behind a load balancer, the metrics may be those of another member.
+        // Discard metrics that have a different member ID than the status, which can happen behind a load balancer.
         let id = sample.member_id();
         sample.metrics.take_if(|metrics| metrics.member_id() != id);
         sample
     }
 
     async fn state(&self, options: &ChannelOptions, deadline: Instant) -> Result<MemberState, Failure> {
-        // A connection of its own tells a server that is down from one that cannot finish a login.
+        // Connect separately first, to distinguish a server that is down from one that cannot complete a login.
         let connect = async {
             match &self.client {
                 Ok(_) => options.connect(&self.target).await.map(drop),
@@ -133,7 +139,8 @@ impl Probe {
         })
     }
 
-    /// The metrics, and the words of a standby or a member without a leader. Neither needs a login, which would fail there.
+    /// Fetches `/metrics`, and also `/readyz` if the member is a standby or has no leader. Neither page requires a
+    /// login, which would fail on such a member.
     async fn fetch_http_pages(
         &self,
         options: &ChannelOptions,
@@ -162,13 +169,15 @@ impl Probe {
 }
 
 impl Sample {
-    /// Whether it has given no state, and its metrics show that it is sick.
+    /// Checks whether the member returned no status, and its metrics show that it rejects clients because it is
+    /// unhealthy.
     pub fn is_unhealthy(&self) -> bool {
         let refuses = self.metrics.as_ref().and_then(|metrics| metrics.sum("decklog_refuses_clients"));
         self.state.is_err() && refuses > Some(0.0)
     }
 
-    /// A member that starts has metrics without an id.
+    /// Checks whether the member may be starting or unhealthy, so that `/readyz` could give the reason. A starting
+    /// member has metrics without a member ID.
     fn may_not_serve(&self) -> bool {
         matches!(self.state, Err(Failure::Connection(_) | Failure::Silent))
             || self.is_unhealthy()
@@ -223,7 +232,8 @@ async fn query_state(client: &EtcdClient, deadline: Instant) -> Result<MemberSta
     Ok(state)
 }
 
-/// A linearizable read, and the status after it. Unlike a range, this needs no right to any key.
+/// Performs a linearizable read, and returns the member list and the status after it. The read is a `MemberList`
+/// request, because unlike a range, it requires no permission on any key.
 pub(super) async fn read(client: &EtcdClient) -> Result<(Vec<pb::Member>, pb::StatusResponse), Error> {
     let members = client.call(pb::MemberListRequest { linearizable: true }).await?.members;
     Ok((members, client.call(pb::StatusRequest {}).await?))

@@ -1,6 +1,6 @@
-//! The checks of what fills the store: `alarm`, `space` and `history`.
+//! The checks of storage usage: `alarm`, `space` and `history`.
 //!
-//! All members hold the same data, so a full store is one finding, with the figures of the fullest member.
+//! All members hold the same data, so a full store is reported as one finding, with the figures of the fullest member.
 
 use std::collections::BTreeMap;
 
@@ -12,17 +12,17 @@ use crate::tools::table::size;
 use crate::wire::console::QuotaUse;
 
 const NEARLY_FULL: f64 = 0.8;
-/// A rule with a star may give hundreds of prefixes.
+/// The most prefixes that one finding lists. A `--prefix-quota` rule with a `*` wildcard can match hundreds.
 const MAX_NAMED_PREFIXES: usize = 5;
 const RAISE: &str = "raise --quota-backend-bytes on all members";
 const DEFRAG: &str = "`etcdctl defrag` on one member at a time (it blocks that member)";
 
 struct StoreBytes {
-    /// Those that count against the quota. Only etcd counts the free part of its file.
+    /// The bytes that count against the quota: the whole file for etcd, and only the bytes in use for Decklog.
     counted: f64,
     used: f64,
     quota: f64,
-    /// The quota is unknown, and the size of the file stands in for it.
+    /// Whether the real quota is unknown, so that `quota` holds the file size instead.
     is_quota_assumed: bool,
 }
 
@@ -38,9 +38,10 @@ impl StoreBytes {
                 0.0,
             ),
         };
-        // The status of etcd 3.5 lacks the quota. A negative one means that there is none.
+        // etcd 3.5 omits the quota from its status, so fall back to the metric. A negative quota means unlimited.
         let known = if quota == 0.0 { server.metric("etcd_server_quota_backend_bytes") } else { Some(quota) };
-        // NOSPACE shows that the file has reached the quota, even if the member serves no metrics.
+        // If the quota is unknown because the member serves no metrics, a NOSPACE alarm still shows that the file has
+        // reached it.
         let quota = known.or(has_no_space(server).then_some(file))?;
         let quota = if quota > 0.0 { quota } else { f64::INFINITY };
         let counted = if server.is_etcd() { file } else { used };
@@ -52,7 +53,7 @@ impl StoreBytes {
     }
 }
 
-/// The server that is nearest to its quota, if that is near enough for a finding.
+/// Returns the server that is closest to its quota, if it uses more than `NEARLY_FULL` of the quota.
 pub(super) fn fullest(servers: &[Server]) -> Option<&Server> {
     let fractions = servers.iter().filter_map(|server| Some((server, StoreBytes::of(server)?.fraction())));
     let full = fractions.filter(|(_, fraction)| *fraction > NEARLY_FULL);
@@ -113,7 +114,8 @@ fn full_store(
     Some(())
 }
 
-/// The check, the text and the remedy for a store that is nearly full.
+/// Diagnoses the fullest store, if it is nearly full. Returns the check name (`space` or `history`), the text and the
+/// remedy.
 fn diagnosis(cluster: &ClusterState) -> Option<(&'static str, String, String)> {
     let server = fullest(&cluster.servers)?;
     let bytes = StoreBytes::of(server)?;
@@ -138,7 +140,8 @@ fn diagnosis(cluster: &ClusterState) -> Option<(&'static str, String, String)> {
         };
         return Some(("space", text, format!("Run {DEFRAG}.{more}")));
     }
-    // A user sees only the keys that it may read, and a small part says nothing about the whole.
+    // The usage covers only keys that the user may read. Rely on it only if it explains more than half of the bytes in
+    // use.
     let usage =
         server.usage.as_ref().map(|all| (all.live_bytes.unsigned_abs(), all.history_bytes.unsigned_abs()));
     let Some((live, history)) =
@@ -166,7 +169,7 @@ fn diagnosis(cluster: &ClusterState) -> Option<(&'static str, String, String)> {
     })
 }
 
-/// A prefix quota, without its use: the prefix, whether it counts keys, and the limit.
+/// Identifies a prefix quota: the prefix, whether the limit counts keys instead of bytes, and the limit.
 type Rule<'a> = (&'a [u8], bool, u64);
 
 fn rule(quota: &QuotaUse) -> Rule<'_> {
@@ -184,7 +187,8 @@ fn amount(counts_keys: bool, amount: u64) -> String {
 fn full_prefixes(server: &Server, cluster: &ClusterState) -> Option<Finding> {
     const REMEDY: &str = "Find the client with `decklog top` and stop it. Then free up space or raise \
                           --prefix-quota on all members: see docs/prefix-quotas.md.";
-    // The members are asked at different moments, and must still share one finding.
+    // Use each quota's highest usage across members. They are sampled at different times, and differing figures would
+    // split one finding into several.
     let mut max_used: BTreeMap<Rule, u64> = BTreeMap::new();
     for quota in cluster.servers.iter().filter_map(|any| quotas(&any.last)).flatten() {
         max_used.entry(rule(quota)).and_modify(|used| *used = quota.used.max(*used)).or_insert(quota.used);
@@ -201,16 +205,18 @@ fn full_prefixes(server: &Server, cluster: &ClusterState) -> Option<Finding> {
     if full.len() > MAX_NAMED_PREFIXES {
         text += " `decklog du` shows the others.";
     }
-    // The user may lack the right to see the prefix, or the refused value is larger than its room.
+    // A quota can reject writes without appearing nearly full: the user may lack permission to see the prefix, or the
+    // rejected value exceeds the remaining capacity.
     if full.is_empty() && server.increase("decklog_prefix_quota_refusals_total") > Some(0.0) {
         text += "A prefix quota is rejecting writes.";
     }
     (!text.is_empty()).then(|| Finding::warning(text, REMEDY))
 }
 
-/// Each member checks only its own clients, so a quota holds only if all have it.
+/// Warns if the members have different prefix quotas. Each member checks only its own clients' writes, so a quota is
+/// effective only if all members have it.
 pub(super) fn compare_quotas(cluster: &ClusterState, report: &mut Report) {
-    // Under a star, prefixes come and go. So a difference counts only if both samples have it.
+    // Prefixes that match a `*` rule come and go, so a difference counts only if both samples show it.
     let has = |server: &Server, wanted: Rule| {
         [&server.first, &server.last].map(|sample| {
             let response = sample.state.as_ref().ok()?.quotas.as_ref()?;

@@ -1,15 +1,17 @@
-//! The check `standby`, and the summary of each standby. A standby advertises no client URL, so it is examined only if
-//! the user names it. Its lag replaces the checks `quorum` and `lag`, because no client or commit waits for it.
+//! The `standby` check, and the summary line for each standby. A standby advertises no client URL, so it is sampled
+//! only if the user passes it in `--endpoints`. For a standby, a limit on its lag replaces the `quorum` and `lag`
+//! checks, because no client or commit waits for it.
 
 use super::cluster_state::{ClusterState, Server, name_of};
 use super::report::Finding;
 use super::sample::Failure;
 use crate::tools::standby::DIVERGED_REMEDY;
 
-/// The limit of the alert in `deploy/alerts.yaml`.
+/// The threshold of the standby lag alert in `deploy/alerts.yaml`.
 const MAX_LAG_SECONDS: f64 = 30.0;
 
-/// One sentence for each standby, each after a space.
+/// Returns the text about each standby for the report's summary. Each sentence starts with a space, so that it can be
+/// appended.
 pub(super) fn summary(cluster: &ClusterState) -> String {
     let sampled = cluster.servers.iter().filter(|server| server.is_standby()).map(|server| {
         let lag = server.standby_health().map(|it| format!(", with a lag of {:.3} s", it.lag_seconds));
@@ -30,7 +32,7 @@ pub(super) fn check(server: &Server, cluster: &ClusterState, findings: &mut Vec<
         return Some(());
     }
     if let Some(reason) = server.unmet_requirement() {
-        // The check `unreachable` quotes the reason of a member that does not serve.
+        // If the standby is not serving, the `unreachable` check already quotes the unmet requirement.
         if !matches!(server.last.state, Err(Failure::NotServing(_))) {
             let text = format!("The standby cannot back up the cluster completely: {reason}.");
             findings.push(Finding::problem(text, "See \"Requirements\" in docs/standby-etcd.md."));
@@ -61,7 +63,8 @@ pub(super) fn check(server: &Server, cluster: &ClusterState, findings: &mut Vec<
             }
             false => "Check the voters. If they are permanently lost, see \"Fail over\" in docs/standby.md.",
         };
-        // If no voter has answered, this may be the only sign of an outage.
+        // If no voter responded, the standby's lag may be the only sign of an outage, so it is a problem and not just a
+        // warning.
         findings.push(match cluster.members.is_empty() {
             true => Finding::problem(text, remedy),
             false => Finding::warning(text, remedy),
@@ -70,7 +73,8 @@ pub(super) fn check(server: &Server, cluster: &ClusterState, findings: &mut Vec<
     Some(())
 }
 
-/// `None` without hashes, or if the voters disagree, which the check `data` reports.
+/// Checks whether the standby's hash differs from the voters' hash. Returns `None` if a hash is missing, or if the
+/// voters disagree, which the `data` check reports.
 fn hash_differs(standby: &Server, cluster: &ClusterState) -> Option<bool> {
     let mut voters = cluster.hashes.as_ref()?.as_ref().ok()?.values();
     let first = voters.next()?;

@@ -1,4 +1,5 @@
-//! Cases that a real cluster gives only after a long time, by chance, or with a release that the tests do not have.
+//! Tests of doctor findings that a real cluster produces only after a long time, by chance, or with a version that the
+//! tests cannot run.
 
 use std::time::{Duration, SystemTime};
 
@@ -9,7 +10,7 @@ use super::sample::{MemberState, Sample};
 use crate::tools::scrape::Scrape;
 use crate::wire::etcdserverpb as pb;
 
-/// A member that serves, with these lines in its two samples of the metrics.
+/// Returns a serving member. `metrics` holds extra metric lines for its first and its last sample.
 fn server(metrics: [&str; 2]) -> Server {
     let [first, last] = metrics.map(|lines| Sample {
         taken: tokio::time::Instant::now(),
@@ -48,7 +49,7 @@ fn status(sample: &mut Sample) -> &mut pb::StatusResponse {
     &mut sample.state.as_mut().ok().unwrap().status
 }
 
-/// The problems and warnings as text, 100,000 seconds after 1970.
+/// Runs all checks at Unix time 100,000, and returns the text of the problems and warnings.
 fn findings_text(servers: impl Into<Vec<Server>>) -> String {
     let now = SystemTime::UNIX_EPOCH + Duration::from_secs(100_000);
     let cluster = ClusterState {

@@ -1,5 +1,5 @@
-//! Summaries of a log. After the loss of a quorum, an operator compares the last entries of the members to choose the
-//! survivor.
+//! Summaries of a member's WAL and store for `decklog inspect`. After a quorum loss, an operator compares the members'
+//! last entries to choose the member to recover from.
 
 use std::fmt;
 
@@ -8,10 +8,10 @@ use serde_json::{Value, json};
 use crate::base::ids::{LogIndex, LogPosition, Revision, Term};
 use crate::storage::wal::{InspectedRecord, WalEntry};
 
-/// The progress of a member.
+/// How far a member's raft log has been written, committed and applied.
 #[derive(Default)]
 pub struct Summary {
-    /// The last entry that was read from the log.
+    /// The position of the last entry that was read from the WAL.
     last: Option<LogPosition>,
     commit: u64,
     /// The last entry applied to the store, and the revision of the store.
@@ -19,7 +19,7 @@ pub struct Summary {
 }
 
 impl Summary {
-    /// Adds a record of the log. Later records override earlier ones.
+    /// Updates the summary with a WAL record. Later records override earlier ones.
     pub fn add_record(&mut self, record: &InspectedRecord) {
         match record {
             InspectedRecord::Head { hard_state, .. } => self.commit = hard_state.commit,
@@ -37,7 +37,7 @@ impl Summary {
         }
     }
 
-    /// Adds the position and revision of the store.
+    /// Records the store's applied position and revision.
     pub fn add_store(&mut self, applied: LogPosition, revision: Revision) {
         self.store = Some((applied, revision));
     }
@@ -51,7 +51,8 @@ impl Summary {
         })
     }
 
-    /// The log may be lost, or have no entries left. The store then still has their effects.
+    /// Returns the position of the last WAL entry. If the WAL is lost or has no entries left, returns the store's
+    /// applied position, because the store still has the effects of those entries.
     fn last_entry(&self) -> Option<LogPosition> {
         self.last.or(self.applied())
     }
@@ -86,18 +87,18 @@ impl fmt::Display for Summary {
     }
 }
 
-/// A summary of the records that are not printed one by one.
+/// A summary of consecutive WAL records that are not printed individually.
 #[derive(Default)]
 pub struct OmittedRecords {
     records: u64,
-    /// Indexes of the lowest and the last entry.
+    /// The lowest raft index in these records, and the index of their last entry.
     entries: Option<(u64, u64)>,
-    /// An orderly stop follows these records.
+    /// Whether a clean shutdown follows these records.
     closed: bool,
 }
 
 impl OmittedRecords {
-    /// Adds a record if this summary can represent it. Returns whether it can.
+    /// Adds a WAL record to the summary. Returns `false` if the record must be printed individually instead.
     pub fn try_add(&mut self, record: &InspectedRecord) -> bool {
         match record {
             InspectedRecord::Batch { entries, .. } if !entries.iter().any(WalEntry::is_mark) => {

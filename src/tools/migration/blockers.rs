@@ -1,4 +1,5 @@
-//! Finds the things that would fail a conversion, or the member after it, while all members still run.
+//! Detects, while all members are still running, conditions that would make a data directory's conversion fail, or the
+//! converted member fail afterwards.
 
 use futures_util::StreamExt;
 use http::StatusCode;
@@ -14,15 +15,16 @@ use crate::wire::etcdserverpb::downgrade_request::DowngradeAction;
 
 const MEBIBYTE: u64 = 1 << 20;
 const MAX_V2_LIST_BYTES: usize = 16 << 20;
-/// etcd's file must fit into this share of the quota, because it grows with the next writes.
+/// After an export, etcd's database must fit into this percentage of the quota, because further writes make it grow.
 const QUOTA_PERCENT: u64 = 90;
-/// Page headers and unused ends of pages make etcd's file less than this many times as large as Decklog's data.
+/// An upper bound on the size of etcd's database relative to Decklog's data. The overhead is page headers and partly
+/// filled pages.
 const MAX_GROWTH: u64 = 5;
-/// Decklog reports the size of its store, which may lack this much of the newest data.
+/// Decklog reports the size of its store, which may not yet include this many bytes of recent writes.
 const MAX_UNSTORED_BYTES: u64 = 64 * MEBIBYTE;
 
 impl MigrationState {
-    /// The faults that concern members of etcd before their take-over.
+    /// Returns the problems that prevent Decklog from taking over the etcd members.
     pub async fn take_over_blockers(&self) -> Vec<String> {
         let mut problems = Vec::from_iter(self.downgrade_problem().await);
         for (member, state) in self.responding().filter(|(_, state)| state.may_have_v2_data()) {
@@ -32,7 +34,7 @@ impl MigrationState {
         problems
     }
 
-    /// The faults that concern members of Decklog before their export.
+    /// Returns the problems that prevent exporting the Decklog members' data to etcd.
     pub async fn export_blockers(&self) -> Result<Vec<String>, Error> {
         let mut problems = Vec::new();
         for member in self.with_standbys() {
@@ -48,9 +50,10 @@ impl MigrationState {
         Ok(problems)
     }
 
-    /// The members of etcd to which Decklog would open no new link. Links that exist hide this until the next stop.
+    /// Returns a problem for each etcd member whose version Decklog would reject on a new peer connection. Existing
+    /// connections hide the problem until the next member is stopped.
     pub fn rejected_versions(&self) -> Vec<String> {
-        // Without a downgrade, a cluster of etcd has the version of its oldest member.
+        // Unless a downgrade is enabled, etcd's cluster version is that of its oldest member.
         let oldest = || self.states().filter_map(|state| etcd_cluster_version(&state.status.version)).min();
         let cluster = self.mixed_versions().filter_map(etcd_cluster_version).max().or_else(oldest);
         let etcd = self.responding().filter(|(_, state)| state.decklog.is_none());
@@ -69,13 +72,14 @@ impl MigrationState {
         problems.collect()
     }
 
-    /// The fault, if a downgrade is or may be enabled.
+    /// Returns a problem if an etcd downgrade is enabled, or if that cannot be determined.
     pub async fn downgrade_problem(&self) -> Option<String> {
         let enabled = || "a downgrade is enabled: finish or cancel it".to_owned();
         if self.states().any(|state| state.status.downgrade_info.as_ref().is_some_and(|info| info.enabled)) {
             return Some(enabled());
         }
-        // The status of etcd 3.5 has no such field. A validation changes nothing.
+        // etcd 3.5 omits `downgrade_info` from its status, so probe it with a downgrade validation request, which
+        // changes nothing.
         if !self.states().all(|state| state.status.version.starts_with("3.5.")) {
             return None;
         }
@@ -89,9 +93,10 @@ impl MigrationState {
         })
     }
 
-    /// Decklog counts only the data against the quota, but etcd counts its whole file.
+    /// Returns a problem if the exported data would nearly fill or exceed etcd's quota. Decklog counts only the data
+    /// against the quota, but etcd counts its whole database file.
     async fn quota_problem(&self) -> Result<Option<String>, Error> {
-        // A member without a quota reports -1, and etcd 3.5 reports none.
+        // A member without a quota reports -1, and etcd 3.5 omits the field.
         let quotas = self.states().filter_map(|state| u64::try_from(state.status.db_size_quota).ok());
         let quota = quotas.filter(|quota| *quota > 0).min();
         let decklog = self.states().find(|state| state.decklog.is_some() && !state.status.is_learner);
@@ -114,12 +119,13 @@ impl MigrationState {
 }
 
 impl MemberState {
-    /// etcd 3.6 does not start with such data.
+    /// Checks whether the member runs etcd 3.4 or 3.5, and so may hold v2 API data. etcd 3.6 does not start with such
+    /// data.
     pub fn may_have_v2_data(&self) -> bool {
         self.decklog.is_none() && ["3.4.", "3.5."].iter().any(|minor| self.status.version.starts_with(minor))
     }
 
-    /// `None` if the member does not serve the v2 API at this URL.
+    /// Returns a problem if the member serves the v2 API at its client URL.
     async fn v2_problem(&self) -> Option<String> {
         let response = self.client.get("/v2/keys", MAX_V2_LIST_BYTES).await.ok()?;
         if ![StatusCode::OK, StatusCode::UNAUTHORIZED].contains(&response.status()) {
@@ -136,7 +142,8 @@ impl MemberState {
         })
     }
 
-    /// A snapshot of Decklog is the file that an export writes. Its first piece tells the size.
+    /// Returns the size of the etcd database that an export of this Decklog member would write. A snapshot is that same
+    /// file, and its first chunk includes the total size.
     async fn size_in_etcd(&self) -> Result<u64, Error> {
         let client = self.client.with_timeout(Some(FULL_SCAN_TIMEOUT));
         let mut chunks =

@@ -1,18 +1,20 @@
-//! Compares the data of the members. etcd applies no write while it hashes, so callers do this last, and only once.
+//! Compares the members' data hashes. etcd applies no writes while it hashes, so callers run the comparison last, and
+//! only once.
 
 use super::state::MigrationState;
 use crate::net::client::{Error, comparable_hashes, standby_hash};
 
-/// etcd hashes this much data in less than a heartbeat interval.
+/// The data size that etcd can hash in less than a heartbeat interval.
 const CHEAP_BYTES: i64 = 16 << 20;
 
 impl MigrationState {
-    /// Whether clients of etcd would notice a comparison.
+    /// Checks whether any etcd member has so much data that its clients would notice the write pause during hashing.
     pub fn hashing_pauses_writes(&self) -> bool {
         self.states().any(|state| state.decklog.is_none() && state.status.db_size_in_use > CHEAP_BYTES)
     }
 
-    /// Hashes the voters and standbys at one revision. Returns the voters' fault, if there is one.
+    /// Hashes the data of the voters and standbys at one revision, and stores the hashes. Returns a problem if the
+    /// voters' hashes differ or cannot be compared.
     pub async fn compare_data(&mut self) -> Result<Option<String>, Error> {
         let states = self.members.iter_mut().filter_map(|member| member.state.as_mut().ok());
         let mut voters: Vec<_> = states.filter(|state| !state.status.is_learner).collect();

@@ -1,4 +1,4 @@
-//! Asks all members of a cluster for their state, and names what is in the way of a move.
+//! Polls all members of a cluster for their state, and lists the problems that block a migration.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,37 +16,37 @@ use crate::tools::standby::{DIVERGED_REMEDY, StandbyHealth};
 use crate::wire::etcdserverpb as pb;
 use crate::wire::moving::MoveStatusResponse;
 
-/// How long a member may need for the entries that another one has applied.
+/// How long a member may take to reach the highest applied index among the members, before it counts as lagging.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct MigrationState {
-    /// Without the standbys. Empty if the only endpoint is a standby.
+    /// The members other than standbys. Empty if the only endpoint is a standby.
     pub members: Vec<PolledMember>,
-    /// They are shown, but a move never waits for them.
+    /// The standbys, which are shown in the output but never block a migration.
     pub standbys: Vec<PolledMember>,
     pub has_authentication: bool,
 }
 
 pub(super) struct PolledMember {
     pub id: u64,
-    /// For a terminal.
+    /// The member's name, escaped for printing, or its ID if it has no name.
     pub name: String,
     pub is_learner: bool,
     pub is_standby: bool,
     pub peer_urls: Vec<String>,
-    /// The error says why the member cannot be asked.
+    /// The member's state, or the reason why it could not be queried.
     pub state: Result<MemberState, String>,
 }
 
 pub(super) struct MemberState {
     pub client: EtcdClient,
     pub status: pb::StatusResponse,
-    /// `None` for etcd.
+    /// The member's Decklog version and migration status, or `None` if it runs etcd.
     pub decklog: Option<MoveStatusResponse>,
     is_in_sync: bool,
-    /// It has other members, roles or peer URLs than the member that was asked first.
+    /// Whether this member reports different members, roles or peer URLs than the endpoint that was queried first.
     has_other_members: bool,
-    /// After `compare_data`. At the same revision and compaction for all members.
+    /// The data hash, set by `compare_data`. All members hash at the same revision and compaction revision.
     pub hash: Option<DataHash>,
     pub standby_health: Option<StandbyHealth>,
 }
@@ -61,7 +61,8 @@ impl MigrationState {
         };
         let has_authentication = match client.call(pb::AuthStatusRequest {}).await {
             Ok(status) => status.enabled,
-            // etcd 3.4, which cannot mix anyway.
+            // etcd 3.4 lacks `AuthStatus`. The result does not matter there, because that version cannot run in a mixed
+            // cluster.
             Err(Error::Refused(status)) if status.code() == Code::Unimplemented => false,
             Err(error) => return Err(error),
         };
@@ -88,7 +89,8 @@ impl MigrationState {
         Ok(migration)
     }
 
-    /// A standby does not list the members, so this has only what it says about itself.
+    /// Polls an endpoint that is a standby. A standby does not return the member list, so the result contains only the
+    /// standby itself.
     async fn poll_standby(client: &EtcdClient) -> Option<Self> {
         let mut state = MemberState::new(MemberResponse::fetch(client.clone()).await.ok()?);
         state.standby_health = Some(StandbyHealth::fetch(client).await?);
@@ -108,14 +110,15 @@ impl MigrationState {
         self.members.iter().chain(&self.standbys)
     }
 
-    /// Whether a standby says so, or has a hash that no voter has. `None` if neither is known.
+    /// Checks whether a standby reports that it has diverged, or has a hash that no voter has. Returns `None` if
+    /// neither its metrics nor the hashes are available.
     pub fn has_diverged(&self, standby: &MemberState) -> Option<bool> {
         let voters: Vec<_> = self.states().filter_map(|state| state.hash).collect();
         let differs = standby.hash.filter(|_| !voters.is_empty()).map(|hash| !voters.contains(&hash));
         differs.max(standby.standby_health.map(|health| health.has_diverged))
     }
 
-    /// One line for each standby.
+    /// Returns one line for each standby, with its lag or its problem.
     pub fn describe_standbys(&self) -> String {
         let describe = |PolledMember { name, state, .. }: &PolledMember| match state {
             Err(_) => {
@@ -148,7 +151,8 @@ impl MigrationState {
         self.members.iter().filter(|member| !member.is_learner).count()
     }
 
-    /// For each member of Decklog, etcd's cluster version. It is empty if the move is finished.
+    /// Returns the etcd cluster version that each Decklog member uses in mixed mode. The version is empty once the
+    /// migration is finalized.
     pub fn mixed_versions(&self) -> impl Iterator<Item = &str> {
         self.states().filter_map(|state| Some(state.decklog.as_ref()?.mixed.as_str()))
     }
@@ -157,14 +161,15 @@ impl MigrationState {
         self.mixed_versions().any(str::is_empty)
     }
 
-    /// Waits for members that lag, and compares their lists of members.
+    /// Waits briefly for lagging members. Records for each member whether it has caught up, and whether its member list
+    /// differs from `listed`.
     async fn check_consistency(&mut self, listed: &[pb::Member]) -> Result<(), Error> {
         let last = self.states().map(|state| state.status.raft_applied_index).max().unwrap_or(0);
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         for member in &mut self.members {
             let Ok(state) = &mut member.state else { continue };
             state.is_in_sync = wait_for_applied(&state.client, last, deadline).await?;
-            // A learner refuses to list the members.
+            // A learner refuses to return the member list, so only its own role is compared.
             state.has_other_members = state.status.is_learner != member.is_learner
                 || !member.is_learner
                     && raft_membership(&state.client.call(pb::MemberListRequest::default()).await?.members)
@@ -173,7 +178,7 @@ impl MigrationState {
         Ok(())
     }
 
-    /// The reasons why no member should stop now, apart from different data.
+    /// Returns the reasons why no member should be stopped now. Data hashes are not compared here.
     pub fn problems(&self) -> Vec<String> {
         let problem = |PolledMember { name, state, .. }: &PolledMember| {
             let problem = match state {
@@ -195,7 +200,7 @@ impl MigrationState {
         self.members.iter().filter_map(problem).collect()
     }
 
-    /// The reasons why etcd and Decklog cannot be members together.
+    /// Returns the reasons why this cluster cannot run etcd and Decklog members at the same time.
     pub fn mixing_blockers(&self) -> Vec<String> {
         let versions: BTreeSet<_> = self.states().map(|state| state.status.version.as_str()).collect();
         let minors: BTreeSet<_> = versions.iter().map(|version| etcd_cluster_version(version)).collect();
@@ -241,7 +246,7 @@ impl MemberState {
         }
     }
 
-    /// Its name and its version.
+    /// Returns "Decklog" or "etcd", and the version that the member runs.
     pub fn name_and_version(&self) -> (&'static str, &str) {
         match &self.decklog {
             Some(decklog) => ("Decklog", &decklog.decklog_version),
@@ -250,12 +255,12 @@ impl MemberState {
     }
 }
 
-/// The parts of a member list that raft depends on.
+/// Returns the parts of a member list that raft depends on: each member's ID, learner flag and peer URLs.
 fn raft_membership(members: &[pb::Member]) -> BTreeSet<(u64, bool, BTreeSet<&String>)> {
     members.iter().map(|member| (member.id, member.is_learner, member.peer_ur_ls.iter().collect())).collect()
 }
 
-/// Whether a member applies this entry before the deadline.
+/// Waits until the member has applied the raft entry at `index`. Returns `false` if the deadline passes first.
 pub(super) async fn wait_for_applied(
     member: &EtcdClient,
     index: u64,

@@ -1,7 +1,7 @@
-//! The members behind a proxy, and the choice of one for a new connection.
+//! Tracks the members behind a proxy, and selects one for each new connection.
 //!
-//! Endpoints take turns. One that has failed comes last for a while. It is never left out, because it may be the first
-//! to return.
+//! Endpoints are used round-robin. An endpoint that has failed is tried last for a while. It is never excluded, because
+//! it may be the first to recover.
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
@@ -16,9 +16,9 @@ use tokio::time::timeout;
 use crate::config::Url;
 use crate::net::{Target, srv};
 
-/// An endpoint that is silent for this time counts as failed.
+/// An endpoint that does not respond within this time counts as failed.
 pub(super) const ENDPOINT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The last endpoint gets more time, because giving up would help nobody.
+/// The connection timeout for the last endpoint to be tried. It is longer, because no other endpoint remains to try.
 const LAST_ENDPOINT_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Args)]
@@ -57,11 +57,13 @@ pub(super) enum Error {
 pub(super) struct Endpoint {
     pub name: String,
     pub target: Target,
-    /// Of an SRV record. The lowest priority comes first, and the weights divide its connections.
+    /// The priority from the endpoint's SRV record. The lowest priority is preferred, and endpoints with equal priority
+    /// receive connections in proportion to their `weight`.
     priority: u16,
     weight: u16,
+    /// How long this endpoint is tried last after a failure.
     retry_delay: Duration,
-    /// A lock, held to read or set these times.
+    /// When this endpoint was last tried and last failed. The lock is held only to read or set these times.
     last: Mutex<LastTimes>,
 }
 
@@ -71,11 +73,12 @@ struct LastTimes {
     failure: Option<Instant>,
 }
 
-/// In the order of the flag.
+/// All endpoints, in the order of `--endpoints` or of the SRV results.
 pub(super) struct Endpoints(pub Vec<Arc<Endpoint>>);
 
 impl EndpointFlags {
-    /// `own` is the address of the listener. `target_of` decides about TLS.
+    /// Builds and validates the list of endpoints. `listener` is the proxy's own address, which no endpoint may lead
+    /// to. `target_of` parses an endpoint and decides whether it uses TLS.
     pub(super) async fn find(
         &self,
         listener: SocketAddr,
@@ -86,7 +89,7 @@ impl EndpointFlags {
         for srv::Endpoint { url: name, priority, weight } in self.configured().await? {
             let target = target_of(&name).filter(|_| has_port_or_path(&name));
             let target = target.ok_or_else(|| Error::Invalid(name.clone()))?;
-            // A name that has no address now may have one later.
+            // Ignore lookup failures, because a name that does not resolve at startup may resolve later.
             let found = timeout(ENDPOINT_TIMEOUT, lookup_host(target.authority())).await;
             if found.into_iter().flatten().flatten().any(|address| reaches_listener(address, listener)) {
                 return Err(Error::Itself(name));
@@ -115,8 +118,8 @@ impl EndpointFlags {
 }
 
 impl Endpoints {
-    /// Lets all endpoints take turns. With priorities, every new client would begin at the preferred member, even if
-    /// that has no quorum.
+    /// Clears the SRV priorities and weights, so that all endpoints are used round-robin. With priorities, every new
+    /// client would start at the preferred member, even if that member has no quorum.
     pub(super) fn without_priorities(self) -> Self {
         let level = |endpoint: Arc<Endpoint>| {
             let endpoint = Arc::into_inner(endpoint).expect("no connection has used it yet");
@@ -129,14 +132,14 @@ impl Endpoints {
         self.0.iter().map(|endpoint| endpoint.name.as_str()).collect::<Vec<_>>().join(",")
     }
 
-    /// In the order in which to try them.
+    /// Returns the endpoints in the order in which they should be tried.
     pub(super) fn ranked(&self) -> Vec<Arc<Endpoint>> {
         let mut all = self.0.clone();
         all.sort_by_cached_key(|endpoint| endpoint.rank());
         all
     }
 
-    /// Tries to connect to one endpoint after the other, and returns the first success.
+    /// Calls `connect` for one endpoint after another, in ranked order, and returns the first success.
     pub(super) async fn try_each<T, F>(&self, connect: impl Fn(Arc<Endpoint>) -> F) -> Option<T>
     where
         F: Future<Output = io::Result<T>>,
@@ -152,7 +155,8 @@ impl Endpoints {
 }
 
 impl Endpoint {
-    /// Uses this endpoint's turn, and notes a failure to connect.
+    /// Runs `connect` with a timeout, and marks this endpoint as failed if it does not succeed. Also records the
+    /// attempt, which moves the endpoint to the back of the round-robin order.
     pub(super) async fn attempt<T>(
         &self,
         limit: Duration,
@@ -180,26 +184,30 @@ impl Endpoint {
         }
     }
 
-    /// The lowest rank comes first.
+    /// Returns the sort key for choosing an endpoint, where lower is better: by recent failure, then SRV priority, then
+    /// a weighted random draw, then the time of the last attempt.
     fn rank(&self) -> impl Ord + use<> {
         let LastTimes { attempt, failure } = *self.last.lock();
-        // Of exponential draws, each is the lowest in proportion to its weight. A weight of 0 draws the maximum.
+        // With exponentially distributed draws, an endpoint's chance of drawing the lowest value is proportional to its
+        // weight. A weight of 0 draws infinity.
         let draw = -rand::random_range(f64::EPSILON..1.0).ln() / f64::from(self.weight);
         (failure.filter(|time| time.elapsed() < self.retry_delay), self.priority, draw.to_bits(), attempt)
     }
 }
 
-/// Otherwise, a mistake in the port would mean port 80.
+/// Checks whether an endpoint has a valid port or a socket path. Without this check, a mistyped port would silently
+/// mean port 80.
 fn has_port_or_path(endpoint: &str) -> bool {
     let address = endpoint.split_once("://").map_or(endpoint, |(_, address)| address);
     let host = if address.starts_with(':') { "localhost" } else { "" };
     Url::parse(endpoint).is_ok() || Url::parse(&format!("http://{host}{address}")).is_ok()
 }
 
-/// Whether a connection to `address` arrives at a listener on `own`.
+/// Checks whether a connection to `address` would arrive at a listener that is bound to `listener`.
 fn reaches_listener(address: SocketAddr, listener: SocketAddr) -> bool {
     let (ip, listen_ip) = (address.ip().to_canonical(), listener.ip().to_canonical());
-    // This only asks for a route, and sends nothing. The route to an address of this host begins at that address.
+    // Connecting a UDP socket only looks up a route, and sends nothing. If `address` belongs to this host, the route's
+    // source is that same address.
     let source = || {
         let socket = UdpSocket::bind(if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
         socket.connect(address).and_then(|()| socket.local_addr())

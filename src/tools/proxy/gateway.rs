@@ -1,4 +1,5 @@
-//! `decklog gateway`: copies the bytes of each connection to and from one member. It never ends TLS.
+//! `decklog gateway`: a TCP proxy that copies the bytes of each connection to and from one member. It never terminates
+//! TLS.
 
 use std::convert::Infallible;
 use std::ffi::OsString;
@@ -19,11 +20,12 @@ use crate::net::tls::TlsArguments;
 use crate::net::{Socket, Target};
 use crate::tools::help_text::examples;
 
-/// For each direction of a connection.
+/// The size of the copy buffer for each direction of a connection.
 const BUFFER_BYTES: usize = 16 << 10;
-/// After a client has closed its side, the member has this time for the rest of its answer.
+/// How long a member may keep sending its response after the client has closed its side of the connection.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// A client's own TCP probes end at the gateway. So the gateway must notice that a member's host has vanished.
+/// The TCP keepalive interval for connections to members. A client's own keepalive probes reach only the gateway, so
+/// the gateway itself must detect that a member's host has disappeared.
 const KEEPALIVE: Duration = Duration::from_secs(15);
 /// The first byte of a TLS alert.
 const TLS_ALERT: u8 = 0x15;
@@ -68,7 +70,8 @@ async fn start(flags: Flags) -> Result<Infallible, Error> {
 }
 
 async fn serve(client: Socket, endpoints: Arc<Endpoints>, options: Arc<ChannelOptions>) -> io::Result<()> {
-    // The client speaks first in every protocol. Only then does the silence of a member mean something.
+    // Wait for the client, which sends first in every protocol. Until it has, a member's silence does not indicate a
+    // failure.
     if client.first_byte().await?.is_none() {
         return Ok(());
     }
@@ -89,8 +92,9 @@ async fn serve(client: Socket, endpoints: Arc<Endpoints>, options: Arc<ChannelOp
     };
     let responses = async {
         let mut from_member = BufReader::with_capacity(BUFFER_BYTES, from_member);
-        // A member that is sick or hangs still accepts connections. The request may have arrived, so it cannot go to
-        // another member, but the next connection can.
+        // An unhealthy or hung member still accepts connections, so check its first response. The request may have
+        // reached the member and cannot be retried elsewhere, but marking the endpoint as failed sends later
+        // connections to another member.
         match timeout(ENDPOINT_TIMEOUT, from_member.fill_buf()).await {
             Ok(Ok([] | [TLS_ALERT, ..]) | Err(_)) => endpoint.mark_failed("it rejected a client connection"),
             Ok(Ok(_)) => endpoint.mark_responsive(),

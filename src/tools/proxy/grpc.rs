@@ -1,7 +1,8 @@
-//! `decklog grpc-proxy`: ends TLS and HTTP/2, and passes each call on to one member with the caller's own token.
+//! `decklog grpc-proxy`: terminates TLS and HTTP/2, and forwards each gRPC call to one member with the client's own
+//! authentication token.
 //!
-//! The proxy works directly on h2, and decodes only the messages that it must change. This file starts it, and accepts
-//! the calls of a connection.
+//! The proxy uses h2 directly, and decodes only the messages that it must modify. This file starts the proxy and
+//! accepts the calls on each client connection.
 
 mod anonymous;
 mod call;
@@ -37,22 +38,23 @@ use crate::telemetry::metrics::Metrics;
 use flags::Flags;
 use link::{CONNECTION_WINDOW_BYTES, Link, MAX_HEADER_BYTES, MAX_LATE_FRAMES, STREAM_WINDOW_BYTES};
 
-/// How long a failed member is tried last.
+/// How long a member is tried last after it has failed.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
-/// Calls that a client may cancel before they are accepted. Above h2's default of 20, it would lose its connection.
+/// The number of calls that a client may cancel before the proxy has accepted them. h2 closes a connection that exceeds
+/// the limit, and its default is only 20.
 const MAX_PENDING_CANCELLED_CALLS: usize = 16 << 10;
 
-/// What all connections share.
+/// The state that all client connections share.
 struct Proxy {
     flags: Flags,
     endpoints: Endpoints,
-    /// For new connections to members. Replaced when the certificates change.
+    /// The options for new connections to members. They are replaced when the certificate files change.
     options: ArcSwap<ChannelOptions>,
     metrics: Metrics,
 }
 
-/// What a listener serves.
+/// What a listener serves: everything, or only the health and metrics pages.
 #[derive(Clone, Copy, PartialEq)]
 enum Scope {
     All,
@@ -67,7 +69,8 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
 async fn start(flags: Flags) -> Result<Infallible, Error> {
     super::start_logging(if flags.debug { "debug" } else { "info" })?;
     flags.refuse_unsupported()?;
-    // The first one only notices changes of the files. A certificate is used only after it has been checked.
+    // `watched` only detects changed files. Connections use the separately loaded `options`, so that a changed
+    // certificate is never used before it has been checked for a Common Name.
     let (watched, options) = (flags.member_options()?, flags.member_options()?);
     let listener = Listener::open("--listen-addr", &flags.members.listen_addr).await?;
     let endpoints =
@@ -108,12 +111,12 @@ async fn start(flags: Flags) -> Result<Infallible, Error> {
     Ok(listener.serve(|socket| serve(socket, tls.clone(), proxy.clone(), Scope::All)).await)
 }
 
-/// `reload` returns whether files have changed.
+/// Calls `reload` periodically and logs the result. `reload` returns whether the certificate files have changed.
 async fn keep_reloading(reload: impl Fn() -> Result<bool, Error> + Clone + Send + 'static) {
     let mut ticks = ticks::every(RELOAD_INTERVAL);
     loop {
         ticks.tick().await;
-        // The files may be on a slow disk.
+        // Reload on a blocking thread, because the files may be on a slow disk.
         match spawn_blocking(reload.clone()).await.unwrap_or_else(|error| Err(io::Error::from(error).into()))
         {
             Ok(false) => {}
@@ -147,7 +150,8 @@ async fn serve(socket: Socket, tls: Option<Tls>, proxy: Arc<Proxy>, scope: Scope
     output.drive(pin!(accept_calls(stream, proxy, scope))).await.map_err(io::Error::other)
 }
 
-/// When this ends, all calls of the connection end, too.
+/// Accepts the calls on one HTTP/2 client connection. When this function returns, the connection closes and all its
+/// calls fail.
 async fn accept_calls(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     proxy: Arc<Proxy>,
@@ -169,7 +173,7 @@ async fn accept_calls(
     let calls = async {
         while let Some((request, respond)) = connection.accept().await.transpose()? {
             let kind = request.headers().get(CONTENT_TYPE);
-            // A member takes other methods for plain HTTP, such as the v2 API.
+            // Forward only POST requests. A member would treat other methods as plain HTTP, such as the v2 API.
             if scope == Scope::All
                 && request.method() == http::Method::POST
                 && kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
@@ -183,7 +187,8 @@ async fn accept_calls(
     };
     tokio::select! {
         biased;
-        // This comes first, so that the client does not take the reset of the broken call for a cancellation.
+        // Check `must_close` first. Otherwise the broken call's stream reset could be sent, and the client would
+        // mistake it for a cancellation.
         () = link.must_close.notified() => Ok(()),
         ended = calls => ended,
         () = link::until_ping_timeout(pings, times, || true) => Ok(()),

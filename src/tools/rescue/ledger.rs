@@ -1,4 +1,4 @@
-//! Decides which keys of a rescue are current. A key is *lost* if its newest value is known to be missing. It is
+//! Decides which rescued keys are up to date. A key is *lost* if its latest value is known to be missing. It is
 //! *unproven* if a missing write may have changed or deleted it. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,12 +16,12 @@ use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::request_op::Request;
 use crate::wire::log::auth_change::Kind as UserChange;
 
-/// The newest known change of a key that exists.
+/// The latest known change to an existing key.
 struct LatestChange {
     at: FullRevision,
     lease: i64,
     has_value: bool,
-    /// A command that was not applied may have changed the key.
+    /// Whether a WAL command that the rescue had to skip may have changed the key.
     may_have_changed: bool,
 }
 
@@ -29,37 +29,39 @@ struct LatestChange {
 #[derive(Default)]
 pub(super) struct KeyLedger {
     keys: BTreeMap<Bytes, LatestChange>,
-    /// Unknown keys may have changed before this revision.
+    /// The revision before which changes to unknown keys may be missing. A key that was last written before it is
+    /// unproven.
     unknown_before: Option<FullRevision>,
-    /// The keys that skipped commands may have created, and the leases that they may have revoked.
+    /// The keys that skipped WAL commands may have created.
     created: BTreeSet<Bytes>,
+    /// The leases that skipped WAL commands may have revoked.
     revoked: BTreeSet<i64>,
     has_unproven_leases: bool,
     has_unproven_users: bool,
 }
 
 impl KeyLedger {
-    /// Notes the next change.
+    /// Records the next change, in revision order. `has_value` is false if the change's value is lost.
     pub fn add(&mut self, change: &StoredChange, has_value: bool) -> Result<(), Error> {
         let at = change.at;
         let pair = pair_of(change)?;
-        // The mark of a raised revision has an empty key.
+        // An empty key is not a real key, but the marker that `--bump-revision` writes.
         if change.tombstone || pair.key.is_empty() {
             self.keys.remove(&pair.key);
         } else {
-            // A slice would keep its whole block in memory.
+            // Copy the key, because a `Bytes` slice would keep the whole store block in memory.
             let key = Bytes::copy_from_slice(&pair.key);
             self.keys.insert(key, LatestChange { at, lease: pair.lease, has_value, may_have_changed: false });
         }
         Ok(())
     }
 
-    /// Notes that changes of unknown keys are missing before this revision.
+    /// Records that changes to unknown keys are missing before revision `at`.
     pub fn add_unknown(&mut self, at: FullRevision) {
         self.unknown_before = self.unknown_before.max(Some(at));
     }
 
-    /// Notes that the newest write of anything may be missing.
+    /// Records that the latest write to any key, lease or user may be missing.
     pub fn mark_all_unproven(&mut self) {
         self.add_unknown(FullRevision::new(i64::MAX, 0));
         (self.has_unproven_leases, self.has_unproven_users) = (true, true);
@@ -73,13 +75,14 @@ impl KeyLedger {
         self.keys.contains_key(key)
     }
 
-    /// The leases that keys name.
+    /// Returns the IDs of the leases that keys are attached to.
     pub fn leases(&self) -> BTreeSet<i64> {
         self.keys.values().map(|latest| latest.lease).filter(|id| *id != 0).collect()
     }
 
-    /// Whether a command has the same outcome as it had with all data. With unknown keys, even a deletion is uncertain,
-    /// because it takes a revision only if it finds a key.
+    /// Checks whether replaying a command gives the same result as it originally did, despite the lost data. If changes
+    /// to unknown keys are missing, even a deletion is uncertain, because it increments the revision only if it finds a
+    /// key.
     pub fn is_certain(&self, command: &Kind) -> bool {
         match command {
             Kind::Put(put) => self.is_certain_put(put),
@@ -89,7 +92,7 @@ impl KeyLedger {
         }
     }
 
-    /// Notes all that a command may have changed, because it cannot be applied.
+    /// Records everything that a command may have changed. Called for WAL commands that cannot be replayed.
     pub fn skip(&mut self, command: &Kind) {
         match command {
             Kind::Put(put) => self.skip_put(put),
@@ -106,7 +109,7 @@ impl KeyLedger {
         }
     }
 
-    /// Adds the verdict on each key to a report.
+    /// Classifies each key as lost, unproven or proven, and adds the results to `report`.
     pub fn classify_keys(&self, report: &mut RescueReport) {
         report.lost_keys.extend(self.created.iter().cloned());
         for (key, latest) in &self.keys {
@@ -171,7 +174,7 @@ impl KeyLedger {
     }
 }
 
-/// The requests of both branches.
+/// Returns the requests in a transaction's success and failure branches.
 pub(super) fn requests(txn: &pb::TxnRequest) -> impl Iterator<Item = &Request> {
     txn.success.iter().chain(&txn.failure).filter_map(|operation| operation.request.as_ref())
 }

@@ -1,11 +1,12 @@
-//! Builds the state of a rescue in a temporary store: first the remains of the damaged store, then the log.
+//! Rebuilds a member's state in a temporary store: first from the changes recovered from the corrupt store, then by
+//! replaying the WAL.
 //!
-//! A change whose value is lost is copied without it, so that later entries meet the right keys and revisions. No such
-//! pair reaches the snapshot: its key is deleted unless it has a newer value, and all history is compacted.
+//! A change whose value is lost is copied without the value, so that later entries see the correct keys and revisions.
+//! No such change reaches the snapshot: its key is deleted unless it has a newer value, and all history is compacted.
 //!
-//! Entries that the store had applied are replayed only if the log is complete. An entry tells neither its revisions nor
-//! whether its transactions succeeded, so a part of the log could supply the value of a transaction that failed.
-//! Its puts can still repair a value that has one wrong byte: see `LoggedValues`.
+//! Entries that the store had already applied are replayed only if the WAL is complete. An entry records neither its
+//! revisions nor whether its transactions succeeded, so a partial WAL could supply a value from a transaction that
+//! failed. The puts in a partial WAL can still repair a stored value that has one corrupt byte: see `LoggedValues`.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -38,10 +39,11 @@ use crate::wire::KeyValue;
 use crate::wire::etcdserverpb::request_op::Request;
 
 const BATCH_BYTES: usize = 8 << 20;
-/// No compaction runs, so the time for reading the state is not limited.
+/// How long the snapshot may take to read the state. It is effectively unlimited, because no compaction waits for the
+/// reader.
 const READ_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// The temporary store, and what it lacks.
+/// The temporary store that holds the rescued state, and a record of what was lost.
 pub(super) struct RebuiltState {
     store: Arc<DiskStore>,
     applied: LogPosition,
@@ -51,7 +53,8 @@ pub(super) struct RebuiltState {
 }
 
 impl RebuiltState {
-    /// Reads a data directory. The temporary files are made in `scratch`.
+    /// Rebuilds the state from a corrupt data directory, and returns it with a report of the losses. Temporary files
+    /// are created in `scratch`.
     pub fn build(paths: &DataDirPaths, scratch: &Path) -> Result<(Self, RescueReport), Error> {
         let mut report = RescueReport::default();
         let identity = match datadir::identity(&paths.root) {
@@ -76,7 +79,8 @@ impl RebuiltState {
             let empty = Self::new(&scratch.join("store-of-log"), BEGINNING, initial_members.rows())?;
             from_wal.insert(empty).replay_wal(&wal, paths)?;
         }
-        // An older copy of the log looks complete, too. Newer revisions in the store reveal it.
+        // An outdated copy of the WAL also looks complete. So use the state that was built from the WAL alone only if
+        // the store has no newer revision.
         match from_wal.filter(|from_wal| from_wal.revision >= state.revision) {
             Some(from_wal) => {
                 state = from_wal;
@@ -112,7 +116,8 @@ impl RebuiltState {
         Ok((state, report))
     }
 
-    /// The state without the keys that the report leaves out.
+    /// Returns the state as the source for a snapshot. If anything was lost, it first deletes the keys that the report
+    /// omits, and marks all history as compacted.
     pub fn into_snapshot(self, report: &RescueReport) -> Result<SnapshotSource, Error> {
         if !report.is_complete() {
             let revision = Revision(self.revision.0 + 1);
@@ -150,7 +155,8 @@ impl RebuiltState {
         Ok(recovered)
     }
 
-    /// Returns the damage in the blocks.
+    /// Copies the recovered changes to the temporary store, and records them in the ledger. Returns descriptions of the
+    /// corruption found in the store's blocks.
     fn copy_changes(&mut self, recovered: &RecoveredChanges<'_>) -> Result<Vec<String>, Error> {
         let (mut batch, mut bytes, mut last, mut lost_values) = (Vec::new(), 0, FullRevision::default(), 0);
         let damage = recovered.visit(|item| {
@@ -176,7 +182,8 @@ impl RebuiltState {
         })?;
         self.losses.extend((lost_values > 0).then(|| format!("current or earlier values: {lost_values}")));
         if last.main > self.revision {
-            // No entry of the log is known to follow these changes.
+            // The block files hold changes beyond the store's recorded revision. Their raft index is unknown, so no WAL
+            // entry is known to follow them.
             self.lose_unknown_writes(format!("the leases and users as of revision {}", last.main));
             (self.revision, self.applied) = (last.main, LogPosition::default());
         }
@@ -185,7 +192,8 @@ impl RebuiltState {
         Ok(damage)
     }
 
-    /// A state cannot be loaded while a key names a lease that it lacks.
+    /// Adds a placeholder for each lost lease that a key is attached to, because the state cannot be loaded while such
+    /// a lease is missing.
     fn add_missing_leases(&mut self) -> Result<(), Error> {
         let mut missing = self.ledger.leases();
         for lease in
@@ -202,8 +210,8 @@ impl RebuiltState {
         self.write(Vec::new(), missing.into_iter().map(row).collect())
     }
 
-    /// Applies entries until one is missing or uncertain. That includes the uncommitted ones, because the commit index
-    /// on disk lags behind the acknowledged writes.
+    /// Replays WAL entries until one is missing, or its result depends on lost data. Entries beyond the commit index
+    /// are included, because the commit index on disk lags behind acknowledged writes.
     fn replay_wal(&mut self, wal: &SalvagedLog, paths: &DataDirPaths) -> Result<(), Error> {
         let LogPosition { index: LogIndex(stored), term: Term(term) } = self.applied;
         if wal.entries.get(&stored).is_some_and(|entry| entry.term != term) {
@@ -248,7 +256,8 @@ impl RebuiltState {
         }
     }
 
-    /// Returns whether authentication is on. If root is lost, it is turned off, because no client could repair the users.
+    /// Returns whether authentication is enabled in the rescued state. If the root user or its role was lost,
+    /// authentication is disabled first, because no client could otherwise repair the users.
     fn resolve_authentication(&self, report: &RescueReport) -> Result<bool, Error> {
         let users = UserDirectory::of_store(&*self.store)?;
         if !report.has_unproven_users || !users.is_enabled() || users.has_role(ROOT, ROOT) {
@@ -273,7 +282,8 @@ impl RebuiltState {
     }
 }
 
-/// The first members, if the log has every entry since they founded the cluster. It then needs no store.
+/// Returns the cluster's initial members if the WAL has every entry since they bootstrapped the cluster. The state can
+/// then be rebuilt without the store.
 fn initial_members_if_wal_complete(
     identity: Option<MemberIdentity>,
     wal: &SalvagedLog,
@@ -287,7 +297,7 @@ fn initial_members_if_wal_complete(
     identity.filter(|member| is_complete && !member.joins).map(|member| membership_of(&member.members))
 }
 
-/// The values of all puts in the log, whether they took effect or not.
+/// Collects the values of all puts in the WAL, whether or not they took effect.
 fn logged_values(wal: &SalvagedLog) -> LoggedValues {
     fn add(request: &Request, logged: &mut LoggedValues) {
         match request {
@@ -311,7 +321,7 @@ fn last_index(wal: &SalvagedLog) -> u64 {
     wal.entries.last_key_value().map_or(wal.begins_after.max(BEGINNING.index.0), |(index, _)| *index)
 }
 
-/// `None` for an entry that this release cannot read.
+/// Decodes the commands in a WAL entry. Returns `None` if this release cannot decode the entry.
 fn commands(entry: &WalEntry) -> Option<Vec<Kind>> {
     let batch = command::decode(entry.index, &entry.data).ok()?;
     Some(batch.commands.into_iter().filter_map(|command| command.kind).collect())

@@ -1,5 +1,8 @@
-//! The changes that a damaged store still has. After damage, it may open older rows with a right sum, and these name
-//! blocks that have moved since. So the files are searched for a second copy of all that is missing.
+//! Recovers the changes that a corrupt store still contains.
+//!
+//! The store's rows record where each block of changes is in the block files. After corruption, the store may open an
+//! older set of rows with a valid checksum, which refers to blocks that have since moved. So the block files are
+//! searched for another copy of every missing change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -14,30 +17,32 @@ use crate::storage::StoredChange;
 use crate::storage::salvage::{LoggedValues, SalvagedBlocks, SalvagedChange, SalvagedRows};
 use crate::wire::KeyValue;
 
-/// What is left of one or more changes.
+/// One result of reading a corrupt store: a change, possibly without its value, or a range of missing changes.
 pub(super) enum Recovered {
     Change {
         change: StoredChange,
         has_value: bool,
     },
-    /// Changes of unknown keys may be missing anywhere in this range, even if others from it were found.
+    /// Changes to unknown keys may be missing anywhere in this revision range, even if some changes in it were found.
     Gap(Range<FullRevision>),
 }
 
-/// The changes of a damaged store, with the copies that can replace missing ones.
+/// The changes in a corrupt store, together with the copies that can replace missing ones.
 pub(super) struct RecoveredChanges<'a> {
     rows: &'a SalvagedRows,
     logged: &'a LoggedValues,
-    /// Whether the rows may lack blocks, so that all data in the files counts.
+    /// Whether to use every change found in the block files, because the store's rows may not list all blocks.
     pub scans_all_files: bool,
-    /// The beginning and the end of each gap.
+    /// The revision ranges in which changes are missing, as a map from start to end.
     gaps: BTreeMap<FullRevision, FullRevision>,
-    /// The second copies. A large pair tells only its revision and its key.
+    /// Copies of missing changes, found by searching the block files. They are keyed by main revision and key, because
+    /// a large key-value pair, which is stored outside its block, records no sub-revision.
     copies: BTreeMap<(Revision, Bytes), StoredChange>,
 }
 
 impl<'a> RecoveredChanges<'a> {
-    /// `revision` is that of the rows.
+    /// Determines which changes are missing from the store, and searches the block files for copies. `revision` is the
+    /// store revision recorded in `rows`.
     pub fn new(rows: &'a SalvagedRows, logged: &'a LoggedValues, revision: Revision) -> Result<Self, Error> {
         let (mut gaps, mut valueless, mut blocks) =
             (BTreeMap::new(), BTreeSet::new(), SalvagedBlocks::new(rows, logged));
@@ -60,7 +65,8 @@ impl<'a> RecoveredChanges<'a> {
         Ok(recovered)
     }
 
-    /// Visits all in order. With `takes_all_files`, changes may repeat. Returns the damaged places.
+    /// Calls `visit` for each change and gap, in revision order. With `scans_all_files`, changes may repeat. Returns
+    /// descriptions of the corrupt locations.
     pub fn visit(&self, mut visit: impl FnMut(Recovered) -> Result<(), Error>) -> Result<Vec<String>, Error> {
         let mut blocks = SalvagedBlocks::new(self.rows, self.logged);
         if self.scans_all_files {
@@ -113,7 +119,7 @@ pub(super) fn pair_of(change: &StoredChange) -> Result<KeyValue, mvcc::Error> {
     KeyValue::decode(change.pair.clone()).map_err(|source| mvcc::Error::DamagedPair { at: change.at, source })
 }
 
-/// Whether the pairs are equal but for the value, which an outline lacks.
+/// Checks whether two changes hold the same key-value pair apart from the value, which `summary` lacks.
 fn is_summary_of(summary: &StoredChange, change: &StoredChange) -> Result<bool, Error> {
     Ok(pair_of(summary)? == KeyValue { value: Bytes::new(), ..pair_of(change)? })
 }
@@ -130,8 +136,10 @@ fn changes_in(blocks: &mut SalvagedBlocks<'_>) -> impl Iterator<Item = SalvagedC
     std::iter::from_fn(|| blocks.next_block()).flatten()
 }
 
-/// The changes in order, each in its most complete copy. Blocks overlap, because a dead one stays in its file for a
-/// while. It may name large pairs that the cleaner has since moved into other blocks.
+/// Returns the changes in revision order, choosing the most complete copy of each.
+///
+/// Blocks can overlap, because an obsolete block stays in its file for a while. Such a block may refer to large
+/// key-value pairs that the cleaner has since moved into other blocks.
 fn best_copies_in(blocks: &mut SalvagedBlocks<'_>) -> impl Iterator<Item = SalvagedChange> {
     let mut pending = BTreeMap::<FullRevision, SalvagedChange>::new();
     let settled = move || {
@@ -146,7 +154,7 @@ fn best_copies_in(blocks: &mut SalvagedBlocks<'_>) -> impl Iterator<Item = Salva
                 pending.insert(revision_of(&next), next);
             }
         }
-        // No later block begins before this one.
+        // Blocks arrive ordered by their first revision, so pending changes before `first` are final.
         let later = pending.split_off(&first);
         Some(std::mem::replace(&mut pending, later))
     };

@@ -8,19 +8,21 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde_json::{Value, json};
 
-/// `ledger` defines lost and unproven keys.
+/// What a rescue recovered and lost. A key is *lost* if its latest value is missing, and *unproven* if a missing write
+/// may have changed it.
 #[derive(Default)]
 pub(super) struct RescueReport {
-    /// Damaged places. They cause no loss if other files have their data.
+    /// Descriptions of the corrupt locations. Corruption causes no loss if another file has the same data.
     pub damage: Vec<String>,
     pub losses: Vec<String>,
-    /// Limits of the proof that also hold for a start.
+    /// Caveats that do not make the snapshot partial, such as limits of the verification that a normal startup also
+    /// has.
     pub warnings: Vec<&'static str>,
     pub proven_keys: usize,
     pub lost_keys: BTreeSet<Bytes>,
     pub unproven_keys: BTreeSet<Bytes>,
     pub keeps_unproven: bool,
-    /// Keys may be lost together with their names.
+    /// Whether more keys may be lost whose names could not be recovered.
     pub may_lack_other_keys: bool,
     pub has_unproven_leases: bool,
     pub has_unproven_users: bool,
@@ -33,12 +35,12 @@ impl RescueReport {
         self.losses.is_empty()
     }
 
-    /// The keys that the snapshot must not have.
+    /// Returns the keys to leave out of the snapshot: the lost keys and, without `--keep-unproven`, the unproven ones.
     pub fn omitted_keys(&self) -> impl Iterator<Item = &Bytes> {
         self.lost_keys.iter().chain(self.unproven_keys.iter().filter(|_| !self.keeps_unproven))
     }
 
-    /// The lines about damage and losses.
+    /// Returns the report lines for corruption, losses and warnings.
     pub fn findings(&self) -> Vec<String> {
         let damage = self.damage.iter().map(|location| format!("Damage: {location}"));
         let losses = self.losses.iter().map(|loss| format!("Lost: {loss}"));
@@ -48,7 +50,8 @@ impl RescueReport {
             .collect()
     }
 
-    /// The keys come first, because there may be very many.
+    /// Returns the report as text. The lists of keys come first, because they can be very long and would push the
+    /// summary off the screen.
     pub fn text(&self, file: &Path) -> String {
         let mut lines: Vec<_> =
             self.lost_keys.iter().map(|key| format!("Lost key: {}", quoted(key))).collect();

@@ -1,8 +1,8 @@
-//! `decklog resize` as the hook of the Helm chart, before an upgrade, a rollback or a sync of Argo CD.
+//! `decklog resize` as the Helm chart's hook, which runs before an upgrade, a rollback or an Argo CD sync.
 //!
-//! It refuses a harmful change, and needs a cluster only for a new size or a new login. It has no access to Kubernetes:
-//! variables describe the installed release and the wanted one. The chart's `_record.tpl` writes them, and decides which
-//! settings must stay.
+//! The hook rejects harmful changes. It requires a reachable cluster only to change the size or the authentication
+//! settings. It has no access to the Kubernetes API, so environment variables describe the installed Helm release and
+//! the desired one. The chart's `_record.tpl` generates these descriptions, and decides which settings must not change.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,20 +22,23 @@ use crate::tools::terminal;
 use crate::wire::etcdserverpb::AuthStatusRequest;
 use crate::wire::size::GetSizeRequest;
 
-/// Each check waits for one of this many parts of `--timeout`. In the chart, that outlasts an old address in DNS.
+/// Each check waits for at most `--timeout` divided by this number. With the chart's timeout, that is long enough for a
+/// stale DNS record to expire.
 const CHECK_TIMEOUT_DIVISOR: u32 = 6;
-/// The settings that tell from where empty members get data, and their value if there is no such place.
+/// The chart settings that specify where members without data restore from.
 const RESTORE_SOURCES: [&str; 2] = ["source", "backupTarget"];
+/// The value of a `RESTORE_SOURCES` setting if no location is configured.
 const NO_SOURCE: &str = "_none";
 
 #[derive(Args)]
 pub(super) struct HookArguments {
     #[arg(long, hide = true, env = "DECKLOG_CHART_WANTED", value_parser = parse_record, conflicts_with = "clear")]
     chart_wanted: Option<ReleaseRecord>,
-    // The chart of 0.3.0 has left none.
+    // The record of the installed Helm release. Absent if chart 0.3.0 installed it, because that version wrote no
+    // record.
     #[arg(long, hide = true, env = "DECKLOG_CHART_INSTALLED", value_parser = parse_record)]
     chart_installed: Option<ReleaseRecord>,
-    // The installed --initial-cluster. Argo CD also runs the hook before there is one.
+    // The installed release's --initial-cluster. Empty when Argo CD runs the hook before the first installation.
     #[arg(long, hide = true, env = "DECKLOG_CHART_MEMBERS", value_delimiter = ',', value_parser = probe_url)]
     chart_members: Vec<String>,
 }
@@ -43,12 +46,13 @@ pub(super) struct HookArguments {
 #[derive(Clone, Default, Deserialize)]
 struct ReleaseRecord {
     settings: BTreeMap<String, String>,
-    /// A digest of the pods' template. It is empty if the release restarts no pod.
+    /// A digest of the pod template. Empty if the Helm release restarts no pods (`manualRestarts`).
     pods: String,
-    /// The settings that must stay, each with its reason and remedy.
+    /// The settings that must not change, each with the reason and remedy to print if it does.
     #[serde(default)]
     refusals: BTreeMap<String, String>,
-    /// The refusals that the user has lifted for the upgrade to this revision. That does not hold for a rollback to it.
+    /// The settings whose change the user confirmed for the upgrade to this Helm revision. A confirmation does not
+    /// apply to a rollback to this revision.
     #[serde(default)]
     confirmed: Vec<String>,
     #[serde(default)]
@@ -92,14 +96,14 @@ pub(super) struct ChartHook<'a> {
     resize: &'a Resize,
     desired: &'a ReleaseRecord,
     installed: ReleaseRecord,
-    /// The URLs of the installed members' probes, by the numbers of their pods.
+    /// The readiness probe URLs of the installed members, indexed by pod ordinal.
     probes: &'a [String],
     size: usize,
     check_timeout: Duration,
 }
 
 impl<'a> ChartHook<'a> {
-    /// `None` unless the chart runs the command.
+    /// Returns the hook, or `None` if the command was not run by the Helm chart.
     pub(super) fn from_args(resize: &'a Resize) -> Option<Self> {
         Some(Self {
             resize,
@@ -113,7 +117,8 @@ impl<'a> ChartHook<'a> {
 
     pub(super) async fn run(&self) -> Result<String, Error> {
         match self.check_and_resize().await {
-            // Argo CD renders each change as the first revision.
+            // Add the advice about pending rollbacks only under Helm. Argo CD renders every change as revision 1, so
+            // both revisions are equal there.
             Err(Error::Hook(refusal)) if ![0, self.desired.revision].contains(&self.installed.revision) => {
                 Err(Error::RefusedChange { refusal, installed: self.installed.revision })
             }
@@ -129,14 +134,16 @@ impl<'a> ChartHook<'a> {
         let is_resize = self.size != self.probes.len();
         let limit = if is_resize { self.resize.timeout } else { self.check_timeout };
         let connected = self.connect(limit).await;
-        // An outdated password in the same Secret must not block a change that needs no login, which may be a repair.
+        // Reject a wrong root password only for a resize or a different Secret. An outdated password must not block a
+        // change that needs no login, because that change may be a repair.
         if let Some(secret) = self.desired.setting("rootSecret")
             && connected.as_ref().is_err_and(is_wrong_password)
             && (is_resize || self.installed.setting("rootSecret") != Some(secret))
         {
             return Err(HookRefusal::Password(secret.to_owned()).into());
         }
-        // Members that serve have their data. Others may be waiting for it.
+        // Serving members already have their data. If no member serves, they may be waiting to restore, so the restore
+        // source must not change.
         if connected.is_err() && self.resize.ready_pods.exist().await != Some(true) {
             let had_source = |setting: &str| self.installed.setting(setting) != Some(NO_SOURCE);
             self.check_settings(|setting| RESTORE_SOURCES.contains(&setting) && had_source(setting))?;
@@ -151,7 +158,8 @@ impl<'a> ChartHook<'a> {
         let client = match connected {
             Ok((_, true)) if needs_login => return Err(HookRefusal::AuthStaysDisabled.into()),
             Ok((client, _)) => client,
-            // The pods could not start without that Secret.
+            // An unreadable password file always fails the hook, because the pods could not start without that Secret
+            // either.
             Err(error @ Error::Client(client::Error::PasswordFile { .. })) => return Err(error),
             Err(error) if needs_login && self.installed.setting("login") == Some("optional") => {
                 return Err(HookRefusal::UnknownLogin(error.to_string()).into());
@@ -159,14 +167,15 @@ impl<'a> ChartHook<'a> {
             Err(error) if is_resize => return Err(HookRefusal::Unreachable(error.to_string()).into()),
             Err(error) => return Ok(unchanged_size(&error)),
         };
-        // The same size is sent, too, because a restored cluster has none.
+        // Send the size even if it is unchanged, because a restored cluster has no desired size.
         match self.resize.resize(&client, limit).await {
             Err(error) if !is_resize => Ok(unchanged_size(&error)),
             result => result,
         }
     }
 
-    /// A change that has failed may have stored its size, and the cluster would still take it.
+    /// Resets the cluster's desired size if it differs from the release's. A failed upgrade may have stored a different
+    /// size, and the cluster would keep resizing towards it.
     async fn undo_interrupted_resize(&self, client: &EtcdClient) -> Result<(), Error> {
         let stored = client.call(GetSizeRequest {}).await;
         if stored.is_ok_and(|stored| ![0, self.size].contains(&(stored.size as usize))) {
@@ -195,8 +204,11 @@ impl<'a> ChartHook<'a> {
         Ok(())
     }
 
-    /// Kubernetes restarts the last pod first, and waits for each one, but ignores lower pods that are down. So the first
-    /// restart is the worst. A cluster that is down all the time has no quorum to lose, and the change may repair it.
+    /// Rejects a rolling restart that would break quorum.
+    ///
+    /// Kubernetes restarts the highest pod first and waits for each restarted pod, but ignores lower pods that are
+    /// down. So the first restart is the most dangerous one. A cluster that stays down for the whole check is accepted,
+    /// because it has no quorum to lose, and the change may repair it.
     async fn check_restarts(&self, mut has_served: bool) -> Result<(), HookRefusal> {
         let (tls, deadline) = (TlsArguments::default().load()?, Instant::now() + self.check_timeout);
         let (lower_pods, tolerated) = (self.size - 1, (self.size - 1) / 2);
@@ -223,7 +235,8 @@ impl<'a> ChartHook<'a> {
         }
     }
 
-    /// Also tells whether the store would stay open, because `--initial-root-password-file` has no effect on its users.
+    /// Connects to the cluster, retrying for up to `limit`. The returned flag is true if authentication would stay
+    /// disabled, because `--initial-root-password-file` has no effect once the cluster has had users.
     async fn connect(&self, limit: Duration) -> Result<(EtcdClient, bool), Error> {
         let (client, deadline) = (self.client().await?, Instant::now() + limit);
         loop {
@@ -240,7 +253,8 @@ impl<'a> ChartHook<'a> {
         }
     }
 
-    /// The members still have the installed scheme, and a new certificate may not exist yet.
+    /// Creates a client that uses the installed release's URL scheme. The members still listen with that scheme, and a
+    /// certificate for the new release may not exist yet.
     async fn client(&self) -> Result<EtcdClient, Error> {
         let mut connection = self.resize.connection.clone();
         let access = &mut connection.access;

@@ -1,4 +1,4 @@
-//! Asks the pods of the Helm chart whether they are ready.
+//! Checks whether the Helm chart's pods are ready, through their readiness probes and through DNS.
 
 use std::time::Duration;
 
@@ -10,44 +10,47 @@ use tokio::time::timeout;
 use crate::config::{Url, UrlError};
 use crate::net::{HttpConnection, Target, Tls};
 
-/// As for the pod's own probe.
+/// The same timeout as the pod's own readiness probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_PROBE_BYTES: usize = 64 << 10;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum PodState {
     Ready,
-    /// The member says so, its port is closed, or its pod has no address.
+    /// The member reports that it is not ready, its port is closed, or its pod has no address.
     Down,
-    /// A network policy or a mesh may keep the hook from a member that serves.
+    /// The probe got no response. The member may still be serving, because a network policy or service mesh can block
+    /// the hook.
     Unknown,
 }
 
-// DNS tells what Kubernetes sees, also if the network rejects connections to the pods.
+// Detects ready pods through DNS, which reflects Kubernetes' view even if the network rejects connections to the pods.
 #[derive(Args)]
 pub(super) struct ReadyPods {
-    // A name that has an address only while a pod is ready, and not deleted.
+    // A DNS name that resolves only while at least one pod is ready and not being deleted.
     #[arg(long, hide = true, env = "DECKLOG_CHART_READY_HOST")]
     chart_ready_host: Option<String>,
-    // A name that always has an address.
+    // A DNS name that always resolves, used to check that the cluster's DNS works.
     #[arg(long, hide = true, default_value = "kubernetes.default.svc")]
     chart_known_host: String,
 }
 
 impl ReadyPods {
-    /// `None` if DNS does not work.
+    /// Checks through DNS whether any pod is ready. Returns `None` if DNS does not work.
     pub async fn exist(&self) -> Option<bool> {
         let Some(host) = &self.chart_ready_host else { return Some(false) };
         if has_address(host).await? {
             return Some(true);
         }
-        // A resolver that knows no names of the cluster proves nothing.
+        // A missing name proves nothing if the resolver does not know the Kubernetes cluster's names, so check a known
+        // name and then retry.
         if has_address(&self.chart_known_host).await? { has_address(host).await } else { None }
     }
 }
 
-/// `None` unless DNS has answered. One of its servers may be on the node that has failed. The name must end with
-/// a dot, because a timeout within the search list would count as an answer.
+/// Checks whether `host` resolves. Returns `None` if DNS does not respond, for example because its server is on a
+/// failed node. `Some(false)` is conclusive only if `host` ends with a dot, because a timeout within the resolver's
+/// search list looks like a missing name.
 async fn has_address(host: &str) -> Option<bool> {
     let host = host.to_owned();
     let result = spawn_blocking(move || getaddrinfo(Some(&host), None, None).map(drop)).await.ok()?;
@@ -75,7 +78,8 @@ pub(super) async fn probe(url: &str, tls: &Tls) -> PodState {
     timeout(PROBE_TIMEOUT, request).await.unwrap_or(PodState::Unknown)
 }
 
-/// From `PEER-URL` or `NAME=PEER-URL`. The chart's probes have the next port, which needs no certificate.
+/// Returns the readiness probe URL for a member given as `PEER-URL` or `NAME=PEER-URL`. The chart serves probes on the
+/// peer port plus one, which requires no certificate.
 pub(super) fn probe_url(member: &str) -> Result<String, UrlError> {
     let peer = Url::parse(member.split_once('=').map_or(member, |(_, url)| url))?;
     Ok(format!("http://{}:{}", peer.host(), peer.port().saturating_add(1)))

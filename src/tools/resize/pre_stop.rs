@@ -1,7 +1,7 @@
 //! The preStop command of the Helm chart's pods, which only sleeps.
 //!
-//! Kubernetes can sleep by itself only since 1.30, and the image has no other program. The chart 0.4.0 runs this command
-//! on every version of Kubernetes, also with a later image.
+//! Kubernetes has a built-in sleep action only since 1.30, and the image contains no other binary. Chart 0.4.0 runs
+//! this command on every Kubernetes version, even with a newer image.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -9,7 +9,8 @@ use std::time::Duration;
 use clap::Args;
 use tokio::time::sleep;
 
-/// The Service needs this long until it sends no more clients to a pod that stops. `_member.tpl` has the same time.
+/// How long the Kubernetes Service needs to stop routing clients to a terminating pod. The chart's `_member.tpl` uses
+/// the same duration.
 const DRAIN_TIME: Duration = Duration::from_secs(5);
 
 #[derive(Args)]
@@ -17,10 +18,10 @@ pub(super) struct PreStopArguments {
     /// Has no effect, because the Helm chart's pods stop without waiting for quorum.
     #[arg(long, conflicts_with_all = ["size", "clear"])]
     pub stop_anyway: bool,
-    // The value is the data directory. Only the program of 0.4.0 reads it.
+    // Selects the preStop command. The value is the data directory, which only Decklog 0.4.0 reads.
     #[arg(long, hide = true, conflicts_with_all = ["size", "clear"])]
     pub chart_pre_stop: Option<PathBuf>,
-    // Has no effect.
+    // This flag is accepted, but only prints a notice that it has no effect.
     #[arg(long, hide = true)]
     pub chart_own_probe: Option<String>,
 }

@@ -1,4 +1,5 @@
-//! Saves a snapshot from a server or from standard input. A file gets its name only when it is complete, checked and synced.
+//! Saves a snapshot from a server or from standard input. The data goes to a `.part` file, which is renamed only after
+//! it is complete, verified and fsynced.
 
 use std::convert::Infallible;
 use std::fs::{self, File};
@@ -16,7 +17,8 @@ use crate::tools::terminal::{self, ByteProgress};
 use crate::tools::utl::check_file;
 use crate::wire::etcdserverpb::SnapshotRequest;
 
-/// Bytes between two syncs. One sync at the end would block a server on the same disk for too long.
+/// How many bytes are written between fsyncs. A single fsync at the end would stall a server on the same disk for too
+/// long.
 const SYNC_BYTES: usize = 8 << 20;
 const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(10);
 const STANDARD_OUTPUT: &str = "/dev/stdout";
@@ -39,7 +41,8 @@ pub(crate) enum SaveError {
     Damaged,
 }
 
-/// Returns the text to print. The client's time limit applies to the whole transfer.
+/// Saves the server's snapshot to `path`, and returns the text to print. The client's timeout applies to the whole
+/// transfer.
 pub(crate) async fn save_to(client: &EtcdClient, path: &Path) -> Result<String, SaveError> {
     if path == Path::new(STANDARD_OUTPUT) {
         return client.run_with_timeout(fetch_to_output(client)).await.map(|()| String::new());
@@ -49,7 +52,7 @@ pub(crate) async fn save_to(client: &EtcdClient, path: &Path) -> Result<String, 
     Ok(format!("Snapshot saved at {}\n{version}", path.display()))
 }
 
-/// Saves the snapshot in standard input. Returns the text to print.
+/// Saves a snapshot from standard input to `path`, and returns the text to print.
 pub(super) fn receive(path: &Path) -> Result<String, SaveError> {
     let part = part_path(path);
     let written = recreate_private(&part).and_then(|mut file| {
@@ -66,7 +69,7 @@ fn part_path(path: &Path) -> PathBuf {
     part.into()
 }
 
-/// Gives the partial file its name if it is intact, and removes it otherwise.
+/// Renames the `.part` file to `path` if it was written completely and its digest is valid. Removes it on any failure.
 fn complete<T>(path: &Path, written: Result<T, SaveError>) -> Result<T, SaveError> {
     let part = part_path(path);
     let saved = written.and_then(|result| {
@@ -98,7 +101,8 @@ async fn fetch_to_file(client: &EtcdClient, part: &Path) -> Result<String, SaveE
     Ok(version)
 }
 
-/// Needs no space. The digest is held back until it is checked, so a failed transfer never looks complete.
+/// Streams the snapshot to standard output, without using disk space. The trailing digest is withheld until it is
+/// verified, so a failed transfer never looks complete.
 async fn fetch_to_output(client: &EtcdClient) -> Result<(), SaveError> {
     let (mut output, failed) = (io::stdout(), io_error(Path::new(STANDARD_OUTPUT)));
     if output.is_terminal() {
@@ -118,7 +122,7 @@ async fn fetch_to_output(client: &EtcdClient) -> Result<(), SaveError> {
     output.write_all(&held).and_then(|()| output.flush()).map_err(failed)
 }
 
-/// Returns the version that the server sends.
+/// Passes each chunk of the server's snapshot to `write`. Returns the server version from the responses.
 async fn fetch(
     client: &EtcdClient,
     mut write: impl FnMut(&[u8]) -> Result<(), SaveError>,
@@ -148,7 +152,8 @@ async fn print_wait_notice() -> Infallible {
     std::future::pending().await
 }
 
-/// Creates a file that only its owner can read. An earlier file of this name would keep its mode and its readers.
+/// Creates a file that only its owner can read. An existing file is removed first, because reusing it would keep its
+/// permissions and any open readers.
 fn recreate_private(path: &Path) -> io::Result<File> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),

@@ -1,4 +1,5 @@
-//! Removes temporary folders when a signal ends the command. They hold decrypted data, and each run would add more.
+//! Removes temporary directories when a signal terminates the command. They hold decrypted data, and each interrupted
+//! run would otherwise leave another copy.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -16,16 +17,18 @@ use crate::tools::terminal;
 
 const SIGNALS: [SignalKind; 4] =
     [SignalKind::hangup(), SignalKind::interrupt(), SignalKind::quit(), SignalKind::terminate()];
-/// The command still writes while its directory is removed, so a removal can find new files.
+/// How often the removal of a directory is tried. After a signal, the command keeps writing, so new files can appear
+/// during a removal.
 const REMOVAL_ATTEMPTS: usize = 100;
 
-/// `None` until a thread waits for the signals. That thread holds the lock from a signal to the end of the process, so
-/// the command can report neither a success nor the errors that the removal causes.
+/// The directories to remove on a signal, or `None` until the signal thread has started. After a signal, that thread
+/// holds this lock until the process exits, so the command can report neither success nor the errors that the removal
+/// causes.
 static PATHS: Mutex<Option<Vec<PathBuf>>> = Mutex::new(None);
-/// The child process that uses the files, while it runs.
+/// The child process that uses the temporary files, while it is running.
 static CHILD: Mutex<Option<Pid>> = Mutex::new(None);
 
-/// A private folder that is removed when this is dropped, or by a signal.
+/// Owns a private directory, and removes it on drop or when a signal terminates the process.
 pub(crate) struct CleanupGuard(PathBuf);
 
 impl CleanupGuard {
@@ -44,7 +47,8 @@ impl CleanupGuard {
         &self.0
     }
 
-    /// Starts a child process that a signal ends, too. The returned function waits for it.
+    /// Spawns a child process that is also terminated if this process gets a signal. The returned closure waits for the
+    /// child to exit.
     pub fn spawn_child(command: &mut Command) -> io::Result<impl FnOnce() -> io::Result<ExitStatus> + use<>> {
         let _no_signal_meanwhile = PATHS.lock();
         let mut child = command.spawn()?;
@@ -52,10 +56,11 @@ impl CleanupGuard {
         Ok(move || child.wait().inspect(|_| *CHILD.lock() = None))
     }
 
-    /// Asks that process to end, if it still runs. A client would otherwise wait forever for its server.
+    /// Sends SIGTERM to the process from `spawn_child`, if it is still running. The child is a client of a temporary
+    /// server, and could otherwise wait forever after that server stops.
     pub fn terminate_child() {
         if let Some(child) = CHILD.lock().take() {
-            // It may have ended just now.
+            // Ignore errors, because the child may have just exited.
             kill_process(child, Signal::TERM).unwrap_or_default();
         }
     }
@@ -73,7 +78,7 @@ impl Drop for CleanupGuard {
 fn start_signal_thread() -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
     let mut signals = Vec::new();
-    // A handler would undo what `nohup` has arranged.
+    // Skip signals that the process ignores, because installing a handler would defeat `nohup`.
     for kind in SIGNALS.into_iter().filter(|kind| !system::ignores_signal(kind.as_raw_value())) {
         let _context = runtime.enter();
         signals.push((kind, signal(kind)?));
@@ -95,7 +100,7 @@ fn clean_up_and_exit(kind: SignalKind) {
     CleanupGuard::terminate_child();
     paths.iter().flatten().for_each(|path| remove_or_report(path));
     terminal::restore_echo();
-    // Shells give this code to a process that the signal has ended.
+    // Use the exit code that shells report for a process killed by this signal.
     std::process::exit(128 + kind.as_raw_value());
 }
 

@@ -1,5 +1,5 @@
-//! Reads a password at a terminal, which does not show it. The terminal is standard input, because `su -c` takes the
-//! controlling one away. It gets its settings back also when a signal ends the process.
+//! Reads a password from a terminal without echoing it. The terminal is accessed through standard input, because `su
+//! -c` removes the controlling terminal. Its settings are restored even if a signal terminates the process.
 
 use std::io;
 use std::sync::mpsc::sync_channel;
@@ -10,34 +10,36 @@ use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 const EXIT_SIGNALS: [SignalKind; 3] = [SignalKind::interrupt(), SignalKind::quit(), SignalKind::terminate()];
-/// As in shells, a process that a signal ends has this exit code plus the signal's number.
+/// By shell convention, a process killed by a signal exits with this code plus the signal number.
 const SIGNAL_EXIT_OFFSET: i32 = 128;
 
-/// A lock, because a terminal and signals belong to the whole process.
+/// The prompt state. It is global because the terminal and signal handlers belong to the whole process.
 static SHARED: Mutex<Shared> = Mutex::new(Shared { saved: None, is_watching: false, handled: Vec::new() });
 
 struct Shared {
-    /// The settings from before the prompt, while one is open.
+    /// The terminal settings to restore, while a prompt is open.
     saved: Option<Termios>,
     is_watching: bool,
     /// The signals that the command handles itself.
     handled: Vec<SignalKind>,
 }
 
-/// Commands listen for a signal by this function. A handler cannot be removed, so after a prompt this module ends the
-/// process at all signals that no command has asked for.
+/// Listens for a signal that the command handles itself. Commands must use this function instead of tokio's `signal`:
+/// the handlers installed for a password prompt cannot be removed, so after a prompt they exit the process on any of
+/// `EXIT_SIGNALS` that is not registered here.
 pub(crate) fn handle_signal(kind: SignalKind) -> io::Result<Signal> {
     let listener = signal(kind)?;
     SHARED.lock().handled.push(kind);
     Ok(listener)
 }
 
-/// For another handler of signals that ends the process, perhaps during a prompt.
+/// Restores the terminal settings if a password prompt is open. Other signal handlers call this before they exit the
+/// process.
 pub(crate) fn restore_echo() {
     drop(SHARED.lock().restore(OptionalActions::Flush));
 }
 
-/// Runs `read` while the terminal shows nothing but the end of a line.
+/// Runs `read` with terminal echo disabled, except for the newline.
 pub(super) fn without_echo<T>(read: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     let mut shared = SHARED.lock();
     if !shared.is_watching {
@@ -61,8 +63,8 @@ impl Shared {
     }
 }
 
-/// Returns when the handlers are installed. They have a thread of their own, because the prompt blocks that of the
-/// command.
+/// Starts a thread that handles `EXIT_SIGNALS`, and returns once its handlers are installed. A separate thread is
+/// needed because the password prompt blocks the command's thread.
 fn watch_signals() -> io::Result<()> {
     let (report, installed) = sync_channel(1);
     let watch = move || {
@@ -78,14 +80,15 @@ fn watch_signals() -> io::Result<()> {
         })
     };
     let thread = std::thread::Builder::new().name("signals".to_owned()).spawn(watch)?;
-    // Without a report, the thread has ended with the cause.
+    // If the thread sent no confirmation, it has exited, and joining it gives the error.
     installed.recv().or_else(|ended| thread.join().unwrap_or_else(|_panic| Err(io::Error::other(ended))))
 }
 
 fn exit_unless_handled(kind: SignalKind) {
     let mut shared = SHARED.lock();
     if shared.saved.is_some() || !shared.handled.contains(&kind) {
-        // The shell must not get the typed part of the password. There is no remedy for a failure.
+        // Discard pending input, so that the shell does not receive a partly typed password. Errors are ignored,
+        // because the process exits anyway.
         drop(shared.restore(OptionalActions::Flush));
         std::process::exit(SIGNAL_EXIT_OFFSET + kind.as_raw_value());
     }

@@ -1,4 +1,4 @@
-//! Gives the page the status of each member. The page never chooses an address.
+//! Polls each member's status for the console. The addresses come from the member list, never from the browser.
 
 use prost::Message;
 use serde_json::{Map, Value, json};
@@ -10,7 +10,8 @@ use crate::tools::standby::StandbyHealth;
 use crate::wire::etcdserverpb::{MemberListRequest, StatusRequest};
 use crate::wire::moving::MoveStatusRequest;
 
-/// The answers by member id: `status`, `move` and, for a standby, `standby`; or `error`.
+/// Returns a JSON object keyed by member ID. Each value has the fields `status`, `move` and, for a standby, `standby`,
+/// or only `error` if the member could not be queried.
 pub(super) async fn poll_members(client: &EtcdClient, members: &MemberClients) -> Result<Value, Status> {
     let list = client.call(MemberListRequest::default()).await.map_err(status_of)?;
     let mut statuses = Map::new();

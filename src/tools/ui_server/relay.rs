@@ -1,5 +1,7 @@
-//! Turns the JSON calls of the page into gRPC calls, in the format of the JSON gateway. The cluster's own gateway may be
-//! off, and it refuses client certificates that name a user. Only the calls that the page makes are passed on.
+//! Relays the console's JSON requests to the cluster as gRPC calls. The JSON has the format of etcd's JSON gateway.
+//!
+//! The cluster's own gateway is not used, because it may be disabled, and it rejects client certificates that identify
+//! a user. Only the calls that the console needs are relayed.
 
 use std::convert::Infallible;
 use std::fmt::Display;
@@ -25,9 +27,9 @@ use crate::wire::DESCRIPTORS;
 use crate::wire::console::SearchRequest;
 use crate::wire::etcdserverpb::WatchRequest;
 
-/// The only call with which the page writes.
+/// The gateway path and gRPC path of the only call through which the console writes.
 const TXN: (&str, &str) = ("/v3/kv/txn", "/etcdserverpb.KV/Txn");
-/// The unary calls that cannot write, whatever their request is, by their paths in the gateway.
+/// The unary calls that can never write, each as its gateway path and its gRPC path.
 const READS: [(&str, &str); 16] = [
     ("/v3/auth/role/get", "/etcdserverpb.Auth/RoleGet"),
     ("/v3/auth/role/list", "/etcdserverpb.Auth/RoleList"),
@@ -47,14 +49,14 @@ const READS: [(&str, &str); 16] = [
     ("/v3/usage/space", "/decklogusage.Usage/Space"),
 ];
 
-/// Answers a POST.
+/// Relays a POST request from the console, and returns the JSON response.
 pub(super) async fn respond(
     client: &EtcdClient,
     request: Request<Incoming>,
     is_read_only: bool,
 ) -> Response<Body> {
     let (head, body) = request.into_parts();
-    // Base64 makes bytes longer.
+    // Allow twice the gRPC request limit, because base64 makes keys and values longer.
     let body = Limited::new(body, client.settings().max_request_bytes.saturating_mul(2)).collect().await;
     let result = match (head.uri.path(), body) {
         (_, Err(error)) => Err(invalid(format!("cannot read the request: {error}; see --max-request-bytes"))),
@@ -69,7 +71,7 @@ pub(super) async fn respond(
     response(result).map(Body::new)
 }
 
-/// Makes the call of `READS` that has this path in the gateway.
+/// Relays the read-only call that has this gateway path. Fails if the path is not in `READS`.
 async fn read(client: &EtcdClient, path: &str, request: &[u8]) -> Result<Value, Status> {
     let known = READS.iter().find(|(known, _)| *known == path);
     let (_, rpc) = known.ok_or_else(|| Status::not_found("the console does not support this request"))?;
@@ -89,7 +91,8 @@ async fn call(client: &EtcdClient, rpc: &'static str, request: &[u8]) -> Result<
     to_json(&method, &reply)
 }
 
-/// The page reads the code of an error from the body.
+/// Converts the result of a call to an HTTP response. Every error has status 400, because the console reads the gRPC
+/// code from the body.
 pub(super) fn response(result: Result<Value, Status>) -> Response<Full<Bytes>> {
     match result {
         Ok(result) => ui::response(StatusCode::OK, JSON, result.to_string()),
@@ -104,7 +107,7 @@ pub(super) fn status_of(error: client::Error) -> Status {
     }
 }
 
-/// Requests and responses are lines. The stream ends with its first error.
+/// Relays a watch stream. Each request and each response is one line of JSON. The stream ends after its first error.
 async fn watch(client: &EtcdClient, lines: &[u8]) -> Result<Body, Status> {
     let method = method(WatchRequest::PATH)?;
     let parse = |line: &[u8]| {
@@ -114,7 +117,8 @@ async fn watch(client: &EtcdClient, lines: &[u8]) -> Result<Body, Status> {
     let mut requests = lines.trim_ascii().split(|byte| *byte == b'\n').map(parse);
     let first = requests.next().expect("a split has at least one part")?;
     let others: Vec<_> = requests.collect::<Result<_, _>>()?;
-    // A watch continues after its last request. With open requests, it would outlive the page.
+    // End the request stream after the last request. The watch continues anyway, and an open request stream would keep
+    // it alive after the page is closed.
     let more = || stream::iter(others.clone()).boxed();
     let responses = client.open(first, more).await.map_err(status_of)?;
     let lines = stream::unfold(Some((responses, method)), |open| async move {

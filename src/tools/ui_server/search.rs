@@ -1,5 +1,5 @@
-//! The search for a part of a name, for etcd and for releases of Decklog that cannot search. It reads ranges without
-//! values, so the cluster checks the user's rights.
+//! Substring search on key names, for etcd and for Decklog releases without the search RPC. It uses keys-only range
+//! requests, so the cluster still checks the user's permissions.
 
 use bytes::Bytes;
 use tonic::Status;
@@ -10,9 +10,9 @@ use crate::net::client::EtcdClient;
 use crate::wire::console::{SearchRequest, SearchResponse};
 use crate::wire::etcdserverpb::RangeRequest;
 
-/// etcd loads the values of these keys, although it does not send them.
+/// The page size of the range requests. etcd loads the values of all keys in a page, even though it does not send them.
 const KEYS_PER_RANGE: i64 = 1000;
-/// The lowest key. As the end of a range, it means that there is no end.
+/// The lowest possible key. As a `range_end`, it means that the range is unbounded.
 const ZERO: Bytes = Bytes::from_static(&[0]);
 
 pub(super) async fn by_ranges(client: &EtcdClient, request: SearchRequest) -> Result<SearchResponse, Status> {

@@ -1,4 +1,4 @@
-//! The commands for the data directory of a stopped member.
+//! The etcdutl commands that work on a stopped member's data directory: `defrag` and `migrate`.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ use crate::storage::salvage::list_names;
 use crate::storage::wal::{Owner, Wal, WalOptions};
 use crate::storage::{self, DiskStore, DiskStoreOptions, Store, StoreBatch};
 
-/// Bytes that a defragmentation copies between two flushes.
+/// How many bytes a defragmentation copies between two fsyncs.
 const SLICE_BYTES: u64 = 4 << 20;
 
 #[derive(Args)]
@@ -32,7 +32,8 @@ pub(super) struct MigrateOptions {
     force: bool,
 }
 
-/// Does what the RPC Defragment does in a running member. It may be interrupted at any time.
+/// Defragments a stopped member's store, as the Defragment RPC does on a running member. It can safely be interrupted
+/// at any time.
 pub(super) fn defragment(
     root: Option<PathBuf>,
     wal_dir: Option<&Path>,
@@ -45,7 +46,7 @@ pub(super) fn defragment(
 fn defragment_store(root: &Path, wal_dir: Option<&Path>, timeout: Duration) -> Result<(), Error> {
     check(root)?;
     let paths = DataDirPaths::of(root, wal_dir);
-    // Opening a lost store would put an empty one in its place.
+    // Require the store's `CURRENT` file first, because opening a lost store would create an empty one in its place.
     let current = paths.store().join("CURRENT");
     let owner = current.metadata().map_err(|source| Error::Io(current, source))?.uid();
     if owner != rustix::process::geteuid().as_raw() {
@@ -59,7 +60,7 @@ fn defragment_store(root: &Path, wal_dir: Option<&Path>, timeout: Duration) -> R
         if wal_dir.is_some() {
             return Err(Error::NoWal(paths.wal_dir));
         }
-        // This is no error, because scripts for etcd and for earlier releases give no `--wal-dir`.
+        // Only warn about a missing WAL, because scripts written for etcd or earlier releases do not pass `--wal-dir`.
         warn(
             "nothing was defragmented, so deleted values remain on disk: the WAL is required to verify the \
              store, but is not in this directory; add the member's --wal-dir",
@@ -69,7 +70,7 @@ fn defragment_store(root: &Path, wal_dir: Option<&Path>, timeout: Duration) -> R
     let mut index = Recovery::default();
     let store: Arc<dyn Store> = Arc::new(open_complete_store(&paths, &mut index)?);
     let swept = sweep(index, &store);
-    // On a full disk, the defragmentation may free the space that the next attempt needs.
+    // Defragment even if the sweep failed on a full disk, because that may free the space that the next attempt needs.
     if matches!(swept, Ok(()) | Err(mvcc::Error::Storage(storage::Error::Full { .. }))) {
         while store.defragment(SLICE_BYTES)? {}
         store.flush()?;
@@ -77,7 +78,7 @@ fn defragment_store(root: &Path, wal_dir: Option<&Path>, timeout: Duration) -> R
     Ok(swept?)
 }
 
-/// Removes the values that a partial or interrupted compaction has left.
+/// Removes the values that a partial or interrupted compaction has left in the store.
 fn sweep(index: Recovery, store: &Arc<dyn Store>) -> Result<(), mvcc::Error> {
     let recovered = index.finish_index(store.clone())?;
     if recovered.compaction_is_open {
@@ -92,8 +93,10 @@ fn sweep(index: Recovery, store: &Arc<dyn Store>) -> Result<(), mvcc::Error> {
     Ok(())
 }
 
-/// After damage or a failed read, a store may open older rows. All newer values then look dead, and a defragmentation would
-/// erase them. So the store must reach the beginning of the log, as at a start.
+/// Opens the store, and fails unless it has applied all entries before the start of the WAL, as is checked at startup.
+///
+/// After corruption or a read error, a store may open at an older state. All newer values would then look unused, and a
+/// defragmentation would erase them.
 fn open_complete_store(paths: &DataDirPaths, index: &mut Recovery) -> Result<DiskStore, Error> {
     let identity = datadir::identity(&paths.root)?;
     let owner = Owner { member: identity.member, cluster: identity.cluster };
@@ -111,7 +114,8 @@ fn open_complete_store(paths: &DataDirPaths, index: &mut Recovery) -> Result<Dis
     Ok(store)
 }
 
-/// A directory of Decklog has one storage version in etcd's sense. Returns a message if that is the target.
+/// Runs `etcdutl migrate`, which changes nothing, because a Decklog directory has only one storage version in etcd's
+/// sense. Returns a message if the target is that version, and fails for any other.
 pub(super) fn migrate(options: MigrateOptions) -> Result<String, Error> {
     let (root, target) = match (options.data_dir, options.target_version) {
         (Some(root), Some(target)) => (root, target),
@@ -136,7 +140,7 @@ pub(crate) fn is_decklog_dir(root: &Path) -> bool {
     DataDirPaths::of(root, None).identity().exists()
 }
 
-/// Refuses anything but a directory that this release can read.
+/// Fails unless `root` is a Decklog data directory that this release can read.
 fn check(root: &Path) -> Result<(), Error> {
     if is_decklog_dir(root) {
         datadir::identity(root)?;

@@ -1,4 +1,4 @@
-//! The commands that read a snapshot, or the database of a stopped etcd.
+//! The etcdutl commands that read a snapshot or a stopped etcd member's database.
 
 use std::fs::{File, TryLockError};
 use std::path::Path;
@@ -10,13 +10,13 @@ use super::{Error, StatusOptions, only_file, wait_until_free};
 use crate::state::etcd_files::{self, SnapshotStatus, check_digest, hash_kv};
 use crate::tools::table;
 
-/// Checks a snapshot, and returns its summary in the named format.
+/// Verifies a snapshot, and returns its summary in the given output format.
 pub(crate) fn status(options: &StatusOptions, format: &str) -> Result<String, Error> {
     let path = only_file(&options.files, "status")?;
     options.unused.warn_if_given();
     let format = UtlOutputFormat::from_name(format)?;
     match check_digest(path) {
-        // As in etcdutl, a file from a data directory is accepted. It has no digest.
+        // As in etcdutl, accept a database copied from a data directory, which has no digest.
         Err(etcd_files::Error::NoDigest) | Ok(()) => {}
         Err(error) => return Err(error.into()),
     }
@@ -30,7 +30,7 @@ pub(crate) fn status(options: &StatusOptions, format: &str) -> Result<String, Er
     ]))
 }
 
-/// Returns HashKV at a revision in the named format.
+/// Returns the file's HashKV result at `revision`, in the given output format.
 pub(super) fn hash(path: &Path, revision: i64, format: &str) -> Result<String, Error> {
     let format = UtlOutputFormat::from_name(format)?;
     let result = hash_kv(path, revision)?;
@@ -47,8 +47,8 @@ pub(super) fn hash(path: &Path, revision: i64, format: &str) -> Result<String, E
     ]))
 }
 
-/// Refuses a missing file with etcdutl's text, which names the system call. Runbooks also name `member/snap/db`, which
-/// is only a note in a directory of Decklog.
+/// Fails if the file is missing, with etcdutl's message, which includes the system call `call`. Also rejects
+/// `member/snap/db` in a Decklog directory: etcd runbooks use that path, but Decklog keeps only a placeholder there.
 pub(super) fn check(path: &Path, call: &'static str) -> Result<(), Error> {
     if !path.try_exists().map_err(|source| Error::Io(path.to_owned(), source))? {
         return Err(Error::Missing(call, path.to_owned()));
@@ -59,7 +59,8 @@ pub(super) fn check(path: &Path, call: &'static str) -> Result<(), Error> {
     Ok(())
 }
 
-/// Takes bbolt's lock for readers, so that no running etcd changes the file. Returns `None` if there is no such lock.
+/// Takes bbolt's shared file lock, so that no running etcd can modify the file. Returns `None` if `path` is not a
+/// regular file, or its file system does not support locks.
 pub(crate) fn lock(path: &Path, timeout: Duration) -> Result<Option<File>, Error> {
     check(path, "stat")?;
     if !path.is_file() {
@@ -70,7 +71,7 @@ pub(crate) fn lock(path: &Path, timeout: Duration) -> Result<Option<File>, Error
         match file.try_lock_shared() {
             Ok(()) => Ok(Some(file)),
             Err(TryLockError::WouldBlock) => Err(Error::InUse(path.to_owned())),
-            // Backups may be on a file system without locks. No etcd runs there.
+            // Backups may be on a file system without locks. etcd cannot run there, so no lock is needed.
             Err(TryLockError::Error(_unsupported)) => Ok(None),
         }
     })

@@ -1,4 +1,4 @@
-//! The output formats. Each result is a short list of named figures.
+//! etcdutl's output formats. Each result is a short list of named fields.
 
 use serde_json::Value;
 
@@ -13,12 +13,12 @@ pub(super) enum UtlOutputFormat {
     Table,
 }
 
-/// One figure of a result.
+/// One named value in a command's result, such as a hash or a revision.
 pub(super) struct OutputField {
-    /// Its names in the formats `fields`, `json` and `table`.
+    /// The field's names in the `fields`, `json` and `table` output formats, in that order.
     names: [&'static str; 3],
     value: Value,
-    /// The value for people, in the formats `simple` and `table`.
+    /// The human-readable value, for the `simple` and `table` output formats.
     text: String,
 }
 
@@ -63,7 +63,7 @@ impl UtlOutputFormat {
     }
 }
 
-/// A value without quotes.
+/// Formats a JSON value, without quotes if it is a string.
 fn plain(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }

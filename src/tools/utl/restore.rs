@@ -100,7 +100,7 @@ pub(crate) fn warn_about_connection_flags() {
     warn("connection flags have no effect, because this command only reads a file");
 }
 
-/// Returns a line that names the new directory.
+/// Restores a snapshot into a new data directory. Returns a message with that directory's path.
 pub(crate) fn restore(options: &RestoreOptions) -> Result<String, Error> {
     let file = only_file(&options.files, "restore")?;
     options.unused.warn_if_given();
@@ -113,10 +113,12 @@ pub(crate) fn restore(options: &RestoreOptions) -> Result<String, Error> {
         _ => {}
     }
     let config = options.member.config()?;
-    // These checks read the whole file. They run after the directory is marked, so that an interruption leaves a trace.
+    // Verifying the snapshot reads the whole file. It runs inside `server::restore`, after the directory is marked as
+    // being restored, so that an interrupted restore is detected later.
     server::restore(&config, |store, position, members| {
         let bump = options.mark_compacted.then_some(options.bump_revision.cast_signed());
-        // Together, both read the disk once. A wrong digest explains any other error.
+        // Open and verify the file concurrently, so that it is read from disk only once. A digest mismatch is reported
+        // first, because it explains any other error.
         let state = std::thread::scope(|threads| {
             let opening = threads.spawn(|| Restore::open(file, bump));
             let checked = if options.skip_hash_check { Ok(()) } else { check_file(file) };
@@ -139,7 +141,7 @@ pub(crate) fn restore(options: &RestoreOptions) -> Result<String, Error> {
     Ok(format!("restored {} to {}\n", file.display(), config.data_dir.display()))
 }
 
-/// Checks the digest of a snapshot file, and shows the progress.
+/// Verifies a snapshot file's digest, and shows the progress.
 pub(crate) fn check_file(path: &Path) -> Result<(), etcd_files::Error> {
     let (mut progress, total) =
         (ByteProgress::new("checking the file"), path.metadata().map_or(0, |metadata| metadata.len()));
@@ -147,7 +149,7 @@ pub(crate) fn check_file(path: &Path) -> Result<(), etcd_files::Error> {
 }
 
 impl MemberArguments {
-    /// The configuration of the member, whose directories must be free.
+    /// Returns the new member's configuration. Fails if its data or WAL directory is already in use.
     pub(crate) fn config(&self) -> Result<Config, Error> {
         let (data_dir, wal_dir) = self.directories();
         if !RestoreMark::is_free(&data_dir) {
@@ -161,13 +163,15 @@ impl MemberArguments {
         config_of(self, &data_dir, wal_dir.as_deref())
     }
 
-    /// The same for a dry run, which may happen while a member still uses the directories.
+    /// Returns the new member's configuration for a dry run. The directories are not checked, because a member may
+    /// still be using them.
     pub(crate) fn planned_config(&self) -> Result<Config, Error> {
         let (data_dir, wal_dir) = self.directories();
         config_of(self, &data_dir, wal_dir.as_deref())
     }
 
-    /// The directories of the data and of the log. A server of the same name, with the same flags, finds them.
+    /// Returns the data directory and the WAL directory, chosen so that a server with the same name and flags finds
+    /// them.
     fn directories(&self) -> (PathBuf, Option<PathBuf>) {
         let binary_name = binary_name();
         let data_dir_in = |cwd: &Path| match non_empty(self.data_dir.as_deref()) {
@@ -175,7 +179,8 @@ impl MemberArguments {
             None if datadir::is_named_like_etcd(&binary_name) => {
                 datadir::default_directory(&binary_name, cwd, &self.name)
             }
-            // A server prefers this one to a directory of etcd, which therefore need not be moved away.
+            // A server prefers `NAME.decklog` to `NAME.etcd`, so an existing etcd directory does not have to be moved
+            // away.
             None => format!("{}.decklog", self.name).into(),
         };
         let use_in = |cwd: &Path| PathUse::of(cwd, &data_dir_in(cwd));
@@ -188,12 +193,13 @@ impl MemberArguments {
     }
 }
 
-/// The name under which this program was started.
+/// Returns the name under which this binary was started.
 fn binary_name() -> PathBuf {
     std::env::args_os().next().unwrap_or_default().into()
 }
 
-/// Builds the configuration from the server's flags, so that the server computes the same ids of members and cluster.
+/// Builds the configuration by parsing the equivalent server flags, so that the server later computes the same member
+/// and cluster IDs.
 fn config_of(options: &MemberArguments, data_dir: &Path, wal_dir: Option<&Path>) -> Result<Config, Error> {
     let flags = [
         ("--name", options.name.as_ref()),
@@ -210,7 +216,7 @@ fn config_of(options: &MemberArguments, data_dir: &Path, wal_dir: Option<&Path>)
     }
 }
 
-/// As in etcdutl, an empty path means the default.
+/// Returns `None` for an empty path, which selects the default, as in etcdutl.
 fn non_empty(path: Option<&Path>) -> Option<&Path> {
     path.filter(|path| !path.as_os_str().is_empty())
 }

@@ -1,4 +1,4 @@
-//! The comparison of instruction counts with a baseline.
+//! Tests for comparing instruction counts with a baseline.
 
 use super::*;
 
@@ -16,7 +16,7 @@ fn verdict(counts: &[(&str, u64)]) -> Verdict {
     Baseline::parse(FILE).expect("the baseline is valid").compare(&counts_of(counts))
 }
 
-/// The line of a case that contains a word.
+/// Returns the report line for `case` that contains `word`, and panics if there is none.
 fn line<'a>(verdict: &'a Verdict, case: &str, word: &str) -> &'a str {
     let found = verdict.lines.iter().find(|line| line.starts_with(case) && line.contains(word));
     found.unwrap_or_else(|| panic!("no line of {case} contains {word}: {:#?}", verdict.lines))
@@ -47,7 +47,7 @@ fn a_missing_or_new_case_fails() {
     line(&verdict, "range", "FAILED");
 }
 
-/// Even if each case matches its baseline.
+/// A page that costs more in a larger store or at an older revision fails, even if each case matches its baseline.
 #[test]
 fn store_size_and_revision_do_not_change_page_cost() {
     let (small, large, older) = ("range-page-of-1000", "range-page-of-101000", "range-older-page-of-101000");

@@ -1,4 +1,5 @@
-//! The watch cache of an API server. Lists each resource, then watches it on its own stream.
+//! Simulates the watch cache of a Kubernetes API server, which lists each resource and then watches it on its own
+//! stream.
 
 use std::time::{Duration, Instant};
 
@@ -14,9 +15,9 @@ use super::{requests, values};
 use crate::tools::bench::cases::WATCH;
 use crate::tools::bench::client::ResponseMessages;
 
-/// Resources that the cluster writes.
+/// The resources that the simulated cluster changes frequently.
 pub const BUSY: [&str; 4] = ["events", "leases", "minions", "pods"];
-/// Resources that an API server also watches.
+/// The other resources that an API server watches. They rarely or never change during a run.
 const QUIET: [&str; 54] = [
     "apiextensions.k8s.io/customresourcedefinitions",
     "apiregistration.k8s.io/apiservices",
@@ -73,28 +74,30 @@ const QUIET: [&str; 54] = [
     "storageclasses",
     "validatingwebhookconfigurations",
 ];
-/// How often progress is requested. An API server does so for consistent lists from its cache.
+/// How often a busy watch requests a progress notification. An API server sends such requests to serve consistent lists
+/// from its cache.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The resource of each watch. Busy resources have a watch for each informer.
+/// Returns the resource of each watch to open. Each busy resource appears once per informer, and each quiet one once.
 pub fn watched_resources(informers: usize) -> Vec<&'static str> {
     let busy = BUSY.into_iter().cycle().take(BUSY.len() * informers);
     busy.chain(QUIET).collect()
 }
 
-/// The resource to count in this turn.
+/// Returns the resource whose keys are counted in this iteration, cycling through the quiet resources.
 pub fn resource_to_count(iteration: usize) -> &'static str {
     QUIET[iteration % QUIET.len()]
 }
 
-/// An open watch.
+/// An open watch on one resource.
 pub struct Informer {
     responses: ResponseMessages,
     requests: Sender<Bytes>,
     is_busy: bool,
 }
 
-/// Lists a resource, and watches it from the next revision. Without `list`, it only watches new changes.
+/// Lists a resource, and watches it from the next revision. If `list` is `None`, skips the list and watches only new
+/// changes.
 ///
 /// # Errors
 /// When the list or the watch fails.
@@ -118,14 +121,14 @@ pub async fn list_and_watch(
 }
 
 impl Informer {
-    /// Reports each event with the time since its write was requested.
+    /// Reports a latency sample for each event, measured from when the write that caused it was sent.
     pub async fn run(mut self, samples: Sender<LatencySample>, clock: Instant) {
         let mut progress = tokio::time::interval(PROGRESS_INTERVAL);
         loop {
             let response = tokio::select! {
                 response = self.responses.message() => response,
                 _ = progress.tick(), if self.is_busy => {
-                    // A full queue already holds a progress request.
+                    // If the queue is full, it already holds a progress request, so this one can be dropped.
                     drop(self.requests.try_send(requests::progress()));
                     continue;
                 }

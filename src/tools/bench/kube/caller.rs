@@ -1,4 +1,4 @@
-//! A client that reports every request, and the objects that it writes.
+//! A client that writes Kubernetes objects and reports a latency sample for every request.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,19 +17,21 @@ use crate::tools::bench::client::Client;
 use crate::wire::etcdserverpb as pb;
 
 const STATUS: &str = "/etcdserverpb.Maintenance/Status";
-/// An API server limits its requests in flight, too. The wait for a place counts as latency.
+/// The maximum number of concurrent requests per connection, because an API server also limits its concurrency. Time
+/// spent waiting for a permit counts as latency.
 const MAX_IN_FLIGHT: usize = 500;
 
 #[derive(Clone)]
 pub struct KubeCaller {
     pub client: Client,
     pub samples: Sender<LatencySample>,
+    /// The start of the run. The send times in values are relative to this instant.
     clock: Instant,
-    /// Shared by all clones.
+    /// Limits the concurrent requests of this caller and all its clones.
     in_flight: Arc<Semaphore>,
 }
 
-/// A stored object, as its last writer knows it.
+/// A stored object: its key, and the modification revision that its writer last saw.
 pub struct Object {
     pub key: Bytes,
     pub revision: i64,
@@ -40,7 +42,7 @@ impl KubeCaller {
         Self { client, samples, clock, in_flight: Arc::new(Semaphore::new(MAX_IN_FLIGHT)) }
     }
 
-    /// Like `try_call`, for requests whose failures only count.
+    /// Sends a request and reports its latency sample. An error is counted in the sample, but not returned.
     pub async fn call(
         &mut self,
         request: &'static str,
@@ -50,10 +52,11 @@ impl KubeCaller {
         drop(self.try_call(request, message, read).await);
     }
 
-    /// Sends a request and reports it. `read` takes the answer and returns its number of objects.
+    /// Sends a request and reports its latency sample. `read` decodes the response and returns the number of objects in
+    /// it.
     ///
     /// # Errors
-    /// Those of the request and of `read`, which are reported, too.
+    /// If the request or `read` fails. The error is also counted in the sample.
     pub async fn try_call(
         &mut self,
         request: &'static str,
@@ -62,7 +65,7 @@ impl KubeCaller {
     ) -> Result<(), Status> {
         let sent = Instant::now();
         let permit = self.in_flight.acquire().await;
-        // Boxed, because each of many thousand nodes would keep the room for this future.
+        // Box the future, or each of the many thousand node tasks would permanently reserve memory for it.
         let response = Box::pin(self.client.unary(path, message)).await;
         drop(permit);
         let took = sent.elapsed();
@@ -73,12 +76,12 @@ impl KubeCaller {
         outcome.map(drop)
     }
 
-    /// Reports a sample. It is dropped if the phase is over.
+    /// Queues a latency sample for counting. The sample is discarded if the phase has ended.
     pub async fn report(&self, sample: LatencySample) {
         drop(self.samples.send(sample).await);
     }
 
-    /// Creates an object. An existing one stays as it is.
+    /// Creates an object. If the key already exists, leaves it unchanged and returns its current revision.
     pub async fn create(&mut self, request: &'static str, key: String, bytes: usize, lease: i64) -> Object {
         let mut object = Object { key: key.into(), revision: 0 };
         let message = requests::put(&object.key, 0, self.value(bytes), lease);
@@ -91,7 +94,7 @@ impl KubeCaller {
         object
     }
 
-    /// Changes an object that no other client changes.
+    /// Updates an object. No other client is expected to change it, so a revision conflict counts as an error.
     pub async fn update(&mut self, request: &'static str, object: &mut Object, bytes: usize, lease: i64) {
         let message = requests::put(&object.key, object.revision, self.value(bytes), lease);
         self.write(request, object, message).await;
@@ -116,7 +119,7 @@ impl KubeCaller {
         self.call(request, (TXN, message), read).await;
     }
 
-    /// Grants a lease and returns its id, or 0 after an error.
+    /// Grants a lease and returns its ID, or 0 if the request fails.
     pub async fn grant(&mut self, ttl: Duration) -> i64 {
         let grant = pb::LeaseGrantRequest { ttl: i64::try_from(ttl.as_secs()).unwrap_or(i64::MAX), id: 0 };
         let mut id = 0;
@@ -128,7 +131,7 @@ impl KubeCaller {
         id
     }
 
-    /// `None` after an error.
+    /// Returns the server's status, or `None` if the request fails.
     pub async fn status(&mut self) -> Option<pb::StatusResponse> {
         let mut status = None;
         let read = |response| {

@@ -1,4 +1,5 @@
-//! The requests of a running cluster: from nodes, pods with their events, controllers, and the API server itself.
+//! Generates the requests of a running Kubernetes cluster: those from nodes, from pods and their events, from
+//! controllers, and from the API server itself.
 
 use std::time::Duration;
 
@@ -14,12 +15,13 @@ use super::pods::{self, RunningPods};
 use super::{KubeOptions, requests};
 use crate::tools::bench::cases::RANGE;
 
-/// An API server has one client for each resource: leases, nodes, pods, events, and one for the rest.
+/// The number of connections. An API server has one client per resource, so leases, nodes, pods and events get one
+/// each. All other requests share the fifth.
 pub const CONNECTIONS: usize = 5;
 
 const REGISTERING_NODES: usize = 200;
 const NODE_LEASE_INTERVAL: Duration = Duration::from_secs(10);
-/// A node reports its status every 5 minutes.
+/// A node reports its status once per this many lease renewals, which is every 5 minutes.
 const RENEWALS_PER_STATUS: u64 = 30;
 const LEASE_BYTES: usize = 400;
 const NODE_BYTES: usize = 4000;
@@ -30,13 +32,14 @@ const READ_INTERVAL: Duration = Duration::from_secs(1);
 const READS_PER_STATUS: usize = 30;
 const KEY_LIST_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The objects of a node.
+/// The two objects that a node updates: its Lease and its Node status.
 pub struct NodeObjects {
     lease: Object,
     status: Object,
 }
 
-/// Registers the nodes before the cluster runs. Together with its load, that would leave a backlog for minutes.
+/// Creates the objects of all nodes. This runs before the steady load starts, because doing both at once would cause a
+/// backlog that lasts for minutes.
 pub async fn register_nodes(options: &KubeOptions, callers: &[KubeCaller]) -> Vec<NodeObjects> {
     let register = |number| {
         let (mut leases, mut nodes, name) =
@@ -52,7 +55,7 @@ pub async fn register_nodes(options: &KubeOptions, callers: &[KubeCaller]) -> Ve
     stream::iter(0..options.nodes).map(register).buffered(REGISTERING_NODES).collect().await
 }
 
-/// Starts all tasks of the cluster.
+/// Spawns the tasks that generate the cluster's steady load.
 pub fn spawn(
     options: &KubeOptions,
     callers: Vec<KubeCaller>,
@@ -63,7 +66,7 @@ pub fn spawn(
         callers.try_into().unwrap_or_else(|_| unreachable!("there is one caller for each connection"));
     let started = Instant::now();
     for (number, node) in (0..).zip(registered) {
-        // The renewals of all nodes are spread over the interval.
+        // Stagger the nodes, so that their renewals are spread evenly over the interval.
         let first = started + NODE_LEASE_INTERVAL.mul_f64(number as f64 / options.nodes as f64);
         tasks.spawn(run_node([leases.clone(), nodes.clone()], node, number, first));
     }
@@ -96,19 +99,19 @@ async fn run_node(
     }
 }
 
-/// An API server estimates the size of its cached resources from their keys.
+/// Periodically lists the keys of the cached resources, as an API server does to estimate their size.
 async fn list_keys(mut caller: KubeCaller, options: ListOptions) {
     let mut ticks = interval_at(Instant::now() + KEY_LIST_INTERVAL, KEY_LIST_INTERVAL);
     loop {
         ticks.tick().await;
         for resource in BUSY.into_iter().filter(|resource| *resource != "events") {
-            // A failure is reported.
+            // `lists::read` has already counted any error in a sample.
             drop(lists::read(&mut caller, resource, options, &mut |_| Ok(())).await);
         }
     }
 }
 
-/// A controller renews its lease to stay the leader.
+/// Simulates a controller that renews its Lease object to remain the leader.
 async fn run_controller(mut leases: KubeCaller, name: &str) {
     let key = format!("/registry/leases/kube-system/{name}");
     let mut lease = leases.create("create lease", key, LEASE_BYTES, 0).await;
@@ -119,7 +122,8 @@ async fn run_controller(mut leases: KubeCaller, name: &str) {
     }
 }
 
-/// Renews the address of the API server. It expires with its lease, and each renewal grants a new one.
+/// Periodically rewrites the key that holds the API server's address. The key expires with its lease, and each renewal
+/// grants a new lease.
 async fn renew_master_lease(mut caller: KubeCaller) {
     let mut renewals = interval(MASTER_LEASE_INTERVAL);
     let mut address = None;
@@ -136,14 +140,14 @@ async fn renew_master_lease(mut caller: KubeCaller) {
     }
 }
 
-/// Reads that the watch cache does not answer.
+/// Periodically sends the reads that an API server cannot serve from its watch cache.
 async fn read(mut caller: KubeCaller) {
     let mut reads = interval(READ_INTERVAL);
     for iteration in 0.. {
         reads.tick().await;
         for (request, key) in [
             ("get", "/registry/minions/node-000000"),
-            // An API server needs only the revision of this answer.
+            // An API server uses only the header revision from the response to this read.
             ("get revision", "/registry/pods//"),
             ("get health", "/registry/health"),
         ] {

@@ -1,5 +1,5 @@
-//! Compacts as an API server does: at each interval, to the revision that it saw one interval earlier. Records the
-//! time of each compaction, and the size of the servers after it.
+//! Compacts as a Kubernetes API server does: once per interval, up to the revision that it saw one interval earlier.
+//! Records how long each compaction takes, and the server's disk and memory usage afterwards.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,7 +16,7 @@ use crate::wire::etcdserverpb as pb;
 
 const COMPACT: &str = "/etcdserverpb.KV/Compact";
 
-/// The compactions of a phase.
+/// The finished compactions of a phase, and whether one is in progress.
 #[derive(Default)]
 pub struct CompactionLog {
     is_running: AtomicBool,
@@ -26,7 +26,7 @@ pub struct CompactionLog {
 #[derive(Clone, Copy)]
 pub struct FinishedCompaction {
     took: Duration,
-    /// The size of the store on the disk afterwards.
+    /// The size of the store on disk after the compaction.
     disk_bytes: i64,
     resident_bytes: Option<u64>,
 }
@@ -67,7 +67,8 @@ pub async fn run(mut caller: KubeCaller, interval: Duration, pids: Vec<u32>, log
         let Some(revision) = std::mem::replace(&mut earlier, now) else {
             continue;
         };
-        // An API server does not wait for the removal. Here the response tells how long it takes.
+        // Unlike an API server, request a physical compaction, so that the response time shows how long the removal
+        // takes.
         let request = pb::CompactionRequest { revision, physical: true }.encode_to_vec().into();
         let started = Instant::now();
         log.is_running.store(true, Ordering::Relaxed);

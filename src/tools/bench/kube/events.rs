@@ -1,4 +1,4 @@
-//! Kubernetes' events. They expire with their leases, and many share one.
+//! Writes Kubernetes Event objects. They expire with their etcd lease, which many events share.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,13 +12,14 @@ use crate::tools::bench::cases::TXN;
 
 pub const PER_POD: u64 = 5;
 const EVENT_BYTES: usize = 700;
-/// An API server takes a new lease after this number of objects, or after `LEASE_REUSE`. It adds that time to the TTL.
+/// The maximum number of events per lease. An API server grants a new lease after this many objects or after
+/// `LEASE_REUSE`, and adds `LEASE_REUSE` to each lease's TTL.
 const PER_LEASE: u64 = 1000;
 const LEASE_REUSE: Duration = Duration::from_secs(60);
-/// The fill writes this many events in one transaction, because it would take too long otherwise.
+/// The number of events that the fill phase writes in one transaction. Writing them one by one would take too long.
 const PER_FILL_REQUEST: usize = 100;
 
-/// Creates events.
+/// Creates Kubernetes events, and grants the leases that they share.
 #[derive(Clone)]
 pub struct EventWriter {
     caller: KubeCaller,
@@ -62,7 +63,7 @@ fn key(pod: u64, step: u64) -> String {
     pods::key(pod).replace("/pods/", "/events/") + &format!(".{step:016x}")
 }
 
-/// The number of leases that a cluster has after it has run for a whole TTL.
+/// Returns the number of event leases that a cluster holds after it has run for a whole event TTL.
 pub fn leases_in_steady_state(options: &KubeOptions) -> u64 {
     (per_second(options) * f64::from(options.event_ttl)) as u64 / PER_LEASE
 }
@@ -71,14 +72,15 @@ fn per_second(options: &KubeOptions) -> f64 {
     options.churn * PER_POD as f64
 }
 
-/// Writes the events of one of these leases. From `began` on, the leases expire as fast as the cluster takes new ones.
+/// Grants one of the event leases that exist before the steady phase, and writes its events. The TTLs are staggered by
+/// `number` and counted from `started`, so that these leases expire at the rate at which the cluster grants new ones.
 pub async fn fill_lease(caller: &mut KubeCaller, options: &KubeOptions, number: u64, started: Instant) {
     let expires = Duration::from_secs_f64(((number + 1) * PER_LEASE) as f64 / per_second(options));
     let lease =
         caller.grant((expires + LEASE_REUSE).saturating_sub(started.elapsed()).max(LEASE_REUSE)).await;
     let events: Vec<_> = (number * PER_LEASE..(number + 1) * PER_LEASE).collect();
     for events in events.chunks(PER_FILL_REQUEST) {
-        // Events of the steady phase have lower steps, so none of them finds its key taken.
+        // Use step numbers from `PER_POD` up. The steady phase uses lower ones, so its event keys do not exist yet.
         let keys = events.iter().map(|event| key(event / PER_POD, PER_POD + event % PER_POD));
         let request = requests::put_all(keys.map(|key| (key, caller.value(EVENT_BYTES))), lease);
         caller.call("create events", (TXN, request), |_| Ok(events.len() as u64)).await;

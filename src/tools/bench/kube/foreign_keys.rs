@@ -1,5 +1,5 @@
-//! Keeps a run away from a store that another program uses. A run writes below `/registry/`, and its compactions
-//! remove the history of all keys.
+//! Prevents `decklog bench kube` from running against a store that holds foreign keys, which are keys that `decklog
+//! bench` did not write. A run writes under `/registry/`, and its compactions remove the history of all keys.
 
 use std::error::Error;
 
@@ -15,7 +15,7 @@ use crate::wire::KeyValue;
 use crate::wire::etcdserverpb as pb;
 
 const REGISTRY: &str = "/registry/";
-/// As in the lists of an API server.
+/// The maximum page size, which matches that of an API server's lists.
 const MAX_PAGE_KEYS: i64 = 10_000;
 
 /// # Errors
@@ -39,7 +39,8 @@ pub async fn refuse(options: &KubeOptions, servers: &TargetServers) -> Result<()
     Ok(())
 }
 
-/// Only its value tells who wrote a key, so all pairs are read. Pages begin small, to spare a store that is in use.
+/// Returns the first key in the range that `decklog bench` did not write. Reads the values as well, because only they
+/// show who wrote a key. Pages start small and then double, to limit the load on a store that is in use.
 async fn first_foreign(
     mut client: Client,
     key: Bytes,

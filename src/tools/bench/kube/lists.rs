@@ -1,4 +1,4 @@
-//! Lists a resource at one revision: by RangeStream, or in pages.
+//! Lists a resource at a single revision, either with RangeStream or with paginated Range requests.
 
 use std::time::Instant;
 
@@ -14,20 +14,20 @@ const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
 
 #[derive(Clone, Copy)]
 pub struct ListOptions {
-    /// Use RangeStream if the server has it.
+    /// Whether to use RangeStream if the server supports it.
     pub streams: bool,
-    /// Objects in a page.
+    /// The maximum number of objects per page.
     pub page: i64,
     pub keys_only: bool,
 }
 
-/// Gets each encoded pair of a list.
+/// A callback that receives each encoded key-value pair of a list.
 pub type PairHandler<'a> = dyn FnMut(Bytes) -> Result<(), Status> + Send + 'a;
 
-/// Returns the revision of the list.
+/// Lists a resource, passes each key-value pair to `on_pair`, and returns the revision of the list.
 ///
 /// # Errors
-/// Those of the requests and of `take`, which are reported, too.
+/// If a request or `on_pair` fails. The error is also counted in a latency sample.
 pub async fn read(
     caller: &mut KubeCaller,
     resource: &str,
@@ -73,7 +73,7 @@ async fn stream(
         let page = requests::streamed_page(message).map_err(undecodable)?;
         revision = page.header.map(|header| header.revision).or(revision);
         page.pairs.into_iter().try_for_each(&mut *on_pair)?;
-        // The other requests of this tool share the thread, and a fast server would keep it busy.
+        // Yield to the tool's other requests on this thread, which a fast server's stream would otherwise starve.
         tokio::task::yield_now().await;
     }
     revision.ok_or_else(|| Status::internal("the list has no revision"))

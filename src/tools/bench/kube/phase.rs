@@ -1,4 +1,4 @@
-//! A phase of the run: the results of its requests, and the resource usage of the servers.
+//! Measures one phase of a run: the results of its requests, and the resource usage of the servers.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -11,22 +11,23 @@ use super::compactor::{CompactionLog, FinishedCompaction};
 use crate::tools::bench::cpu::{self, Usage, UsageCounters};
 use crate::tools::bench::report::Tally;
 
-/// The most samples taken from the queue at once.
+/// The maximum number of samples that are taken from the queue at once.
 const BATCH: usize = 1024;
 
-/// A finished request, or a delivered event.
+/// The result of one finished request or one delivered watch event.
 pub struct LatencySample {
     pub request: &'static str,
-    /// Objects or events in the answer.
+    /// The number of objects or events in the response.
     pub items: u64,
     pub outcome: Result<Duration, Status>,
 }
 
 type Tallies = BTreeMap<&'static str, Tally>;
 
-/// The names of requests that write begin with one of these words.
+/// A sample is a write if its request name starts with one of these words.
 const WRITES: [&str; 4] = ["create", "update", "renew", "delete"];
-/// With compactions, each write also counts in one of these two sums.
+/// If compaction is enabled, each write is also counted in an aggregate: under this name, or under
+/// `WRITES_IN_COMPACTION` while a compaction is in progress.
 const NORMAL_WRITES: &str = "usual writes";
 const WRITES_IN_COMPACTION: &str = "in compaction";
 
@@ -37,13 +38,13 @@ pub struct Phase {
     compactions: Vec<FinishedCompaction>,
     used: Option<Usage>,
     used_by_thread: BTreeMap<String, Usage>,
-    /// By the load tool, which may share the cores.
+    /// The resource usage of this tool, which may share CPU cores with the servers.
     used_by_tool: Option<Usage>,
     written_bytes: Option<u64>,
     resident_bytes: Option<u64>,
 }
 
-/// Measures until the time is over, or until all senders are gone.
+/// Collects samples and resource usage until `time` has elapsed or all senders have been dropped.
 pub async fn measure(
     name: &'static str,
     pids: &[u32],
@@ -72,7 +73,7 @@ pub async fn measure(
     }
 }
 
-/// Counts samples until the time is over, or until all senders are gone.
+/// Counts samples by request name until `time` has elapsed or all senders have been dropped.
 pub async fn collect(
     samples: &mut Receiver<LatencySample>,
     time: Option<Duration>,
@@ -113,7 +114,7 @@ pub async fn collect(
 }
 
 impl Phase {
-    /// Answered requests. Events and sums do not count.
+    /// Returns the number of successful requests, excluding watch events and the two aggregates of writes.
     pub fn operations(&self) -> u64 {
         let requests = self
             .tallies

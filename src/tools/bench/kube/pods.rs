@@ -1,4 +1,4 @@
-//! The life of pods. Each has five writes and five events, and is deleted.
+//! Simulates the lifecycle of pods. Each pod causes five writes and five events, and is then deleted.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -26,19 +26,20 @@ fn parse_number(key: &[u8]) -> Option<u64> {
     str::from_utf8(key).ok()?.rsplit_once("/pod-")?.1.parse().ok()
 }
 
-/// The pods that new ones replace, oldest first, and the number of the next new one. Each arrives when it runs.
+/// The pods that new pods will replace, oldest first, and the number of the next new pod. Each receiver yields its pod
+/// once that pod is ready.
 pub struct RunningPods {
     oldest_first: VecDeque<oneshot::Receiver<Object>>,
     next: u64,
 }
 
 impl RunningPods {
-    /// No pod is replaced. Each new one is deleted at the end of its own steps.
+    /// Returns an empty queue. New pods then replace no other pod, and each is deleted at the end of its own lifecycle.
     pub fn none(next: u64) -> Self {
         Self { oldest_first: VecDeque::new(), next }
     }
 
-    /// The pods that the store has.
+    /// Lists the pods that are already in the store, and queues them for replacement.
     ///
     /// # Errors
     /// When they cannot be listed.
@@ -62,7 +63,7 @@ impl RunningPods {
     }
 }
 
-/// Starts pods at the rate of the options.
+/// Creates pods at the rate given by `--churn`.
 pub async fn run(caller: KubeCaller, events: EventWriter, options: KubeOptions, mut running: RunningPods) {
     let mut starts = interval(Duration::from_secs_f64(1.0 / options.churn));
     let mut lifecycles = JoinSet::new();
@@ -85,14 +86,15 @@ struct Pod {
 }
 
 impl Pod {
-    /// The pod is created, bound, started and ready. Then the replaced one is marked as deleted, and deleted.
+    /// Creates the pod and updates it as it is bound, started and ready. Then marks the pod that it replaces as
+    /// deleted, and deletes that pod.
     async fn run_lifecycle(mut self, started: oneshot::Sender<Object>, replaced: oneshot::Receiver<Object>) {
         let mut pod = self.caller.create("create pod", key(self.number), self.bytes, 0).await;
         let last = events::PER_POD - 1;
         for step in 0..last {
             self.step(&mut pod, step).await;
         }
-        // Either end of a channel is gone only when the phase is over.
+        // The other end of these channels is dropped only when the phase has ended, so errors are ignored.
         drop(started.send(pod));
         let Ok(mut replaced) = replaced.await else { return };
         self.step(&mut replaced, last).await;

@@ -1,4 +1,4 @@
-//! Encodes the requests of an API server, and decodes what it needs from the answers.
+//! Encodes the requests of a Kubernetes API server, and decodes the parts of the responses that it needs.
 
 use bytes::Bytes;
 use prost::{DecodeError, Message};
@@ -10,12 +10,12 @@ use crate::wire::etcdserverpb::request_op::Request;
 use crate::wire::etcdserverpb::response_op::Response;
 use crate::wire::etcdserverpb::watch_request::RequestUnion;
 
-/// The prefix of a resource's keys.
+/// Returns the key prefix of a resource.
 pub fn prefix(resource: &str) -> String {
     format!("/registry/{resource}/")
 }
 
-/// The end of the range of keys with this prefix.
+/// Returns the range end that covers all keys with this prefix.
 fn prefix_end(prefix: &str) -> Bytes {
     let mut end = prefix.as_bytes().to_vec();
     let last = end.last_mut().expect("a prefix ends with a slash");
@@ -23,14 +23,14 @@ fn prefix_end(prefix: &str) -> Bytes {
     end.into()
 }
 
-/// Writes a key if `revision` is its modification revision, 0 for a new key. Otherwise the answer has the current
-/// pair.
+/// Encodes a transaction that writes the key if its modification revision is `revision` (0 for a new key). If the
+/// comparison fails, the response contains the current key-value pair.
 pub fn put(key: &Bytes, revision: i64, value: Bytes, lease: i64) -> Bytes {
     let put = pb::PutRequest { key: key.clone(), value, lease, ..Default::default() };
     txn(key, revision, Request::RequestPut(put))
 }
 
-/// Writes several keys, without a condition.
+/// Encodes a transaction that writes several keys unconditionally.
 pub fn put_all(pairs: impl Iterator<Item = (String, Bytes)>, lease: i64) -> Bytes {
     let puts =
         pairs.map(|(key, value)| pb::PutRequest { key: key.into(), value, lease, ..Default::default() });
@@ -38,7 +38,7 @@ pub fn put_all(pairs: impl Iterator<Item = (String, Bytes)>, lease: i64) -> Byte
     pb::TxnRequest { success, ..Default::default() }.encode_to_vec().into()
 }
 
-/// Deletes a key under the condition of `put`.
+/// Encodes a transaction that deletes the key if its modification revision is `revision`.
 pub fn delete(key: &Bytes, revision: i64) -> Bytes {
     let delete = pb::DeleteRangeRequest { key: key.clone(), ..Default::default() };
     txn(key, revision, Request::RequestDeleteRange(delete))
@@ -63,12 +63,12 @@ fn txn(key: &Bytes, revision: i64, then: Request) -> Bytes {
 pub enum TxnOutcome {
     /// The key was written or deleted at this revision.
     Done(i64),
-    /// The key has this other modification revision, 0 if it does not exist.
+    /// The comparison failed. Holds the key's actual modification revision, or 0 if the key does not exist.
     Conflict(i64),
 }
 
 /// # Errors
-/// When the bytes are not an answer to a transaction.
+/// If the bytes are not a `TxnResponse`.
 pub fn written(response: Bytes) -> Result<TxnOutcome, DecodeError> {
     let response = pb::TxnResponse::decode(response)?;
     if response.succeeded {
@@ -105,7 +105,7 @@ pub struct Pages {
     range_end: Bytes,
     limit: i64,
     keys_only: bool,
-    /// 0 before the first page.
+    /// The revision of the list, or 0 until the first page has arrived.
     pub revision: i64,
 }
 
@@ -115,7 +115,7 @@ impl Pages {
         Self { range_end: prefix_end(&prefix), next: Some(prefix.into()), limit, keys_only, revision: 0 }
     }
 
-    /// The request for the next page. `None` after the last.
+    /// Returns the request for the next page, or `None` after the last page.
     pub fn next(&self) -> Option<Bytes> {
         let request = pb::RangeRequest {
             key: self.next.clone()?,
@@ -128,10 +128,10 @@ impl Pages {
         Some(request.encode_to_vec().into())
     }
 
-    /// Takes an answer, and returns its encoded pairs.
+    /// Decodes the response for one page, advances to the next page, and returns the encoded key-value pairs.
     ///
     /// # Errors
-    /// When the bytes are not an answer to a range.
+    /// If the bytes are not a `RangeResponse`.
     pub fn received(&mut self, response: Bytes) -> Result<Vec<Bytes>, DecodeError> {
         let page = ListPage::decode(response)?;
         if self.revision == 0 {
@@ -144,7 +144,7 @@ impl Pages {
     }
 }
 
-/// An answer to a range. Its pairs stay encoded and are not copied.
+/// A `RangeResponse` whose key-value pairs stay encoded and are not copied.
 #[derive(Clone, PartialEq, Message)]
 pub struct ListPage {
     #[prost(message, optional, tag = "1")]
@@ -162,7 +162,7 @@ struct StreamedPage {
 }
 
 /// # Errors
-/// When the bytes are not a message of RangeStream.
+/// If the bytes are not a `RangeStreamResponse`.
 pub fn streamed_page(message: Bytes) -> Result<ListPage, DecodeError> {
     Ok(StreamedPage::decode(message)?.page.unwrap_or_default())
 }
@@ -188,7 +188,7 @@ fn watch_request(union: RequestUnion) -> Bytes {
     pb::WatchRequest { request_union: Some(union) }.encode_to_vec().into()
 }
 
-/// An answer to a watch. Its events stay encoded and are not copied.
+/// A `WatchResponse` whose events stay encoded and are not copied.
 #[derive(Clone, PartialEq, Message)]
 struct Changes {
     #[prost(bool, tag = "4")]
@@ -197,17 +197,17 @@ struct Changes {
     events: Vec<Bytes>,
 }
 
-/// An event without the previous pair.
+/// A watch event, of which only the new key-value pair is decoded.
 #[derive(Clone, PartialEq, Message)]
 struct Change {
     #[prost(message, optional, tag = "2")]
     pair: Option<KeyValue>,
 }
 
-/// The new values in an answer to a watch. Deletions have none. `None` if the server has canceled the watch.
+/// Returns the new values in a watch response, skipping deletions. Returns `None` if the server has canceled the watch.
 ///
 /// # Errors
-/// When the bytes are not an answer to a watch.
+/// If the bytes are not a `WatchResponse`.
 pub fn new_values(response: Bytes) -> Result<Option<Vec<Bytes>>, DecodeError> {
     let Changes { canceled, events } = Changes::decode(response)?;
     let values = events.into_iter().map(|event| Ok(Change::decode(event)?.pair.unwrap_or_default().value));

@@ -1,6 +1,8 @@
-//! The values of objects. Each begins with the send time of its request, so the event for the value shows its own
-//! latency. A quarter of the rest is random. No compression then gains more than a factor of four, which is about what
-//! a single real pod gives. Better compression would flatter the figures of a backup.
+//! Generates the values of Kubernetes objects. Each value starts with the time at which its request was sent, so a
+//! watcher can compute the latency from the event alone.
+//!
+//! A quarter of the remaining bytes is random. This limits compression to a factor of four, which is about what a
+//! single real pod achieves. More compressible values would make backups look better than they are.
 
 use std::cell::RefCell;
 use std::time::Duration;
@@ -9,15 +11,15 @@ use bytes::{BufMut, Bytes};
 use rand::rngs::SmallRng;
 use rand::{RngCore, SeedableRng};
 
-/// Follows the send time, and tells our values from those of other programs.
+/// The byte that follows the send time. It distinguishes this tool's values from those of other applications.
 const MARKER: u8 = b'.';
 const HEADER_BYTES: usize = size_of::<u64>() + 1;
-/// The fields that all objects share.
+/// The compressible part of a value: field names that all objects share.
 const TEXT: &[u8] = br#"{"f:metadata":{"f:annotations":{},"f:generateName":{},"f:labels":{"f:app.kubernetes.io/name":{},
 "f:pod-template-hash":{}},"f:ownerReferences":{}},"f:spec":{"f:containers":{"f:env":{},"f:image":{},"f:ports":{},
 "f:resources":{"f:limits":{"f:cpu":{},"f:memory":{}}},"f:terminationMessagePath":{},"f:volumeMounts":{}},"f:dnsPolicy":{}},
 "f:status":{"f:conditions":{"f:lastProbeTime":{},"f:lastTransitionTime":{}},"f:containerStatuses":{},"f:hostIP":{}}}"#;
-/// Text and random bytes alternate in runs of these lengths.
+/// Text and random bytes alternate in a value, in runs of `TEXT_RUN` and `RANDOM_RUN` bytes.
 const TEXT_RUN: usize = 72;
 const RANDOM_RUN: usize = 24;
 
@@ -39,10 +41,10 @@ pub fn new(now: Duration, bytes: usize) -> Bytes {
     value.into()
 }
 
-/// The send time of a value. `None` if another program wrote it.
+/// Returns the send time stored in a value, or `None` if another application wrote the value.
 pub fn sent(value: &[u8]) -> Option<Duration> {
     let (time, rest) = value.split_first_chunk::<8>()?;
-    // No run lasts two years, so the highest byte is 0. Text has no such byte.
+    // No run lasts two years, so the highest byte of a send time is 0. Text values never contain a zero byte.
     let is_bench_value = matches!(time, [.., 0]) && rest.first().is_none_or(|byte| *byte == MARKER);
     is_bench_value.then(|| Duration::from_nanos(u64::from_le_bytes(*time)))
 }

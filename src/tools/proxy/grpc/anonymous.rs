@@ -1,8 +1,9 @@
-//! Keeps the proxy's certificate from identifying callers that have no token.
+//! Prevents clients without a token from being authenticated by the proxy's own certificate.
 //!
-//! A member takes a certificate without a name for a user without roles. Such a user may still list the members, and
-//! grant and revoke leases. A token has priority over the certificate, so these calls get an invalid one. Its refusal
-//! is then reported as that of a caller without credentials. A member with authentication off ignores the token.
+//! A member treats a certificate without a Common Name as a user without roles. Such a user may still list the members,
+//! and grant and revoke leases. A token takes precedence over the certificate, so the proxy adds an invalid token to
+//! these calls. It then rewrites the member's error to the one for a client without credentials. A member with
+//! authentication disabled ignores the token.
 
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderValue, request};
@@ -11,11 +12,13 @@ use tonic::Status;
 use crate::client_error::ClientError;
 
 const TOKEN: &str = "token";
-/// These services need either no user, or one with a role. Some of their calls refuse an invalid token in other ways.
+/// The services that are forwarded without the invalid token. Their calls need either no user or a user with a role, so
+/// the certificate grants nothing. Some of them would also reject an invalid token in a different way.
 const SAFE_SERVICES: [&str; 4] =
     ["/etcdserverpb.KV/", "/etcdserverpb.Watch/", "/etcdserverpb.Auth/", "/grpc.health."];
 
-/// Returns whether the call has got the invalid token.
+/// Adds an invalid token to a call that the proxy's certificate could otherwise authenticate. Returns whether the token
+/// was added.
 pub(super) fn hide_certificate(head: &mut request::Parts) -> bool {
     let token = head.headers.get(TOKEN).or_else(|| head.headers.get(AUTHORIZATION));
     let has_token = token.is_some_and(|token| token.to_str().is_ok_and(|token| !token.trim().is_empty()));
@@ -26,7 +29,8 @@ pub(super) fn hide_certificate(head: &mut request::Parts) -> bool {
     is_exposed
 }
 
-/// For the headers or trailers of the response to such a call.
+/// Replaces the "invalid auth token" error in a response's headers or trailers with "user name is empty". Used for
+/// calls to which the proxy added the invalid token.
 pub(super) fn rewrite_token_error(headers: &mut HeaderMap) {
     let (invalid, empty) = (ClientError::InvalidAuthToken, ClientError::UserEmpty);
     let Some(status) =
@@ -34,7 +38,7 @@ pub(super) fn rewrite_token_error(headers: &mut HeaderMap) {
     else {
         return;
     };
-    // Locks and elections report all errors with the code `Unknown`.
+    // Keep any other status code, because the lock and election services report all errors as `Unknown`.
     let code = if status.code() == invalid.code() { empty.code() } else { status.code() };
     let reworded = Status::new(code, status.message().replace(invalid.text(), empty.text()));
     reworded.add_header(headers).expect("the text is escaped");

@@ -1,7 +1,8 @@
-//! One call: copies its requests to the member and its responses to the client, until either side ends it.
+//! Relays one gRPC call: copies its requests to the member and its responses to the client, until either side finishes
+//! or cancels it.
 //!
-//! A side may send more only after its bytes have been passed on. So a client that stops reading stops its member's
-//! stream, and nothing piles up here.
+//! A sender gets more flow-control capacity only after its bytes have been forwarded. A client that stops reading
+//! therefore blocks the member's stream, and no data accumulates in the proxy.
 
 use std::future::{pending, poll_fn};
 use std::sync::Arc;
@@ -19,13 +20,15 @@ use super::link::{Link, MemberCall, MemberConnection};
 use super::messages::MessageFilter;
 use crate::client_error::ClientError;
 
-/// By this text, etcd's Go client knows that nothing was sent. It then repeats even a write, also at another proxy.
+/// The error text from which etcd's Go client concludes that nothing was sent. The client then retries even a write,
+/// possibly at another proxy.
 const NOT_SENT: &str = "there is no connection available";
-/// That client repeats a call 100 times, 25 ms apart. With this delay, its attempts outlast the restart of a member.
+/// The delay before failing a call because no member is reachable. etcd's Go client retries 100 times, 25 ms apart, so
+/// with this delay its retries outlast a member's restart.
 const NOT_SENT_DELAY: Duration = Duration::from_millis(500);
 const MEMBER_LOST: &str = "the proxy lost its connection to the member";
 
-/// Why a call ends without the member's status.
+/// Why a call finished without a gRPC status from the member.
 enum Failure {
     Client,
     Member(h2::Error),
@@ -39,12 +42,12 @@ enum CopyError {
     Refused(Status),
 }
 
-/// The client's side of a call.
+/// Sends the response of a call to the client.
 struct Responder {
     respond: SendResponse<Bytes>,
-    /// Once the headers are sent.
+    /// The response body, or `None` until the response headers have been sent.
     body: Option<SendStream<Bytes>>,
-    /// The client has only a part of the last message.
+    /// Whether the client has received only part of the last message.
     is_mid_message: bool,
 }
 
@@ -76,7 +79,8 @@ async fn forward(
     };
     let MemberCall { requests: mut to_member, response, _is_open } =
         member.clone().call(head).ok_or_else(not_sent)?;
-    // This runs before the client gets the status, so that its next call already waits for the check.
+    // Inspect the status before the client receives it, so that after an error the client's next call already waits for
+    // the failover check.
     let read_status = |headers: &mut HeaderMap| {
         if code_of(headers) != Code::Ok {
             record_error(&member, headers);
@@ -88,7 +92,8 @@ async fn forward(
     };
     let upload = async {
         match copy(from_client, &mut to_member, &mut requests, |_| Code::Unknown).await {
-            // A member may answer before it has read everything. The response tells what has happened.
+            // Ignore write errors, because a member may respond before it has read the whole request. The response
+            // gives the outcome.
             Ok(_) | Err(CopyError::Write) => pending().await,
             Err(CopyError::Read(_)) => Failure::Client,
             Err(CopyError::Refused(status)) => Failure::Refused(status),
@@ -97,7 +102,8 @@ async fn forward(
     let download = async {
         let (mut head, from_member) =
             responder.unless_cancelled(response).await?.map_err(Failure::Member)?.into_parts();
-        // Most errors are one frame of headers that ends the stream. Clients take two frames for an internal error.
+        // Most errors are a single HEADERS frame that ends the stream. Forward them as one frame, because clients treat
+        // two frames as an internal error.
         let (is_trailers_only, code) = (from_member.is_end_stream(), read_status(&mut head.headers));
         let sent = responder.respond.send_response(Response::from_parts(head, ()), is_trailers_only);
         let to_client = responder.body.insert(sent.map_err(|_gone| Failure::Client)?);
@@ -116,27 +122,30 @@ async fn forward(
         ended = download => ended,
     };
     responder.is_mid_message = responses.is_mid_message();
-    // Either side may reset a call at its deadline. After a response, a reset is the usual end of a stream.
+    // A reset before any response data may be a timeout, because either side may reset a call at its deadline. After
+    // response data, a reset is the normal way to close a stream.
     if matches!(ended, Err(Failure::Client | Failure::Member(_))) && !responses.has_data() {
         member.mark_suspect();
     }
     ended
 }
 
-/// Only a learner's refusal is proof that the member cannot serve other clients either.
+/// Marks the member as suspect if the error suggests that it cannot serve. Marks its endpoint as failed only for a
+/// learner's rejection, because no other error proves that the member cannot serve other clients either.
 fn record_error(member: &MemberConnection, headers: &HeaderMap) {
     let Some(status) = Status::from_header_map(headers) else { return };
     if status.message() == ClientError::NotSupportedForLearner.text() {
         member.endpoint.mark_failed(status.message());
         member.mark_suspect();
     }
-    // Locks and elections report all errors with the code `Unknown`.
+    // `Unknown` is included because the lock and election services report all errors with that code.
     if matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown) {
         member.mark_suspect();
     }
 }
 
-/// Copies a stream with its end. Returns what `read_status` makes of its trailers.
+/// Copies one direction of a call, including its trailers or end of stream. Returns the code that `read_status` finds
+/// in the trailers, or `Unknown` if there are none.
 async fn copy(
     mut from: RecvStream,
     to: &mut SendStream<Bytes>,
@@ -153,7 +162,8 @@ async fn copy(
         let (length, is_last) = (received.len(), from.is_end_stream());
         let data = messages.pass(received).map_err(CopyError::Refused)?;
         if is_last || !data.is_empty() {
-            // A new stream gets room only after its headers have left, and one system call should carry both.
+            // Send the first data without waiting. A new stream gets capacity only after its headers have been sent,
+            // and headers and data should share one system call.
             if !std::mem::take(&mut is_first) && !data.is_empty() {
                 wait_for_capacity(to).await?;
             }
@@ -173,7 +183,8 @@ async fn copy(
     sent.map(|()| code).map_err(|_closed| CopyError::Write)
 }
 
-/// h2 buffers whatever it is given. Room for one byte means that the receiver can take all earlier ones.
+/// Waits until the stream has flow-control capacity for one more byte, which means that the receiver can accept all
+/// earlier bytes. Without this wait, h2 would buffer data without limit.
 async fn wait_for_capacity(to: &mut SendStream<Bytes>) -> Result<(), CopyError> {
     to.reserve_capacity(1);
     poll_fn(|context| {
@@ -198,7 +209,7 @@ impl Responder {
         }
     }
 
-    /// Tells the client, and returns the code for the metrics.
+    /// Reports the failure to the client, and returns the status code to record in the metrics.
     fn fail(mut self, failure: Failure, link: &Link) -> Code {
         let status = match failure {
             Failure::Client => return Code::Cancelled,
@@ -206,7 +217,8 @@ impl Responder {
                 self.respond.send_reset(error.reason().unwrap_or(h2::Reason::INTERNAL_ERROR));
                 return Code::Cancelled;
             }
-            // A status after half a message would be an internal error. A closed connection means `Unavailable`.
+            // The client would treat a status after a partial message as an internal error. Close its connection
+            // instead, which it reports as `Unavailable`.
             Failure::Member(_) if self.is_mid_message => {
                 link.must_close.notify_one();
                 return Code::Unavailable;
@@ -215,7 +227,7 @@ impl Responder {
             Failure::Refused(status) => status,
         };
         let (code, response) = (status.code(), status.into_http::<()>());
-        // This fails if the client has gone.
+        // Sending the status fails only if the client has gone away, so the error is ignored.
         drop(match &mut self.body {
             Some(body) => body.send_trailers(response.into_parts().0.headers),
             None => self.respond.send_response(response, true).map(drop),

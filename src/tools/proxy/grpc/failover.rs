@@ -1,12 +1,13 @@
-//! When a client moves to another member.
+//! Decides when the proxy fails a client over to another member.
 //!
-//! A learner, or a member that is cut off from the majority, answers pings but cannot serve. A failed call does not
-//! prove that: healthy members also fail calls during an election, and clients give up waiting for a lock. Moving has
-//! a cost, because etcd extends a token's lifetime only at the member that receives it.
+//! A learner, or a member that is partitioned from the majority, responds to pings but cannot serve requests. A failed
+//! call does not prove that this is the case: healthy members also fail calls during an election, and clients give up
+//! waiting for a lock. Failing over has a cost, because etcd extends a token's lifetime only on the member that
+//! receives the token.
 //!
-//! So there is one rule. After a call has failed or was abandoned, the client's next call waits for a linearizable
-//! read. **The client moves only if its member fails that read, and another member answers it.** The result affects
-//! no other client.
+//! There is therefore one rule. After a call has failed or was cancelled, the client's next call waits for a probe,
+//! which is a linearizable read. **The client fails over only if its member fails the probe and another member passes
+//! it.** The result affects no other client.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,11 +24,11 @@ use crate::client_error::ClientError;
 use crate::tools::proxy::endpoints::{ENDPOINT_TIMEOUT, Endpoint};
 use crate::wire::etcdserverpb::RangeRequest;
 
-/// The pause before a member is asked again during an election.
+/// The delay before a member is probed again while an election is in progress.
 const ELECTION_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// The member for a client's next calls. `suspect` is its present member, if that is still connected. `None` if no
-/// member accepts a connection.
+/// Chooses the member for a client's next calls. The suspect member is the client's current one, if that is still
+/// connected. Returns `None` if no member accepts a connection.
 pub(super) async fn choose(
     proxy: Arc<Proxy>,
     suspect: Option<MemberConnection>,
@@ -55,7 +56,7 @@ pub(super) async fn choose(
     proxy.endpoints.try_each(|endpoint| connect(&proxy, endpoint, alive.clone())).await
 }
 
-/// A new connection to the first of these members that answers the read.
+/// Returns a new connection to the first of `endpoints` that serves a linearizable read.
 pub(super) async fn first_serving(
     proxy: &Proxy,
     endpoints: Vec<Arc<Endpoint>>,
@@ -72,8 +73,9 @@ pub(super) async fn first_serving(
     None
 }
 
-/// The proxy has no user. Decklog and etcd check permissions only after a majority has confirmed the read, so such a
-/// refusal counts as an answer.
+/// Checks whether a linearizable read shows in time that its member can serve. The proxy sends no credentials, so an
+/// authorization error also counts as success: Decklog and etcd check permissions only after a majority has confirmed
+/// the read.
 async fn is_serving(read: impl Future<Output = Option<Status>>) -> bool {
     timeout(ENDPOINT_TIMEOUT, read).await.ok().flatten().is_some_and(|status| {
         matches!(status.code(), Code::Ok | Code::PermissionDenied)
@@ -91,15 +93,16 @@ async fn read_after_election(member: &MemberConnection) -> Option<Status> {
     }
 }
 
-/// The read of etcd's proxy for its health check. A member without a leader refuses it at once. `None` if the call
-/// ends without a status.
+/// Sends the linearizable read that etcd's proxy uses as its health check. A member without a leader rejects it
+/// immediately. Returns `None` if the call finishes without a status.
 async fn read(member: &MemberConnection) -> Option<Status> {
     let request = Request::post("/etcdserverpb.KV/Range").header(CONTENT_TYPE, "application/grpc");
     let request = request.header(TE, "trailers").header("hasleader", "true").body(());
     let range =
         messages::encode(&RangeRequest { key: "a".into(), count_only: true, ..RangeRequest::default() });
     let mut call = member.clone().call(request.expect("the headers are valid").into_parts().0)?;
-    // A member may answer before it has read the request. The response tells what has happened.
+    // Ignore a write error, because a member may respond before it has read the request. The response gives the
+    // outcome.
     drop(call.requests.send_data(range.expect("the request is short"), true));
     let (head, mut body) = call.response.await.ok()?.into_parts();
     while let Some(Ok(_)) = body.data().await {}

@@ -1,4 +1,5 @@
-//! The flags of `grpc-proxy`, which are those of etcd 3.5 to 3.7. Each is obeyed, refused, or named in a warning.
+//! The flags of `grpc-proxy`, which match those of etcd 3.5 to 3.7. Each flag is implemented, rejected, or ignored with
+//! a warning.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -197,13 +198,15 @@ impl Flags {
         non_empty(&self.cert).is_some()
     }
 
-    /// `None` if the real members are listed.
+    /// Returns the client URL that replaces the member list in `MemberList` responses, or `None` if the real members
+    /// are listed.
     pub(super) fn advertised(&self) -> Option<&str> {
         Some(self.advertise_client_url.as_deref().unwrap_or(&self.members.listen_addr))
             .filter(|url| !url.is_empty())
     }
 
-    /// The limits of a request and of a response. As in etcd, 0 chooses those of its client.
+    /// Returns the maximum request size and the maximum response size. As in etcd, a flag value of 0 selects the
+    /// default of etcd's client.
     pub(super) fn max_bytes(&self) -> [usize; 2] {
         let positive = |bytes: i64| usize::try_from(bytes).ok().filter(|bytes| *bytes > 0);
         [
@@ -212,14 +215,15 @@ impl Flags {
         ]
     }
 
-    /// Members close a connection that pings too often. So Go's gRPC has the same minimum.
+    /// Returns the interval and the timeout for keepalive pings to members. As in Go's gRPC, a nonzero interval is at
+    /// least 10 s, because members close a connection that pings too often.
     pub(super) fn member_keepalive(&self) -> (Duration, Duration) {
         let or = |time: Duration, default| if time.is_zero() { Duration::from_secs(default) } else { time };
         let minimum = Duration::from_secs(if self.dial_keepalive_time.is_zero() { 0 } else { 10 });
         (self.dial_keepalive_time.max(minimum), or(self.dial_keepalive_timeout, 20))
     }
 
-    /// Reads the files for connections to members.
+    /// Loads the TLS files for connections to members, and rejects a client certificate that has a Common Name.
     pub(super) fn member_options(&self) -> Result<ChannelOptions, Error> {
         let [cacert, cert, key] =
             [&self.cacert, &self.cert, &self.key].map(|path| non_empty(path).map(PathBuf::from));
@@ -230,7 +234,8 @@ impl Flags {
             TlsArguments { cacert, cert, key, insecure_skip_tls_verify: self.insecure_skip_tls_verify };
         let options = ChannelOptions::from_flags(&flags)?;
         let Some(path) = flags.cert else { return Ok(options) };
-        // The loaded certificate shows its name only in the usual encodings, and etcd also reads others.
+        // Also parse the file directly. The loaded certificate reports its Common Name only in the usual encodings, but
+        // etcd reads others as well.
         let file = tls::files::certificates(&NamedFile { path, setting: Setting::flag("cert") });
         let in_file = file.map_err(tls::Error::from)?.first().and_then(|first| {
             let (_, certificate) = x509_parser::parse_x509_certificate(first).ok()?;
@@ -243,7 +248,7 @@ impl Flags {
         name.map_or(Ok(options), |name| Err(Error::CommonName(name)))
     }
 
-    /// Reads the files for the listener on `address`. `None` without TLS.
+    /// Loads the TLS files for the client listener on `address`. Returns `None` if the proxy does not serve TLS.
     pub(super) fn client_tls(&self, address: SocketAddr) -> Result<Option<Tls>, Error> {
         let suites = Some(self.listen_cipher_suites.join(","));
         let auto = self.auto_tls.then(|| "true".to_owned());
@@ -274,7 +279,7 @@ impl Flags {
     }
 }
 
-/// Templates leave flags empty.
+/// Treats an empty flag value as not set, because configuration templates often leave flags empty.
 fn non_empty(value: &Option<String>) -> Option<&str> {
     value.as_deref().filter(|value| !value.is_empty())
 }

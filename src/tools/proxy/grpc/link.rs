@@ -1,7 +1,8 @@
-//! The connection to a member that belongs to one connection of a client. It is opened for the first call, and
-//! replaced if it has ended or if `failover` moves the client.
+//! Manages the link: the member connection that belongs to one client connection. It is opened for the client's first
+//! call, and replaced when it closes or when `failover` moves the client to another member.
 //!
-//! Clients share no connection. A member divides its memory among connections, and closes one that stops reading.
+//! Clients never share a member connection, because a member divides its memory among connections, and closes one that
+//! stops reading.
 
 use std::future::pending;
 use std::io;
@@ -27,48 +28,53 @@ use super::{Proxy, failover};
 use crate::api::front::batch_client_writes;
 use crate::tools::proxy::endpoints::Endpoint;
 
-/// Flow control: the bytes of one call that may wait in the proxy, both when received and when about to be sent.
+/// The HTTP/2 flow-control window of one call. It limits the bytes that the proxy buffers for the call, separately for
+/// receiving and sending.
 pub(super) const STREAM_WINDOW_BYTES: u32 = 256 << 10;
-/// The same for all calls of a connection. It is large, so that calls that are not read do not block the others.
+/// The HTTP/2 flow-control window for all calls on a connection. It is large, so that calls that are not being read do
+/// not block the other calls.
 pub(super) const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
 pub(super) const MAX_HEADER_BYTES: u32 = 256 << 10;
-/// The sum of the requests of a connection that are collected for a namespace, unless one alone may be larger.
+/// The maximum total size of the partly received requests that one connection may buffer for `--namespace` rewriting.
+/// If `--max-send-bytes` is larger, that limit applies instead.
 const MAX_UNFINISHED_BYTES: usize = 256 << 20;
-/// Frames for closed streams, in the lifetime of a connection. They follow many cancelled calls.
+/// The maximum number of frames for already closed streams over the lifetime of a connection. Such frames are common
+/// after cancelled calls.
 pub(super) const MAX_LATE_FRAMES: usize = 1 << 20;
 const TOO_MANY_PINGS: &str = "a member closed a connection because of too many pings: set \
                               --dial-keepalive-time above its --grpc-keepalive-min-time, and do not use \
                               --permit-without-stream";
 
-/// An attempt to choose a member. All calls that arrive meanwhile wait for the same one.
+/// An attempt to choose a member. All calls that arrive while it is in progress wait for its result.
 type Attempt = Shared<BoxFuture<'static, Option<MemberConnection>>>;
 
 pub(super) struct Link {
     pub proxy: Arc<Proxy>,
-    /// Asks to close the client's connection.
+    /// Notified when the client's connection must be closed.
     pub must_close: Notify,
-    /// The room for requests that have only partly arrived.
+    /// The remaining byte budget for buffering requests that have only partly arrived.
     pub unfinished_bytes: Semaphore,
-    /// A lock, held to look at the attempt or to replace it.
+    /// The most recent attempt to choose a member. The lock is held only to inspect or replace it.
     newest: Mutex<Option<Attempt>>,
-    /// Dropping this closes the connections to members.
+    /// Dropping this sender closes the client's connections to members.
     alive: watch::Sender<()>,
 }
 
-/// A connection on which a member has answered.
+/// A connection to a member that has responded to a ping.
 #[derive(Clone)]
 pub(super) struct MemberConnection {
     sender: SendRequest<Bytes>,
     scheme: Scheme,
     authority: Authority,
-    /// Whether a call has begun since the last ping. Each open call holds a strong reference.
+    /// Whether a call has started since the last keepalive ping. Each open call holds a strong reference, so the
+    /// reference count shows whether any call is open.
     was_used: Weak<AtomicBool>,
     pub endpoint: Arc<Endpoint>,
     /// Whether a call has failed since `failover` last checked this member.
     is_suspect: Arc<AtomicBool>,
 }
 
-/// A call at a member. Dropping it cancels the call.
+/// A call that was forwarded to a member. Dropping it cancels the call.
 pub(super) struct MemberCall {
     pub requests: SendStream<Bytes>,
     pub response: ResponseFuture,
@@ -88,7 +94,8 @@ impl Link {
         }
     }
 
-    /// `None` if no member answers.
+    /// Returns the member connection for the client's next call, after connecting or failing over if necessary. Yields
+    /// `None` if no member responds.
     pub(super) fn member(&self) -> impl Future<Output = Option<MemberConnection>> + use<> {
         let mut newest = self.newest.lock();
         let suspect = match newest.as_ref().map(|attempt| (attempt, attempt.peek())) {
@@ -102,14 +109,15 @@ impl Link {
             _ => None,
         };
         let attempt = failover::choose(self.proxy.clone(), suspect, self.alive.subscribe()).boxed().shared();
-        // It goes on if its calls are cancelled. Otherwise an impatient client would never get past a silent member.
+        // Spawn the attempt, so that it continues if its calls are cancelled. Otherwise a client with a short timeout
+        // would never get past an unresponsive member.
         tokio::spawn(attempt.clone());
         newest.insert(attempt).clone()
     }
 }
 
 impl MemberConnection {
-    /// Begins a call with the client's path and metadata. `None` if nothing was sent.
+    /// Starts a call with the client's path and metadata. Returns `None` if nothing was sent.
     pub(super) fn call(mut self, mut head: request::Parts) -> Option<MemberCall> {
         let mut uri = head.uri.into_parts();
         (uri.scheme, uri.authority) = (Some(self.scheme), Some(self.authority));
@@ -120,12 +128,14 @@ impl MemberConnection {
         Some(MemberCall { requests, response, _is_open: is_open })
     }
 
-    /// Makes the client's next call wait until `failover` has checked this member. Open calls go on.
+    /// Makes the client's next call wait until `failover` has checked this member. Calls that are already open
+    /// continue.
     pub(super) fn mark_suspect(&self) {
         self.is_suspect.store(true, Ordering::Relaxed);
     }
 
-    /// False after the connection has ended, and after the member has announced that.
+    /// Checks whether the connection accepts new calls. Returns `false` once it has closed or the member has sent
+    /// GOAWAY.
     pub(super) fn is_open(&self) -> bool {
         !matches!(
             self.sender.clone().poll_ready(&mut Context::from_waker(Waker::noop())),
@@ -134,8 +144,8 @@ impl MemberConnection {
     }
 }
 
-/// Succeeds only when the member has answered a ping. A stopped or sick member accepts connections, too, and a write
-/// that was sent there could not go to another one.
+/// Connects to a member, and succeeds only after the member has responded to a ping. A suspended or unhealthy member
+/// also accepts connections, and a write that was sent to it could not be retried on another member.
 pub(super) async fn connect(
     proxy: &Proxy,
     endpoint: Arc<Endpoint>,
@@ -162,7 +172,7 @@ pub(super) async fn connect(
         _ended = &mut connection => false,
     };
     if !got_pong {
-        // The connection of the tools finds out why, and names a remedy.
+        // Connect again with the command-line tools' channel, which diagnoses the failure and suggests a fix.
         return Err(options.connect(target).await.err().unwrap_or(io::ErrorKind::ConnectionReset.into()));
     }
     endpoint.mark_responsive();
@@ -176,13 +186,13 @@ pub(super) async fn connect(
         is_suspect: Arc::default(),
     };
     let (times, always_ping) = (proxy.flags.member_keepalive(), proxy.flags.permit_without_stream);
-    // etcd closes a connection that pings without calls.
+    // Ping only a connection with recent or open calls, because etcd closes a connection that pings without calls.
     let is_due =
         move || was_used.swap(false, Ordering::Relaxed) || Arc::strong_count(&was_used) > 1 || always_ping;
     tokio::spawn(async move {
         tokio::select! {
             biased;
-            // The calls report all other errors.
+            // Log only this error. The calls on the connection report all others.
             ended = connection => if ended.is_err_and(|error| error.to_string().contains("too_many_pings")) {
                 tracing::warn!(address = endpoint.name, "{TOO_MANY_PINGS}");
             },
@@ -193,7 +203,8 @@ pub(super) async fn connect(
     Ok(member)
 }
 
-/// Pings after each `interval`, if `is_due`. Returns when a ping has no answer within `limit`.
+/// Sends a ping after each `interval` if `is_due` returns `true`. Returns when a ping is not acknowledged within
+/// `limit`, and never returns if either duration is zero.
 pub(super) async fn until_ping_timeout(
     mut pings: PingPong,
     (interval, limit): (Duration, Duration),

@@ -1,5 +1,5 @@
-//! The messages of one direction of a call. Most pass as they arrive, and only their length is checked. Those that the
-//! proxy changes are collected first.
+//! Processes the gRPC messages in one direction of a call. Most are forwarded as their bytes arrive, and only their
+//! length is checked. A message that the proxy must rewrite is buffered until it is complete.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use http::header::CONTENT_LENGTH;
@@ -14,31 +14,34 @@ use crate::api::front::{ENCODING, decompress};
 use crate::wire::etcdserverpb::{Member, MemberListResponse};
 use crate::wire::{PREFIX_BYTES, put_prefix};
 
-/// Changes a message by the text of a flag, and returns it with its prefix.
+/// Rewrites an encoded message, given the value of `--namespace` or `--advertise-client-url`. Returns the new message
+/// with its gRPC length prefix.
 pub(super) type Edit = fn(&str, Bytes) -> Result<Bytes, Status>;
 
 pub(super) struct MessageFilter<'a> {
-    /// `--max-send-bytes` or `--max-recv-bytes`, with the words of Go's gRPC for a longer message.
+    /// The size limit (`--max-send-bytes` or `--max-recv-bytes`), and the words with which Go's gRPC starts its error
+    /// for a larger message.
     limit: (usize, &'static str),
     edit: Option<(Edit, &'a str)>,
     is_gzip: bool,
     has_data: bool,
-    /// What has arrived of the next prefix.
+    /// The gRPC length prefix of the current message, and how many of its bytes have arrived.
     prefix: ([u8; PREFIX_BYTES], usize),
-    /// The bytes that the current message still lacks.
+    /// The number of bytes of the current message that have not arrived yet.
     missing: usize,
-    /// What has arrived of the current message, if it is to be changed.
+    /// The bytes received so far of the current message, if it must be rewritten.
     buffered: BytesMut,
-    /// Limits the held requests of a connection. Responses need no limit, because a member finishes each of them.
+    /// Limits the bytes of partly received requests that one connection may buffer. Responses need no limit, because a
+    /// member always finishes sending a message.
     budget: Option<&'a Semaphore>,
     permit: Option<SemaphorePermit<'a>>,
 }
 
 impl<'a> MessageFilter<'a> {
-    /// The requests and the responses of a call.
+    /// Returns the filters for a call's requests and for its responses, in that order.
     ///
     /// # Errors
-    /// For a call that a namespace does not allow.
+    /// If `--namespace` is set and the call is not allowed in a namespace.
     pub(super) fn for_call(
         flags: &'a Flags,
         budget: &'a Semaphore,
@@ -55,7 +58,7 @@ impl<'a> MessageFilter<'a> {
         if request_edit.is_some() {
             head.headers.remove(CONTENT_LENGTH);
         }
-        // A member compresses its responses only if the requests are compressed, and it knows only gzip.
+        // A member compresses its responses only if the requests are compressed, and it supports only gzip.
         let is_gzip = head.headers.get(ENCODING).is_some_and(|encoding| encoding == "gzip");
         let [max_request, max_response] = flags.max_bytes();
         let sides = [
@@ -75,7 +78,7 @@ impl<'a> MessageFilter<'a> {
         }))
     }
 
-    /// Takes the next bytes of the stream, and returns those to send on.
+    /// Processes the next bytes of the stream, and returns the bytes to forward.
     pub(super) fn pass(&mut self, received: Bytes) -> Result<Bytes, Status> {
         self.has_data = true;
         let (mut rest, mut changed) = (&received[..], Bytes::new());
@@ -114,17 +117,18 @@ impl<'a> MessageFilter<'a> {
         Ok(if self.edit.is_some() { changed } else { received })
     }
 
-    /// Whether any data has arrived.
+    /// Returns whether any data has arrived in this direction.
     pub(super) fn has_data(&self) -> bool {
         self.has_data
     }
 
-    /// Whether the receiver has the beginning of a message, and lacks its end.
+    /// Returns whether only part of the current message has been forwarded to the receiver.
     pub(super) fn is_mid_message(&self) -> bool {
         self.edit.is_none() && self.prefix.1 > 0
     }
 
-    /// Appends the changed message to those before it. They are sent uncompressed, which gRPC always allows.
+    /// Finishes the current message. If it must be rewritten, appends the result to `before`, the output so far.
+    /// Rewritten messages are sent uncompressed, which gRPC always allows.
     fn end_message(&mut self, before: Bytes) -> Result<Bytes, Status> {
         let ([compression, ..], _) = std::mem::take(&mut self.prefix);
         let Some((edit, text)) = self.edit else { return Ok(before) };
@@ -144,8 +148,8 @@ impl<'a> MessageFilter<'a> {
     }
 }
 
-/// Decodes a message, changes it, and returns it with its prefix. Unknown fields are dropped, because they might name
-/// keys.
+/// Decodes a message, applies `edit`, and returns the result with its gRPC length prefix. Unknown fields are dropped,
+/// because they might contain keys that `edit` would miss.
 pub(super) fn rewrite<M: Message + Default>(
     message: Bytes,
     edit: impl FnOnce(&mut M) -> Result<(), Status>,
@@ -156,7 +160,7 @@ pub(super) fn rewrite<M: Message + Default>(
     encode(&message)
 }
 
-/// A message with its prefix.
+/// Encodes a message with its gRPC length prefix.
 pub(super) fn encode(message: &impl Message) -> Result<Bytes, Status> {
     let length = message.encoded_len();
     let mut out = Vec::with_capacity(PREFIX_BYTES + length);
@@ -168,7 +172,8 @@ pub(super) fn encode(message: &impl Message) -> Result<Bytes, Status> {
     Ok(out.into())
 }
 
-/// Clients that follow the list of members would otherwise leave the proxy, and its namespace.
+/// Replaces the members in a `MemberListResponse` with the proxy itself. Otherwise, clients that discover endpoints
+/// from the member list would bypass the proxy and its namespace.
 fn advertise_proxy(url: &str, message: Bytes) -> Result<Bytes, Status> {
     rewrite(message, |list: &mut MemberListResponse| {
         let name = rustix::system::uname().nodename().to_string_lossy().into_owned();

@@ -1,6 +1,7 @@
-//! `--namespace`: adds a prefix to the keys of requests, and removes it from those of responses.
+//! Implements `--namespace`, which adds a prefix to the keys in requests and strips it from the keys in responses.
 //!
-//! The namespace behaves like a store of its own. No key is empty there, so the key that equals the prefix is outside.
+//! A namespace behaves like a separate store. Keys cannot be empty, so the key that equals the prefix is outside the
+//! namespace.
 
 use bytes::Bytes;
 use tonic::Status;
@@ -14,7 +15,8 @@ use crate::wire::etcdserverpb::response_op::Response;
 use crate::wire::etcdserverpb::watch_request::RequestUnion;
 use crate::wire::{EncodedKeyValue, RPCS, etcdserverpb as pb};
 
-/// Services whose calls pass unchanged, as in etcd, unless `edits` names them. Decklog's own services show keys.
+/// The services whose calls are forwarded unchanged, as in etcd, unless `edits` lists the method. Decklog's own
+/// services are not included, because they would reveal keys outside the namespace.
 const PASSTHROUGH_SERVICES: [&str; 7] = [
     "etcdserverpb.Lease",
     "etcdserverpb.Cluster",
@@ -24,23 +26,25 @@ const PASSTHROUGH_SERVICES: [&str; 7] = [
     "v3electionpb.Election",
     "grpc.health.v1.Health",
 ];
-/// An operation of two bytes takes hundreds when it is decoded.
+/// The maximum memory that a decoded transaction may take. The size of the request alone is no bound, because a
+/// two-byte operation takes hundreds of bytes when decoded.
 const MAX_DECODED_TXN_BYTES: usize = 64 << 20;
 
-/// A request with keys.
+/// A request whose keys must get the namespace prefix.
 trait AddPrefix: prost::Message + Default {
     fn add_prefix(&mut self, prefix: &str);
 }
 
-/// A response with keys.
+/// A response whose keys must lose the namespace prefix.
 trait StripPrefix: prost::Message + Default {
     fn strip_prefix(&mut self, prefix: &str) -> Result<(), Status>;
 }
 
-/// The changes of a call's requests and responses.
+/// Returns the functions that rewrite the requests and the responses of the method at `path`. `None` means that no
+/// rewriting is needed.
 ///
 /// # Errors
-/// For a call that is not known to stay in the namespace.
+/// If the method is not known to be safe to use in a namespace.
 pub(super) fn edits(path: &str) -> Result<[Option<Edit>; 2], Status> {
     fn both<I: AddPrefix, O: StripPrefix>() -> [Option<Edit>; 2] {
         [Some(edit_request::<I>), Some(edit_response::<O>)]
@@ -88,16 +92,17 @@ fn edit_response<M: StripPrefix>(prefix: &str, message: Bytes) -> Result<Bytes, 
 fn add_to_range(prefix: &str, key: &mut Bytes, end: &mut Bytes) {
     let prefixed = |rest: &[u8]| Bytes::from([prefix.as_bytes(), rest].concat());
     (*key, *end) = match (&key[..], &end[..]) {
-        // The member refuses an empty key. Without an end, the range is empty even if it does not.
+        // Leave an empty key empty, so that the member rejects it. Clear the range end, so that the range is empty even
+        // if the member accepts it.
         ([], _) => (Bytes::new(), Bytes::new()),
         (key, []) => (prefixed(key), Bytes::new()),
-        // This means all further keys.
+        // A range end of `\0` means all keys from `key` on, so limit the range to the end of the namespace.
         (key, [0]) => (prefixed(key), span(prefix.as_bytes()).1.expect("UTF-8 has no byte 0xff")),
         (key, end) => (prefixed(key), prefixed(end)),
     };
 }
 
-/// `None` for a key outside the namespace.
+/// Returns the key without the namespace prefix, or `None` if the key is outside the namespace.
 fn strip_from_key(prefix: &str, key: &Bytes) -> Option<Bytes> {
     (key.len() > prefix.len() && key.starts_with(prefix.as_bytes())).then(|| key.slice(prefix.len()..))
 }
@@ -152,7 +157,7 @@ impl AddPrefix for pb::TxnRequest {
 impl AddPrefix for pb::WatchRequest {
     fn add_prefix(&mut self, prefix: &str) {
         let Some(RequestUnion::CreateRequest(create)) = &mut self.request_union else { return };
-        // For a watch, an empty key means the lowest one.
+        // In a watch request, an empty key means the lowest possible key.
         if create.key.is_empty() {
             create.key = Bytes::from_static(&[0]);
         }

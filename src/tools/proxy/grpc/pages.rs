@@ -1,4 +1,4 @@
-//! The HTTP pages of the proxy: health and metrics. No other HTTP request reaches a member.
+//! Serves the proxy's HTTP pages for health and metrics. No other plain HTTP request reaches a member.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -26,10 +26,10 @@ use crate::telemetry::metrics;
 const TEXT: &str = "text/plain; charset=utf-8";
 const JSON: &str = "application/json";
 const UNHEALTHY: &str = r#"{"health":"false","reason":"GET ERROR:no member answers a read"}"#;
-/// The metrics of a server that the proxy counts, too.
+/// The server metrics that the proxy also counts, and exposes at `/proxy/metrics`.
 const PROXY_METRICS: [&str; 2] = ["grpc_server_started_total", "grpc_server_handled_total"];
 const MAX_METRICS_BYTES: usize = 16 << 20;
-/// For each member. Prometheus waits for 10 s.
+/// The timeout for fetching the metrics of one member. Prometheus waits 10 s for the whole scrape.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(4);
 
 pub(super) async fn serve_http1(
@@ -57,7 +57,7 @@ pub(super) async fn serve_http2(
         response = handle_request(&proxy, &request) => response.into_parts(),
     };
     let body = if request.method() == Method::HEAD { Bytes::new() } else { body };
-    // This fails if the client has gone.
+    // Sending the response fails only if the client has gone away, so the error is ignored.
     drop(
         respond
             .send_response(Response::from_parts(head, ()), false)
@@ -95,7 +95,8 @@ async fn handle_request(proxy: &Proxy, request: &Request<()>) -> Response<Bytes>
     response
 }
 
-/// Asks in a fixed order, because counters would jump if the members took turns.
+/// Returns the metrics of the first member that responds. Members are tried in a fixed order, because counters would
+/// jump if successive scrapes came from different members.
 async fn metrics_of_member(proxy: &Proxy) -> Option<Bytes> {
     let options = proxy.options.load_full();
     for endpoint in &proxy.endpoints.0 {
